@@ -47,16 +47,14 @@ from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
 from outbox_consumers.loop import trial
 from outbox_consumers.loop.batches import Batches
-from outbox_consumers.loop.concurrent_loop import FINISH_SECONDS, ConcurrentLoop
+from outbox_consumers.loop.concurrent_loop import FINISH_SECONDS, ConcurrentLoop, Lane, Lanes
 from outbox_consumers.loop.embedded import Embedded, Host, StopRequest
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
-from outbox_consumers.loop.lanes import Lane, Lanes
 from outbox_consumers.loop.loop import Loop, LoopParts, LoopSettings
 from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
-from outbox_consumers.loop.topic_listing import TopicListing
-from outbox_consumers.loop.topic_retention import retentions
+from outbox_consumers.loop.topic_listing import TopicListing, retentions
 from outbox_consumers.loop.transaction import EventTransaction
 from outbox_consumers.loop.trial import Result
 from outbox_consumers.loop.unpark import Unparker

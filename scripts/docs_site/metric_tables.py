@@ -8,8 +8,8 @@ from dataclasses import replace
 from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from outbox_consumers.durable.counters import WorkCounters
-from outbox_consumers.durable.health import MonitoredWorker
+from outbox_consumers.durable.job_application import MonitoredWorker
+from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_pipeline.relay.health import MonitoredRelay

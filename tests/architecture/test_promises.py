@@ -16,8 +16,8 @@ import outbox_consumers
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
-from outbox_consumers.durable.counters import WorkCounters
-from outbox_consumers.durable.health import MonitoredWorker
+from outbox_consumers.durable.job_application import MonitoredWorker
+from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState

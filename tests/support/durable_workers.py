@@ -24,10 +24,10 @@ from uuid_utils.compat import uuid7
 
 from outbox_consumers import Event, RetryStrategy
 from outbox_consumers.durable import DurableInbox, Job, steps
-from outbox_consumers.durable.job_session import WorkerSession
 from outbox_consumers.durable.jobs import JobWriter
 from outbox_consumers.durable.lease import LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
+from outbox_consumers.durable.registered_worker import WorkerSession
 from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.inbox import schema

@@ -4,8 +4,7 @@
 """
 
 from outbox_consumers.durable.inbox import DurableInbox
-from outbox_consumers.durable.jobs import Job
-from outbox_consumers.durable.status import Count, states, workers
+from outbox_consumers.durable.jobs import Count, Job, states, workers
 from outbox_consumers.failures.dead_jobs import DeadJob
 from outbox_consumers.inbox.job_tables import missing, steps
 

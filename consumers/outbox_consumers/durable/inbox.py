@@ -20,12 +20,10 @@ from outbox_connectors.shared.clients.drivers import (
     transaction_of,
 )
 from outbox_consumers.consumer import Consumer
-from outbox_consumers.durable import status
 from outbox_consumers.durable.job_application import JobApplication
-from outbox_consumers.durable.jobs import Job, JobWriter, missing
+from outbox_consumers.durable.jobs import Count, Job, JobWriter, missing, states
 from outbox_consumers.durable.lease import Lease
 from outbox_consumers.durable.registered_worker import WorkerSettings
-from outbox_consumers.durable.status import Count
 from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event, type_and_data
@@ -307,7 +305,7 @@ class DurableInbox(JobApplication):
 
     def status(self, conn: psycopg.Connection[Any]) -> dict[str, Count]:
         """Count the jobs by state. Reads the whole table, so do not call it often."""
-        return status.states(conn, self._table, self.name).get(self.name, {})
+        return states(conn, self._table, self.name).get(self.name, {})
 
     def dead(
         self, conn: psycopg.Connection[Any], *, event_type: str | None = None, limit: int | None = None

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
 import psycopg
 from psycopg import errors
+from psycopg.rows import tuple_row
 from uuid_utils.compat import uuid7
 
 from outbox_connectors.event.payload_classes import check_round_trip, is_encoded, is_payload_class, to_json
@@ -191,3 +192,52 @@ def columns(
         "payloads": [r["payload"] for r in rows],
         "headers": [json.dumps(getattr(r["headers"], "obj", [])) for r in rows],
     }
+
+
+@dataclass(slots=True)
+class WorkCounters:
+    """Counts of one worker's jobs by outcome, since the worker was created."""
+
+    taken: int = 0  # jobs leased
+    done: int = 0  # finished, effects committed
+    failed: int = 0  # attempts that raised
+    transient: int = 0  # attempts that ended with a transient database error
+    dead: int = 0  # rejected, or failed in the last attempt
+    timeouts: int = 0  # attempts that took longer than the timeout of their handler
+    fenced: int = 0  # handled, but rolled back since the lease was lost
+    given_back: int = 0  # returned to the queue, not handled
+    rescued: int = 0  # leased jobs of dead workers, made ready again
+    unknown: int = 0  # given back since this worker has no handler for their type
+
+    def document(self) -> dict[str, int]:
+        """Return the counters by name, for JSON and metrics."""
+        return asdict(self)
+
+
+@dataclass(frozen=True, slots=True)
+class Count:
+    """The number of jobs in one state, and the age of the oldest in seconds."""
+
+    jobs: int
+    oldest: float
+
+
+def states(
+    conn: psycopg.Connection[Any], table: str, consumer: str | None = None
+) -> dict[str, dict[str, Count]]:
+    """Count jobs by consumer and state. Reads the whole table. Raises InboxUnusable if it is missing."""
+    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
+    try:
+        cursor.execute(job_tables.compose("durable_status", table), {"consumer": consumer})
+    except errors.UndefinedTable:
+        raise missing(table) from None
+    found: dict[str, dict[str, Count]] = {}
+    for name, state, jobs, oldest in cursor:
+        found.setdefault(name, {})[state] = Count(jobs, oldest)
+    return found
+
+
+def workers(conn: psycopg.Connection[Any], table: str) -> dict[str, int]:
+    """Count, for each consumer, the workers that hold a lease."""
+    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
+    return dict(cursor.execute(job_tables.compose("durable_count_workers", table)).fetchall())

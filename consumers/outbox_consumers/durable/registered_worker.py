@@ -13,17 +13,14 @@ from typing import Any, Final
 import psycopg
 from psycopg import errors
 
-from outbox_consumers.durable.counters import WorkCounters
-from outbox_consumers.durable.in_progress import JobsInProgress
-from outbox_consumers.durable.job_session import WorkerSession
-from outbox_consumers.durable.jobs import missing
-from outbox_consumers.durable.lease import Lease, LeaseRenewal
+from outbox_consumers.durable.jobs import WorkCounters, missing
+from outbox_consumers.durable.lease import JobsInProgress, Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.errors import ReadOnlyDatabase
 from outbox_consumers.handlers.orm import Orm, handler_session
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
 from outbox_consumers.handlers.runner import PrivateLoop
-from outbox_consumers.handlers.session import Database
+from outbox_consumers.handlers.session import ConsumerSession, Database, Status, connect
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Host
@@ -33,6 +30,30 @@ log = logging.getLogger("outbox_consumers")
 
 POLL_SECONDS: Final = 1.0
 DATABASE_ERRORS: Final = (psycopg.Error, ReadOnlyDatabase)  # the latter during a failover
+
+
+class WorkerSession(ConsumerSession):
+    """The PostgreSQL session of a job worker. Not thread-safe."""
+
+    def connection(self) -> psycopg.Connection[Any]:
+        """Return the open connection; connect if there is none or it is broken.
+
+        The next transaction is READ COMMITTED, whatever a handler chose for the last one. Raises
+        psycopg.OperationalError while the server cannot be reached.
+        """
+        conn = super().connection()
+        if conn.isolation_level != psycopg.IsolationLevel.READ_COMMITTED and self.status() == Status.IDLE:
+            conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
+        return conn
+
+    def begin(self) -> psycopg.Cursor[Any]:
+        """Return a cursor for the worker's own statements."""
+        return cursor_of(self.connection())
+
+    def _connect(self) -> psycopg.Connection[Any]:
+        conn = connect(self.database, "outbox worker")
+        conn.autocommit = False
+        return conn
 
 
 @dataclass(frozen=True, slots=True)

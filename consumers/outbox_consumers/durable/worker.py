@@ -23,9 +23,8 @@ from typing import Any, Final
 
 import psycopg
 
-from outbox_consumers.durable.counters import WorkCounters
-from outbox_consumers.durable.in_progress import RunningJob
-from outbox_consumers.durable.jobs import LeasedJob
+from outbox_consumers.durable.jobs import LeasedJob, WorkCounters
+from outbox_consumers.durable.lease import RunningJob
 from outbox_consumers.durable.registered_worker import (
     DATABASE_ERRORS,
     POLL_SECONDS,

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -33,10 +33,8 @@ from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOft
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import ConsumerSession
-from outbox_consumers.loop.backlog import Backlog
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, Partition, partition_of
-from outbox_consumers.loop.outage import Outage
 from outbox_consumers.loop.transaction import TRANSACTION_SECONDS, Committed, EventTransaction
 from outbox_consumers.loop.unpark import Unparker
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -51,6 +49,117 @@ _NO_EVENTS_FAULT: Final = (FailureKind.OUTAGE, FailureKind.TRANSIENT)
 
 Late: TypeAlias = Callable[[], bool]  # returns true when this iteration must not start any more work
 Retry: TypeAlias = tuple[float, FailureHistory]  # when to try an event again (monotonic clock), and its past
+
+
+@dataclass(slots=True)
+class HeldRecords:
+    """The buffered records of one blocked partition, starting with the record that failed."""
+
+    messages: list[Message]
+    due: float  # monotonic clock
+    history: FailureHistory = NO_FAILURES  # of the first record's event
+
+
+class Backlog:
+    """Records held in memory for a later attempt, grouped by partition."""
+
+    def __init__(self) -> None:
+        self._held: dict[Partition, HeldRecords] = {}
+
+    def __len__(self) -> int:
+        return sum(len(held.messages) for held in self._held.values())
+
+    def hold(self, messages: list[Message], due: float, history: FailureHistory = NO_FAILURES) -> None:
+        """Append records to their partition's backlog.
+
+        All records must be from the same partition.
+
+        `due` and `history` are used only if the partition has no backlog yet. `due` is the time of the
+        retry on the monotonic clock. `history` describes the failures of the first record.
+        """
+        partition = partition_of(messages[0])
+        held = self._held.get(partition)
+        if held is not None:
+            held.messages.extend(messages)
+        else:
+            self._held[partition] = HeldRecords(list(messages), due, history)
+
+    def hold_each(self, messages: Iterable[Message], due: float) -> None:
+        """Append each record to its partition's backlog.
+
+        `due` is the time of the retry, on the monotonic clock. It applies only to partitions that have no
+        backlog yet.
+        """
+        for message in messages:
+            self.hold([message], due)
+
+    def hold_or_return(self, messages: list[Message]) -> list[Message]:
+        """Buffer the records whose partition already has a backlog, and return the remaining records."""
+        if not self._held:
+            return messages
+        free = []
+        for message in messages:
+            held = self._held.get(partition_of(message))
+            if held is None:
+                free.append(message)
+            else:
+                held.messages.append(message)
+        return free
+
+    def drop(self, partitions: Iterable[Partition]) -> None:
+        """Discard the records of partitions that were revoked: Kafka delivers them to the next owner."""
+        for partition in partitions:
+            self._held.pop(partition, None)
+
+    def take(self, partition: Partition) -> HeldRecords:
+        """Remove the records of a partition and return them."""
+        return self._held.pop(partition)
+
+    def due(self, now: float) -> list[Partition]:
+        """Return the partitions that are due for a retry, most overdue first."""
+        ready = [(held.due, partition) for partition, held in self._held.items() if held.due <= now]
+        return [partition for _, partition in sorted(ready)]
+
+    def seconds_until_due(self, now: float, longest: float) -> float:
+        """Return the seconds until the next retry of any blocked partition, capped at `longest`."""
+        return max(0.0, min([longest, *(held.due - now for held in self._held.values())]))
+
+    def longer_than(self, limit: int) -> set[Partition]:
+        """Return the partitions with more than `limit` records in their backlog, for the caller to pause."""
+        return {p for p, held in self._held.items() if len(held.messages) > limit}
+
+
+class Outage:
+    """The current outage of the database, from the first failed attempt to the first success.
+
+    The object is falsy while there is no outage.
+    """
+
+    def __init__(self, counters: ConsumerCounters) -> None:
+        self._counters = counters
+        self._attempts = 0
+        self.retry_at = 0.0  # monotonic
+
+    def __bool__(self) -> bool:
+        """Return whether an outage is in progress: the last attempt to use the database failed."""
+        return self._attempts > 0
+
+    def waiting(self) -> bool:
+        """Return whether it is still too early to try the database again."""
+        return time.monotonic() < self.retry_at
+
+    def note_failure(self, error: Exception) -> float:
+        """Count a failed attempt and return when the next one is due (monotonic clock)."""
+        self._counters.transient += 1
+        self._attempts += 1
+        delay = TRANSIENT.delay(self._attempts, random.random())
+        self.retry_at = time.monotonic() + delay
+        log.warning("no database connection, trying again in %.1f s: %s", delay, " ".join(str(error).split()))
+        return self.retry_at
+
+    def end(self) -> None:
+        """Mark the outage as over after a successful database operation."""
+        self._attempts = 0
 
 
 @dataclass(frozen=True, slots=True)

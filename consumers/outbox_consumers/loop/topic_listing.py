@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from datetime import timedelta
 from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException, TopicCollection
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.clients.kafka_refusals import failed_connection, missing_acl
 from outbox_consumers.errors import Failed, Unreachable
 from outbox_consumers.loop.kafka_settings import connection_settings
+from outbox_consumers.records.subscription import includes_topic
 
 FIRST_SECONDS: Final = 1.5  # a short first time-out, so that TLS and login errors are reported early
 _REJECTED: Final = (KafkaError._AUTHENTICATION, KafkaError._SSL)
 _SETTING: Final = "kafka={...}"
+RETENTION_SECONDS: Final = 10.0
+_CENTURY_MS: Final = 100 * 365 * 86_400_000
 
 
 class TopicListing:
@@ -114,3 +118,33 @@ def refused_client(error: Exception, where: str) -> OutboxError:
         return failed_connection(reason.name(), reason.str(), where, setting=_SETTING)
     cause = error if reason is None else reason.str()
     return Failed(f"Kafka's client rejects the configuration: {cause}", remedy=f"correct {_SETTING}")
+
+
+def retentions(kafka: Mapping[str, Any], topics: Sequence[str]) -> dict[str, timedelta | None]:
+    """Return how long each topic may hold a record, or None if forever (retention.ms=-1 or compaction only).
+
+    A name that begins with `^` is a pattern, as in a subscription. Raises Unreachable or Failed.
+    """
+    listing = TopicListing(kafka, RETENTION_SECONDS)
+    names = [name for name in sorted(listing.names(topics)) if includes_topic(topics, name)]
+    if not names:
+        raise Failed(f"no such topic: {', '.join(topics)}")
+    asked = [ConfigResource(ResourceType.TOPIC, name) for name in names]
+    found = {}
+    for resource, answer in listing.admin.describe_configs(asked, request_timeout=RETENTION_SECONDS).items():
+        try:
+            found[resource.name] = _retention(answer.result())
+        except KafkaException as error:
+            if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                raise missing_acl("DESCRIBE_CONFIGS", f"topic {resource.name}", listing.where) from None
+            raise listing.unreachable(error.args[0]) from None
+    return found
+
+
+def _retention(config: Mapping[str, Any]) -> timedelta | None:
+    # Kafka deletes a segment when its newest record has expired, which may be segment.ms after its oldest.
+    retention = int(config["retention.ms"].value)
+    kept = retention + int(config["segment.ms"].value)
+    if retention < 0 or kept > _CENTURY_MS or "delete" not in config["cleanup.policy"].value:
+        return None
+    return timedelta(milliseconds=kept)

@@ -11,8 +11,8 @@ import psycopg
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from outbox_connectors.errors import OutboxError
-from outbox_consumers.durable.counters import WorkCounters
-from outbox_consumers.durable.health import MonitoredWorker
+from outbox_consumers.durable.job_application import MonitoredWorker
+from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.durable.lease import LeaseRenewal
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.processes.latency import LatencyHistogram

@@ -14,10 +14,9 @@ import psycopg
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.job_application import JobApplication
-from outbox_consumers.durable.job_session import WorkerSession
 from outbox_consumers.durable.jobs import Job
 from outbox_consumers.durable.lease import Lease
-from outbox_consumers.durable.registered_worker import WorkerSettings
+from outbox_consumers.durable.registered_worker import WorkerSession, WorkerSettings
 from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import Database, Status, located

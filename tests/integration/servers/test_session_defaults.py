@@ -19,8 +19,8 @@ from fixtures.consumer import write_effect as write_bench_effect
 from fixtures.relay import Relayed
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import Event
-from outbox_consumers.durable.job_session import WorkerSession
 from outbox_consumers.durable.lease import _connect as lease_session
+from outbox_consumers.durable.registered_worker import WorkerSession
 from outbox_consumers.handlers.session import ConsumerSession, Database
 from outbox_pipeline import outbox
 from outbox_pipeline.operations import cutover

@@ -5,7 +5,7 @@ from __future__ import annotations
 from confluent_kafka import Message
 
 from outbox_consumers.failures.dead_letter import FailureHistory
-from outbox_consumers.loop.backlog import Backlog
+from outbox_consumers.loop.loop import Backlog
 
 
 def record(partition: int, offset: int) -> Message:

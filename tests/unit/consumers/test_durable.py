@@ -12,8 +12,8 @@ from uuid_utils.compat import uuid7
 
 from outbox_consumers import Event
 from outbox_consumers.durable import DurableInbox, Job
-from outbox_consumers.durable.in_progress import JobsInProgress, RunningJob
 from outbox_consumers.durable.jobs import LeasedJob, columns
+from outbox_consumers.durable.lease import JobsInProgress, RunningJob
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.inbox import job_tables, schema

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.definition_file import loading
-from outbox_consumers.durable.counters import WorkCounters
-from outbox_consumers.durable.health import MonitoredWorker
+from outbox_consumers.durable.job_application import MonitoredWorker
+from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_pipeline.relay.health import MonitoredRelay
