@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
 
+from psycopg.pq import TransactionStatus
+
 from outbox_connectors.definition import Definition
+from outbox_pipeline import sql as statements
+from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.servers import Connection, Say, postgres, time_limits
+from outbox_pipeline.errors import Failed, OutboxError
+from outbox_pipeline.servers import Connection, Say, gap_table, postgres, time_limits
+
+LOCK_SECONDS = 120.0
+POLL_SECONDS = 0.5
 
 
 def silent(line: str) -> None:
@@ -38,6 +47,16 @@ class Pipeline:
         return self.get_client()
 
     @property
+    def connector(self) -> str:
+        """The connector's name."""
+        return self.definition.connect.connector
+
+    @property
+    def slot(self) -> str:
+        """The slot's name."""
+        return self.definition.postgres.slot
+
+    @property
     def shards(self) -> tuple[Pipeline, ...]:
         """A handle for each shard, on the same connections."""
         return tuple(map(self.of, self.definition.shards))
@@ -45,6 +64,51 @@ class Pipeline:
     def of(self, definition: Definition) -> Pipeline:
         """Return a handle on the same connections for a shard, or for another number of shards."""
         return replace(self, definition=definition)
+
+    def positions(self, config: Mapping[str, str] | None) -> offsets.Positions:
+        """Read the slot and the stored offset of the connector that has `config`; None if it is absent."""
+        return offsets.read(
+            self.conn,
+            offsets.config_of(self.definition) if config is None else config,
+            lambda: None if config is None else self.client.offsets(self.connector),
+            diverged=gap_table.diverged_offsets(self.conn, self.definition),
+        )
+
+    @contextmanager
+    def locked(
+        self,
+        timeout_seconds: float = LOCK_SECONDS,
+        error: type[OutboxError] = Failed,
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> Iterator[None]:
+        """Hold the advisory lock that serializes changes to the pipeline. It ends with the session too.
+
+        Says who else holds it, and raises `error` after `timeout_seconds`.
+        """
+        conn, name = self.conn, self.definition.pipeline
+        key = {"key": f"outbox-pipeline {name}"}
+        deadline, announced = clock() + timeout_seconds, False
+        while not next(conn.execute(statements.get("try_pipeline_lock"), key))[0]:
+            holder = "another session"
+            for pid, user, program, address in conn.execute(statements.get("read_pipeline_lock_holder"), key):
+                holder = f"{user} ({program}, pid {pid}, {address or 'local'})"
+            if clock() >= deadline:
+                raise error(
+                    f"{holder} has been changing pipeline {name} for more than {timeout_seconds:.0f} s",
+                    remedy="wait for it, or end that session",
+                )
+            if not announced:
+                self.say(f"waiting: {holder} is changing pipeline {name}")
+                announced = True
+            sleep(POLL_SECONDS)
+        try:
+            yield
+        finally:
+            # After Ctrl-C a query may be unfinished; then closing the session releases the lock.
+            if conn.info.transaction_status is TransactionStatus.IDLE:
+                conn.execute(statements.get("release_pipeline_lock"), key)
 
 
 @contextmanager

@@ -25,6 +25,7 @@ from benchmarks.rounds import Log
 from benchmarks.servers import Servers
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import loads
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import postgres
@@ -144,7 +145,7 @@ def main() -> None:
     definition = loads(sys.stdin.read(), source="bench", environ=os.environ)
     began = time.perf_counter()
     with postgres.connect(definition.postgres.admin, application_name="bench") as conn:
-        result = audit.audit(conn, definition)
+        result = audit.audit(Pipeline(conn, definition))
     seconds = time.perf_counter() - began
     megabytes = peak_kilobytes() / 1024
     print(json.dumps({**result.document(), "seconds": seconds, "megabytes": megabytes}))

@@ -19,8 +19,8 @@ from benchmarks.servers import Servers
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import loading
 from outbox_pipeline import provision
-from outbox_pipeline.cli.provision import systems
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.handle import open_pipeline
 from outbox_pipeline.provision.destroy import destroy
 from outbox_pipeline.servers.offset_reader import OffsetReader
 
@@ -78,13 +78,13 @@ def applied(servers: Servers, shards: int, config: Mapping[str, int]) -> Iterato
     definition = _definition(servers, name, shards, config)
     with psycopg.connect(servers.dsn("postgres"), autocommit=True) as conn:
         conn.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
-    with systems(definition) as (admin, client), psycopg.connect(servers.dsn(name), autocommit=True) as conn:
-        provision.apply(admin, client, definition, say=lambda _: None)
-        pipeline = TemporaryPipeline(definition, conn, client, OffsetReader(definition.kafka, name))
+    with open_pipeline(definition) as admin, psycopg.connect(servers.dsn(name), autocommit=True) as conn:
+        provision.apply(admin)
+        pipeline = TemporaryPipeline(definition, conn, admin.client, OffsetReader(definition.kafka, name))
         pipeline.write(EVENTS_PER_TRANSACTION)
         pipeline.await_delivery()
         yield pipeline
-        destroy(admin, client, definition, data=True, say=lambda _: None)
+        destroy(admin, data=True)
 
 
 def _definition(servers: Servers, name: str, shards: int, config: Mapping[str, int]) -> Definition:

@@ -28,7 +28,7 @@ from outbox_connectors.definition_file.loading import load
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.record import partition_of
 from outbox_pipeline import outbox, provision
-from outbox_pipeline.cli.provision import systems
+from outbox_pipeline.handle import open_pipeline
 from support.served_watch import served_watch
 from support.waiting import until
 
@@ -56,8 +56,8 @@ def create_pipeline(folder: Path, name: str, server: Stack, first: Stack) -> Non
     file = folder / f"{name}.yaml"
     file.write_text(json.dumps(overlaid(document, sections)))
     definition = load(file, {})
-    with systems(definition) as (conn, client):
-        provision.apply(conn, client, definition, say=lambda _: None)
+    with open_pipeline(definition) as pipeline:
+        provision.apply(pipeline)
     with database.connect() as conn, conn.transaction():
         outbox.add(conn, aggregate_type="order", aggregate_id="1", event_type="Placed", payload={})
     with closing(Consumer({"bootstrap.servers": first.kafka, "group.id": f"{name}-readers"})) as reader:

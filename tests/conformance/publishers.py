@@ -19,6 +19,7 @@ from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import provision
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.servers import postgres
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS
@@ -140,7 +141,7 @@ def connected_pipeline(
     with conn, ConnectClient(found.connect) as client:
         made = ConnectedPipeline(found, conn, client, {found.heartbeat_topic})
         try:
-            provision.apply(conn, client, found, say=print)
+            provision.apply(Pipeline(conn, found, print, lambda: client))
             canary.send_and_wait(conn, found, timeout_seconds=PATIENCE_SECONDS)
             yield made
         finally:

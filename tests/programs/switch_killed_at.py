@@ -17,9 +17,10 @@ from unittest import mock
 from outbox_connectors.definition_file.loading import load
 from outbox_pipeline import provision
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.handle import open_pipeline
 from outbox_pipeline.operations import switch
 from outbox_pipeline.relay import worker
-from outbox_pipeline.servers import postgres, publisher
+from outbox_pipeline.servers import publisher
 from outbox_pipeline.servers.publisher import Publisher
 
 # A point is behind a call of the switch: what it is called on, its name, and which call of it.
@@ -73,11 +74,10 @@ def main() -> None:
     definition = load(path, os.environ)
     move = switch.to_relay if Publisher(to) is Publisher.RELAY else switch.to_cdc
     with (
-        postgres.as_admin(definition, "outboxctl switch") as conn,
-        ConnectClient(definition.connect) as client,
+        open_pipeline(definition, "outboxctl switch", print) as pipeline,
         interrupt(to, point, lambda: os.kill(os.getpid(), signal.SIGKILL)),
     ):
-        move(conn, client, definition, say=print)
+        move(pipeline)
 
 
 if __name__ == "__main__":

@@ -25,6 +25,7 @@ from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.definition_file.loading import loads
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.servers import heartbeats, shard_filter, topics
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -192,7 +193,7 @@ class CrashPipelines:
         """
         conn.execute("CREATE EXTENSION pg_walinspect")
         conn.execute("CREATE TABLE unpublished (n int)")
-        provision.apply_postgres(conn, definition)
+        provision.apply_postgres(Pipeline(conn, definition))
         definition = next(shard for shard in definition.shards if _gets_the_events(conn, shard))
         pipeline = ProvisionedPipeline(definition, conn)
         ticks_topic = TopicSpec(definition.heartbeat_topic, 1, 1, {})

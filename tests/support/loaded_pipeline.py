@@ -17,7 +17,7 @@ import psycopg
 from fixtures.provision import PROGRAM, Pipeline
 from fixtures.stack import Database
 from outbox_connectors.definition import TableName
-from outbox_pipeline import outbox
+from outbox_pipeline import handle, outbox
 from outbox_pipeline.operations import audit
 from support.run_length import sized
 from support.secret_files import from_file
@@ -112,7 +112,9 @@ def check(site: LoadedPipeline, *, may_repeat: bool) -> None:
     until(applied, "every event is applied", pause_seconds=sized(0.5, 5.0))
     with site.pipeline.site.admin() as conn, site.database.connect() as far:
         inbox = audit.InboxTable(far, TableName("public", "inbox"))
-        books = audit.audit(conn, site.definition, inbox=inbox, settle_seconds=PATIENCE_SECONDS)
+        books = audit.audit(
+            handle.Pipeline(conn, site.definition), inbox=inbox, settle_seconds=PATIENCE_SECONDS
+        )
     effects = site.effects()
     order: dict[str, list[int]] = defaultdict(list)
     for _, key, n in effects:

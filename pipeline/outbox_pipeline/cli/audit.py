@@ -87,15 +87,13 @@ def audit_(
         raise invocation.needs_kafka("--topic", "name the consumer's event types with --type")
     begin = None if since is None else moment(since)
     with ExitStack() as opened:
-        conn = opened.enter_context(postgres.as_admin(definition, "outboxctl audit"))
+        pipeline = opened.enter_context(invocation.pipeline())
         inbox = None if consumer is None else _open_inbox(consumer, opened)
         if definition.rabbitmq is None:
-            report = audit.audit(
-                conn, definition, since=begin, inbox=inbox, settle_seconds=settle, say=output.progress
-            )
+            report = audit.audit(pipeline, since=begin, inbox=inbox, settle_seconds=settle)
         else:
             report = audit_confirms(
-                conn, definition, since=begin, inbox=inbox, types=of_inbox["types"], settle_seconds=settle
+                pipeline, since=begin, inbox=inbox, types=of_inbox["types"], settle_seconds=settle
             )
     if invocation.json:
         output.json_document(report.document())
@@ -182,10 +180,9 @@ def prune_(invocation: Invocation, dry_run: bool) -> int:
     The command is refused (exit code 7) if none of the old rows can be proven delivered. It is also
     refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
     """
-    definition = invocation.definition()
-    with postgres.as_admin(definition, "outboxctl prune") as conn:
-        now = prune.read_clock(conn)
-        done = prune.prune(conn, definition, now, dry_run=dry_run, say=output.progress)
+    with invocation.pipeline() as pipeline:
+        now = prune.read_clock(pipeline.conn)
+        done = prune.prune(pipeline, now, dry_run=dry_run)
     if invocation.json:
         output.json_document({**done.document(), "dry_run": dry_run})
         return ExitCode.OK

@@ -42,8 +42,8 @@ def doctor(invocation: Invocation, everything: bool) -> int:
     """
     definition = invocation.definition()
     if definition.ownership.has_outbox:
-        with systems(definition) as (conn, client):
-            report = examination.examine(conn, client, definition)
+        with systems(definition) as pipeline:
+            report = examination.examine(pipeline)
     else:
         report = examination.examine_without_outbox(definition)
     if invocation.json:
@@ -127,8 +127,8 @@ def upgrade_check(invocation: Invocation, target: int) -> int:
     warnings, 5 when not ready, 7 when the steps would not work for this pipeline.
     """
     definition = invocation.definition()
-    with systems(definition) as (conn, client):
-        report = upgrade.check(conn, client, definition, target)
+    with systems(definition) as pipeline:
+        report = upgrade.check(pipeline, target)
     address = CommandTarget.of(definition).address
     findings = tuple(replace(one, next_step=address(one.next_step)) for one in report.findings)
     report = replace(report, findings=findings)

@@ -8,9 +8,8 @@ from outbox_connectors.definition import MAX_SHARDS
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import moment
-from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations import reshard, switch, take_over
-from outbox_pipeline.servers import postgres, slots
+from outbox_pipeline.servers import slots
 
 delivered_until_option = click.option(
     "--delivered-until",
@@ -58,13 +57,10 @@ def switch_(
             raise UsageError("--published requires --to relay, and excludes --delivered-until")
         return _from_poller(invocation, published, dry_run)
     definition = invocation.definition()
-    with (
-        postgres.as_admin(definition, "outboxctl switch") as conn,
-        ConnectClient(definition.connect) as client,
-    ):
+    with invocation.pipeline() as pipeline:
         if dry_run:
-            (switch.check_to_relay if publisher == "relay" else switch.check_to_cdc)(conn, client, definition)
-            slot = slots.find_any(conn, definition)
+            (switch.check_to_relay if publisher == "relay" else switch.check_to_cdc)(pipeline)
+            slot = slots.find_any(pipeline.conn, definition)
             live = "the connector's" if slot is not None else "the relay's"
             plan = {
                 "relay": "move published rows to the history table, stop the connector, drop its slot",
@@ -78,11 +74,9 @@ def switch_(
                 output.line(f"publisher now: {'connector' if slot is not None else 'relay'}; steps: {plan}")
             return ExitCode.OK
         if publisher == "relay":
-            done = switch.to_relay(
-                conn, client, definition, say=output.progress, delivered_until=delivered_until
-            )
+            done = switch.to_relay(pipeline, delivered_until=delivered_until)
         else:
-            done = switch.to_cdc(conn, client, definition, say=output.progress)
+            done = switch.to_cdc(pipeline)
     if invocation.json:
         output.json_document({"publisher": done.publisher, "rows": done.rows})
     elif publisher == "relay":
@@ -94,11 +88,8 @@ def switch_(
 
 def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> int:
     definition = invocation.definition()
-    with postgres.as_admin(definition, "outboxctl switch") as conn:
-        if dry_run:
-            found = take_over.plan(conn, definition, condition)
-        else:
-            found = take_over.take_over(conn, definition, condition, say=output.progress)
+    with invocation.pipeline() as pipeline:
+        found = (take_over.plan if dry_run else take_over.take_over)(pipeline, condition)
     if found and found.inverted:
         output.warning(
             "the newest row counts as published, but older ones do not and will be sent: check that the "
@@ -142,18 +133,14 @@ def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bo
     """
     definition, waited = invocation.definition(), None
     begin = None if since is None else moment(since)
-    with (
-        postgres.as_admin(definition, "outboxctl reshard") as conn,
-        ConnectClient(definition.connect) as client,
-        reshard.locked(conn, definition, output.progress),
-    ):
-        planned = reshard.plan(conn, client, definition, shards)
+    with invocation.pipeline() as pipeline, reshard.locked(pipeline):
+        planned = reshard.plan(pipeline, shards)
         show = output.line if dry_run and not invocation.json else output.progress
         for number, step in enumerate(planned.steps(), 1):
             show(f"{number}. {step}")
         show(planned.writers_wait)
         if not dry_run:
-            waited = reshard.reshard(conn, client, planned, since=begin, say=output.progress)
+            waited = reshard.reshard(pipeline, planned, since=begin)
     if invocation.json:
         output.json_document({**planned.document(), "dry_run": dry_run, "writers_waited_seconds": waited})
     elif not dry_run:

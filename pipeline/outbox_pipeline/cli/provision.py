@@ -8,7 +8,6 @@ from typing import Any
 
 import click
 import psycopg
-from psycopg.rows import TupleRow
 
 from outbox_connectors.connector import strimzi
 from outbox_connectors.connector.profile import Reason, Version, reasons
@@ -21,6 +20,7 @@ from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.provision import delivery_check, event_topics
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
@@ -39,10 +39,8 @@ _add_partitions = click.option(
 
 
 @contextmanager
-def systems(
-    definition: Definition, *, only_look: bool = False
-) -> Iterator[tuple[psycopg.Connection[TupleRow], ConnectClient]]:
-    """Yield an admin connection to PostgreSQL and a Kafka Connect client.
+def systems(definition: Definition, *, only_look: bool = False) -> Iterator[Pipeline]:
+    """Open the pipeline with the short time limits of `plan`.
 
     Raises Refused if a query on the outbox's tables could execute code that an untrusted role
     controls, such as a trigger. A command that reads only the system catalogs can skip this check
@@ -52,13 +50,8 @@ def systems(
     """
     database = definition.postgres.database
     try:
-        with (
-            postgres.as_admin(definition, APPLICATION_NAME, only_look=only_look) as conn,
-            ConnectClient(
-                definition.connect, timeout=time_limits.PLAN_ANSWER, patience=time_limits.PLAN_REBALANCE
-            ) as client,
-        ):
-            yield conn, client
+        with open_pipeline(definition, say=output.progress, only_look=only_look, impatient=True) as pipeline:
+            yield pipeline
     except psycopg.OperationalError as error:
         problem = error.diag.message_primary or str(error)
         raise Unreachable(
@@ -99,10 +92,10 @@ def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: b
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
     if definition.rabbitmq is not None:
-        with systems(definition) as (conn, _):
-            return _set_up_relay(conn, definition, dry_run=True)
-    with systems(definition, only_look=True) as (conn, client):
-        return provision.plan(conn, client, definition, add_partitions=add_partitions)
+        with systems(definition) as pipeline:
+            return _set_up_relay(pipeline, dry_run=True)
+    with systems(definition, only_look=True) as pipeline:
+        return provision.plan(pipeline, add_partitions=add_partitions)
 
 
 def _plan_of_several(invocation: Invocation, add_partitions: bool) -> int:
@@ -141,28 +134,29 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     For a RabbitMQ pipeline, the command creates the outbox, the relay's tables and the exchange.
     """
     definition = invocation.definition()
-    with systems(definition) as (conn, client):
+    with systems(definition) as pipeline:
         if definition.rabbitmq is not None:
-            return _print_relay_set_up(invocation, _set_up_relay(conn, definition, dry_run=dry_run), dry_run)
+            return _print_relay_set_up(invocation, _set_up_relay(pipeline, dry_run=dry_run), dry_run)
         if dry_run:
-            found = provision.plan(conn, client, definition, add_partitions=add_partitions)
+            found = provision.plan(pipeline, add_partitions=add_partitions)
             if not invocation.json:
                 _print_plan(found)
-            provision.check(conn, client, definition, add_partitions=add_partitions)
+            provision.check(pipeline, add_partitions=add_partitions)
             if invocation.json:
                 output.json_document(found.document())
             return found.exit_code
-        done = provision.apply(conn, client, definition, say=output.progress, add_partitions=add_partitions)
+        done = provision.apply(pipeline, add_partitions=add_partitions)
         if awaits_operator(definition, done):
             return _print_left_to_operator(invocation, done)
-        delivery = None if no_wait else _check_delivery(conn, client, definition, done)
+        delivery = None if no_wait else _check_delivery(pipeline, done)
     _print_applied(invocation, done, delivery)
     return ExitCode.OK
 
 
-def _set_up_relay(conn: psycopg.Connection[TupleRow], definition: Definition, *, dry_run: bool) -> Plan:
+def _set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
     from outbox_pipeline.relay import relay_objects  # imports the whole relay
 
+    conn, definition = pipeline.conn, pipeline.definition
     options = relay_objects.current_options(conn, definition)
     if dry_run:
         return relay_objects.plan(conn, definition, options)
@@ -188,14 +182,12 @@ def _print_left_to_operator(invocation: Invocation, done: Plan) -> int:
     return ExitCode.DIFFERENT
 
 
-def _check_delivery(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, done: Plan
-) -> delivery_check.DeliveryCheck:
+def _check_delivery(pipeline: Pipeline, done: Plan) -> delivery_check.DeliveryCheck:
     # If nothing was changed, the task has been running all the time.
     touched = any(found.state is not State.PRESENT for found in done.objects)
     steady = delivery_check.STEADY_SECONDS if touched else 0.0
     output.progress(f"waiting until the task runs{f' {steady:.0f} s without a break' if touched else ''}")
-    return delivery_check.check_delivery(conn, client, definition, steady_seconds=steady)
+    return delivery_check.check_delivery(pipeline, steady_seconds=steady)
 
 
 def _print_applied(invocation: Invocation, done: Plan, delivery: delivery_check.DeliveryCheck | None) -> None:
@@ -256,11 +248,11 @@ def destroy(invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: 
     Events that the connector has not delivered yet stay in the table, but no connector will send them.
     """
     definition = invocation.definition()
-    with systems(definition) as (conn, client):
-        removals = destruction.plan(conn, client, definition, data=data, skip=skip)
+    with systems(definition) as pipeline:
+        removals = destruction.plan(pipeline, data=data, skip=skip)
         if dry_run or not invocation.json:
             _print_removals(invocation, removals, done=False)
-        destruction.check(conn, definition, removals)
+        destruction.check(pipeline, removals)
         if dry_run or not any(removal.removes for removal in removals):
             if invocation.json and not dry_run:
                 _print_removals(invocation, removals, done=True)
@@ -268,7 +260,7 @@ def destroy(invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: 
         if not yes and not invocation.agrees("Remove them?", "destroy"):
             output.progress("nothing was removed")
             return ExitCode.OK
-        done = destruction.destroy(conn, client, definition, data=data, say=output.progress, skip=skip)
+        done = destruction.destroy(pipeline, data=data, skip=skip)
     if invocation.json:
         _print_removals(invocation, done, done=True)
     return ExitCode.OK

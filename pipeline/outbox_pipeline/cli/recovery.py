@@ -12,10 +12,9 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import show, show_ids
 from outbox_pipeline.cli.cutover import delivered_until_option
 from outbox_pipeline.cli.options import FiniteRange, moment
-from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations import recover, replay, write_off
 from outbox_pipeline.operations.audit_report import MAX_LISTED
-from outbox_pipeline.servers import expired_records, outbox_shape, postgres
+from outbox_pipeline.servers import expired_records, outbox_shape
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 
 
@@ -53,16 +52,12 @@ def recover_(
     refuses becomes a dead letter. Ends with an audit, and with its exit code. If the command is
     interrupted, run it again.
     """
-    definition = invocation.definition()
     begin = None if since is None else moment(since)
-    with (
-        postgres.as_admin(definition, "outboxctl recover") as conn,
-        ConnectClient(definition.connect) as client,
-    ):
-        found = recover.plan(conn, client, definition)
+    with invocation.pipeline() as pipeline:
+        found = recover.plan(pipeline)
         _show(found)
         if dry_run:
-            rows = recover.preview(conn, definition, found, since=begin, after=delivered_until)
+            rows = recover.preview(pipeline, found, since=begin, after=delivered_until)
             if invocation.json:
                 listed = [str(one) for one in rows[:MAX_LISTED]]
                 counts = {"missing": listed, "missing_count": len(rows)}
@@ -72,14 +67,11 @@ def recover_(
                 show_ids("missing", [str(one) for one in rows[:MAX_LISTED]], len(rows))
             return ExitCode.OK
         done = recover.recover(
-            conn,
-            client,
-            definition,
+            pipeline,
             since=begin,
             delivered_until=delivered_until,
             rate=rate,
             settle_seconds=settle,
-            say=output.progress,
         )
     report = done.report
     if invocation.json:
@@ -115,10 +107,13 @@ def write_off_(
     Writes off every event that is missing or unknown, and every gap. They are no longer reported, outboxctl
     recover does not publish them, and outboxctl prune removes their rows when they are old enough.
     """
-    definition = invocation.definition()
-    with postgres.as_admin(definition, "outboxctl write-off") as conn:
+    with invocation.pipeline() as pipeline:
         done = write_off.write_off(
-            conn, definition, reason, ids=ids, only_unknown=only_unknown, dry_run=dry_run, say=output.progress
+            pipeline,
+            reason,
+            ids=ids,
+            only_unknown=only_unknown,
+            dry_run=dry_run,
         )
     if invocation.json:
         output.json_document({**done.document(), "dry_run": dry_run})
@@ -179,15 +174,14 @@ def replay_(
     if for_group and any(conditions[name] for name in ("ids", "ids_from", "aggregate")):
         raise UsageError("--for-group cannot select single events", remedy="run what status prints")
     definition = invocation.definition()
-    with postgres.as_admin(definition, "outboxctl replay") as conn:
+    with invocation.pipeline() as pipeline:
+        conn = pipeline.conn
         selection = _selection(outbox_shape.read(conn, definition.outbox), **conditions)
         expired = replay.expired_in(conn, definition, for_group, selection) if for_group else {}
         selection = replace(selection, everything=bool(expired))
         if for_group and not expired:
             output.warning(f"no expired records of group {for_group} are known for this selection")
-        count = replay.replay(
-            conn, definition, selection, reason, rate=rate, dry_run=dry_run, say=output.progress
-        )
+        count = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run)
         gone = max(0, replay.fewest_events(conn, definition, expired.values()) - count) if expired else 0
         if not dry_run and (accept_loss or not gone):
             expired_records.clear(conn, definition, expired)

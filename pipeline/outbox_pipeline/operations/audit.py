@@ -18,6 +18,7 @@ from psycopg import sql
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.shared.clients.record_headers import read_headers
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, in_tables
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
 from outbox_pipeline.operations.in_inbox import ExpectedEvents, InboxIds, expected_events
@@ -26,7 +27,7 @@ from outbox_pipeline.provision import preflight
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, compare
 from outbox_pipeline.relay import dead_letters, relay_objects
-from outbox_pipeline.servers import Connection, Say, gap_table, outbox_shape, publisher
+from outbox_pipeline.servers import Connection, gap_table, outbox_shape, publisher
 from outbox_pipeline.servers.gaps import EVENTS_MISSING, Gap
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
@@ -50,14 +51,12 @@ class InboxTable:
 
 
 def audit(
-    conn: Connection,
-    definition: Definition,
+    pipeline: Pipeline,
     *,
     since: datetime | None = None,
     after: int | None = None,
     inbox: InboxTable | None = None,
     settle_seconds: float = 10.0,
-    say: Say = lambda _: None,
     by: str = "audit",
 ) -> AuditReport:
     """Compare the events that occurred from `since` on, and lie `after` a position, and return a report.
@@ -65,6 +64,7 @@ def audit(
     Waits up to `settle_seconds` for rows in flight. Where the role may write, what is missing is remembered,
     and a complete audit that finds everything closes the gaps with the reason `by`. Raises Unreachable.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl audit", "id")
     if since is not None:
@@ -75,7 +75,7 @@ def audit(
         expected = opened.enter_context(expected_events(inbox.inbox_ids)) if inbox else None
         records = _Records.of(conn, definition, shape, expected, opened.enter_context(temporary_spool()))
         if not publisher.outbox_is_empty(conn, definition):
-            say("comparing the rows with the topics")
+            pipeline.say("comparing the rows with the topics")
         with compare(
             definition,
             since=since,
@@ -91,7 +91,7 @@ def audit(
         if inbox and expected:
             _await_applied(conn, shape, report, inbox, expected, settle_seconds)
     with suppress(*_MAY_NOT_WRITE):
-        rowless = _remember(conn, definition, report, say)
+        rowless = _remember(pipeline, report)
         if rowless and since is None and after is None:
             report.missing += rowless
             report.reasons += (f"{rowless:,} missing events have no row any more: see outboxctl write-off",)
@@ -127,17 +127,18 @@ def _report(found: Comparison) -> AuditReport:
     )
 
 
-def _remember(conn: Connection, definition: Definition, report: AuditReport, say: Say) -> int:
+def _remember(pipeline: Pipeline, report: AuditReport) -> int:
     """Bring the checkpoint to what the audit found, and count its missing events without a row.
 
     What the checkpoint cannot hold becomes a gap.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     lost = report.missing - report.in_flight
     with Reconciler(definition, lock_holder=conn.info.backend_pid) as reconciler:
         if not (lost or reconciler.standing().missing):
             return 0
         standing = delivery.catch_up(
-            reconciler, delivery.STEP_SECONDS, say, delivery.ticker(conn, definition)
+            reconciler, delivery.STEP_SECONDS, pipeline.say, delivery.ticker(conn, definition)
         )
         usable = reconciler.stored_checkpoint() is not None
         with_row = sum(map(len, reconciler.rows(Outcome.MISSING))) if usable else standing.missing

@@ -11,8 +11,8 @@ import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
-from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Failed, UsageError
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import in_tables
 from outbox_pipeline.operations.audit import POLL_SECONDS, InboxTable, count_applied, id_texts
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
@@ -20,7 +20,7 @@ from outbox_pipeline.operations.spool import Spool, temporary_spool
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import Connection, outbox_shape
+from outbox_pipeline.servers import outbox_shape
 
 _LIMITS = (
     "the audit does not read RabbitMQ's queues: an event counts as delivered once RabbitMQ has confirmed "
@@ -30,8 +30,7 @@ _ARCHIVE = "run outboxctl relay --init --archive, then the relay with --mode arc
 
 
 def audit_confirms(
-    conn: Connection,
-    definition: Definition,
+    pipeline: Pipeline,
     *,
     since: datetime | None,
     inbox: InboxTable | None,
@@ -46,6 +45,7 @@ def audit_confirms(
     Raises Failed if the relay is not set up. Raises UsageError if `inbox` is given but the relay has no
     history table, which is where the confirmed events are read from.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
     live = relay_objects.read(conn, names)
     if not live.dead_letter:

@@ -12,22 +12,20 @@ from contextlib import suppress
 import psycopg
 from psycopg import sql
 
-from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
-from outbox_pipeline.servers import Connection, Say, outbox_shape, postgres
+from outbox_pipeline.servers import Connection, outbox_shape, postgres
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 
 def establish(
-    conn: Connection,
-    definition: Definition,
+    pipeline: Pipeline,
     note: Callable[[int], None] = lambda _: None,
     *,
     check: Callable[[], None] | None = None,
-    say: Say = lambda _: None,
 ) -> int:
     """Make the connector skip all existing outbox rows, and return the last `position` given out.
 
@@ -43,6 +41,7 @@ def establish(
     Raises TableBusy if an outbox transaction stays open, Refused if a slot is in use, and
     Unreachable if PostgreSQL does not respond.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("the cutover", "position")
     highest = _highest(conn, shape)
@@ -52,7 +51,7 @@ def establish(
             conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
 
     def fix(other: Connection) -> tuple[int, str]:
-        block_writers(conn, definition)
+        block_writers(pipeline)
         # The sequence spares the writers a scan of the table. It is not used if it was set back.
         until = _last_assigned(conn, shape)
         if until == 0 or until < highest:
@@ -68,7 +67,7 @@ def establish(
     try:
         with postgres.as_admin(definition, "outboxctl fence") as other:
             table = tables.identifier(definition.outbox.table)
-            until, end = table_locks.run(conn, [table], lambda: fix(other), say=say)
+            until, end = table_locks.run(conn, [table], lambda: fix(other), say=pipeline.say)
         if check is not None:
             check()
             advance(end)
@@ -95,10 +94,10 @@ def _last_assigned(conn: Connection, shape: OutboxShape) -> int:
     return 0
 
 
-def block_writers(conn: Connection, definition: Definition) -> None:
+def block_writers(pipeline: Pipeline) -> None:
     """Wait for open outbox transactions to finish, then block writers for the rest of this transaction.
 
     Call it inside `table_locks.run`.
     """
-    table = tables.identifier(definition.outbox.table)
-    conn.execute(sql.SQL(statements.get("cutover_lock_outbox")).format(table=table))
+    table = tables.identifier(pipeline.definition.outbox.table)
+    pipeline.conn.execute(sql.SQL(statements.get("cutover_lock_outbox")).format(table=table))

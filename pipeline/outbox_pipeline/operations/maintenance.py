@@ -9,6 +9,7 @@ import psycopg
 
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.pipeline import execute_sql
@@ -49,7 +50,7 @@ def maintain(definition: Definition, say: Say) -> MaintenanceResult:
         except Refused as error:
             raise _refused(conn, definition, error.problem) from error
         try:
-            return _maintain(conn, definition, say)
+            return _maintain(Pipeline(conn, definition, say))
         except psycopg.errors.InsufficientPrivilege as error:
             problem = error.diag.message_primary or "permission denied"
             raise _refused(conn, definition, problem) from error
@@ -64,10 +65,10 @@ def _refused(conn: Connection, definition: Definition, problem: str) -> Refused:
     )
 
 
-def _maintain(conn: Connection, definition: Definition, say: Say) -> MaintenanceResult:
-    now = prune.read_clock(conn)
-    created = create_partitions(conn, definition, now)
-    done = prune.prune(conn, definition, now, say=say)
+def _maintain(pipeline: Pipeline) -> MaintenanceResult:
+    now = prune.read_clock(pipeline.conn)
+    created = create_partitions(pipeline.conn, pipeline.definition, now)
+    done = prune.prune(pipeline, now)
     return MaintenanceResult(created, tuple(done.partitions), done.rows)
 
 
@@ -98,5 +99,5 @@ def create_partitions(conn: Connection, definition: Definition, now: datetime) -
     ]
     if wanted:
         only = replace(planned, sql=tuple(statement for _, statement in wanted))
-        execute_sql(conn, definition, lambda _: None, only)
+        execute_sql(Pipeline(conn, definition), only)
     return tuple(change.subject for change, _ in wanted if change.kind is ChangeKind.MISSING_PARTITION)

@@ -11,10 +11,11 @@ from datetime import datetime
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, replay, switch
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, compaction, compare
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import Connection, Say, publisher, time_limits, topics
+from outbox_pipeline.servers import Say, publisher, time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.relay_names import relay_names
@@ -24,8 +25,7 @@ POLL_SECONDS = 0.1
 
 
 def find(
-    conn: Connection,
-    definition: Definition,
+    pipeline: Pipeline,
     *,
     since: datetime | None = None,
     after: int | None = None,
@@ -37,6 +37,7 @@ def find(
     With `wait`, the publisher is running, and has so many seconds to confirm its rows. Without, the caller
     has stopped it, and every row that is not on Kafka now is missing. Raises Unreachable.
     """
+    definition = pipeline.definition
     with compare(
         definition,
         since=since,
@@ -44,35 +45,34 @@ def find(
         shard=definition.shard,
         final=wait is None,
         wait=wait or 0.0,
-        tick=None if wait is None else delivery.ticker(conn, definition),
-        lock_holder=conn.info.backend_pid,
+        tick=None if wait is None else delivery.ticker(pipeline.conn, definition),
+        lock_holder=pipeline.conn.info.backend_pid,
     ) as found:
         rows = (row for some in found.rows(Outcome.MISSING) for row in some)
         return [row for row in rows if until is None or (row.position or 0) <= until]
 
 
 @contextmanager
-def not_overtaken(
-    conn: Connection, client: ConnectClient, definition: Definition, rows: list[OutboxRow], say: Say
-) -> Iterator[list[OutboxRow]]:
+def not_overtaken(pipeline: Pipeline, rows: list[OutboxRow]) -> Iterator[list[OutboxRow]]:
     """Yield those of `rows` that may be published beside a running publisher.
 
     In a compacted topic, a row that follows a newer record of its key would take the key back. If such a
     topic is among them, the publisher is paused until the block ends, and the rows are compared once more.
     """
+    definition = pipeline.definition
     if not (rows and compaction.compacted_topics(definition, rows)):
         yield rows
         return
-    say("pausing the publisher: rows of a compacted topic must not follow newer ones")
+    pipeline.say("pausing the publisher: rows of a compacted topic must not follow newer ones")
     with ExitStack() as paused:
-        if publisher.read_current(conn, definition) is Publisher.RELAY:
-            paused.enter_context(switch.workers_kept_out(conn, relay_names(definition)))
+        if publisher.read_current(pipeline.conn, definition) is Publisher.RELAY:
+            paused.enter_context(switch.workers_kept_out(pipeline.conn, relay_names(definition)))
         else:
             for shard in definition.shards:
-                paused.callback(client.resume, shard.connect.connector)
-                _pause(client, shard.connect.connector)
+                paused.callback(pipeline.client.resume, shard.connect.connector)
+                _pause(pipeline.client, shard.connect.connector)
         wanted = {row.id for row in rows}
-        again = find(conn, definition, after=min(row.position or 0 for row in rows) - 1)
+        again = find(pipeline, after=min(row.position or 0 for row in rows) - 1)
         yield [row for row in again if row.id in wanted]
 
 
@@ -86,22 +86,16 @@ def _pause(client: ConnectClient, name: str) -> None:
 
 
 def publish(
-    conn: Connection,
-    definition: Definition,
-    cause: str,
-    rows: list[OutboxRow],
-    *,
-    rate: float = RATE,
-    say: Say,
-    dead: dict[str, str] | None,
+    pipeline: Pipeline, cause: str, rows: list[OutboxRow], *, rate: float = RATE, dead: dict[str, str] | None
 ) -> int:
     """Publish rows in order, record `cause` in the replay log, and return how many were published.
 
     A row that can never be published is moved to the dead letters, and its id and the reason are added to
     `dead`. Without `dead`, it raises Failed.
     """
+    definition, say = pipeline.definition, pipeline.say
     say(definition.about(f"{len(rows):,} rows are not in any topic"))
-    if rows and (held := {row.id for row in compaction.possibly_superseded(conn, definition, rows)}):
+    if rows and (held := {row.id for row in compaction.possibly_superseded(pipeline.conn, definition, rows)}):
         say(
             f"warning: {len(held):,} of them are not published: their compacted topic has a record of the "
             "key that may be newer; decide with outboxctl replay or outboxctl write-off"
@@ -113,14 +107,14 @@ def publish(
         _create_topics(definition, rows, say)
 
     def set_aside(event_id: str, why: str) -> None:
-        dead_letters.add(conn, definition, event_id, why)
+        dead_letters.add(pipeline.conn, definition, event_id, why)
         say(f"dead letter {event_id}: {why}")
         if dead is not None:
             dead[event_id] = why
 
     selection, aside = replay.Selection([row.id for row in rows]), None if dead is None else set_aside
     reason = f"recover: {cause}"
-    return replay.replay(conn, definition, selection, reason, rate=rate, say=say, undeliverable=aside)
+    return replay.replay(pipeline, selection, reason, rate=rate, undeliverable=aside)
 
 
 def _create_topics(definition: Definition, rows: list[OutboxRow], say: Say) -> None:
@@ -134,6 +128,6 @@ def _create_topics(definition: Definition, rows: list[OutboxRow], say: Say) -> N
         say(f"topic {name}: created")
 
 
-def publish_all(conn: Connection, shard: Definition, cause: str, *, since: datetime | None, say: Say) -> int:
+def publish_all(shard: Pipeline, cause: str, *, since: datetime | None) -> int:
     """Publish the missing rows of a shard whose connector is stopped, and return their number."""
-    return publish(conn, shard, cause, find(conn, shard, since=since), say=say, dead={})
+    return publish(shard, cause, find(shard, since=since), dead={})

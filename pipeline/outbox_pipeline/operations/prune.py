@@ -21,6 +21,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
 from outbox_pipeline.provision import dedup_table, preflight, tables
 from outbox_pipeline.reconciliation import Reconciler, compare
@@ -77,14 +78,7 @@ def read_clock(conn: Connection) -> datetime:
     return now.astimezone(UTC)
 
 
-def prune(
-    conn: Connection,
-    definition: Definition,
-    now: datetime,
-    *,
-    dry_run: bool = False,
-    say: Say = lambda _: None,
-) -> PruneResult:
+def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneResult:
     """Remove delivered rows that are older than the retention period `outbox.keep`.
 
     The relay's history is pruned too. While the relay is the publisher, the outbox itself is left alone.
@@ -98,12 +92,13 @@ def prune(
     - A foreign key refers to the outbox.
     - None of the old rows is known to be delivered.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     if not dry_run:
-        dedup_table.prune(conn, definition.outbox, now, say)
+        dedup_table.prune(conn, definition.outbox, now, pipeline.say)
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
     before = now - definition.outbox.keep
-    run = _Run(conn, definition, relay_names(definition), shape, before, dry_run, say, PruneResult())
+    run = _Run(conn, definition, relay_names(definition), shape, before, dry_run, pipeline.say, PruneResult())
     live = relay_objects.read(conn, run.names)
     current = publisher.read_current(conn, definition)
     relayed = bool(definition.rabbitmq) or current is Publisher.RELAY or (current is None and live.settings)

@@ -29,19 +29,18 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import provision
-from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import (
     offsets,
     restart_guard,
     wire_guard,
 )
 from outbox_pipeline.connect.answers import SourceOffset
-from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.operations import audit, connector_start, cutover, missing_rows, slot_contents
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.operations import audit, connector_start, cutover, missing_rows, slot_contents, switch
 from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.provision import missing_events, pipeline_lock, preflight, tables
+from outbox_pipeline.operations.connector_start import detach
+from outbox_pipeline.provision import missing_events, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import Outcome, compare
 from outbox_pipeline.relay import relay_objects
@@ -138,20 +137,21 @@ class RecoveryResult:
         }
 
 
-def plan(conn: Connection, client: ConnectClient, definition: Definition) -> RecoveryPlan:
+def plan(pipeline: Pipeline) -> RecoveryPlan:
     """Diagnose every shard and return the recovery plan for the pipeline. Changes nothing.
 
     Raises Refused if a relay keeps no published rows, another client is reading the slot, the record
     format differs from the definition's, or a prerequisite is missing. Raises Unreachable if a server does
     not respond.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     if publisher.read_current(conn, definition) is Publisher.RELAY:
         return _with_missing_events(conn, definition, _relay_plan(conn, definition))
     shard_layout.refuse_other(conn, definition)
-    check_no_switch(conn, definition)
-    wire_guard.refuse_other_form(definition, client)
-    plans = [diagnose(conn, client, shard) for shard in definition.shards]
-    _preflight(conn, client, definition, broken=any(one.broken for one in plans))
+    switch.refuse_unfinished(pipeline)
+    wire_guard.refuse_other_form(definition, pipeline.client)
+    plans = [diagnose(shard) for shard in pipeline.shards]
+    _preflight(pipeline, broken=any(one.broken for one in plans))
     plans.sort(key=lambda one: not one.broken)
     alike = [one for one in plans if one.broken == plans[0].broken]
     whole = replace(
@@ -179,20 +179,15 @@ def _with_missing_events(conn: Connection, definition: Definition, found: Recove
     return replace(found, code=EVENTS_MISSING, cause=cause) if cause else found
 
 
-def diagnose(conn: Connection, client: ConnectClient, definition: Definition) -> RecoveryPlan:
+def diagnose(pipeline: Pipeline) -> RecoveryPlan:
     """Examine one replication slot and its connector, and return a plan to repair them.
 
     Raises Refused if they have a problem that `outboxctl recover` cannot fix.
     """
+    conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     name = definition.connect.connector
     config = client.config(name)
-    known = config or offsets.config_of(definition)
-    positions = offsets.read(
-        conn,
-        known,
-        lambda: client.offsets(name) if config is not None else None,
-        diverged=gap_table.diverged_offsets(conn, definition),
-    )
+    positions = pipeline.positions(config)
     worst = offsets.verdicts(positions)[0]
     broken = worst.severity is Severity.CRITICAL
     if broken and worst.code not in RECOVERABLE:
@@ -200,7 +195,7 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
     status = client.status(name) if config is not None else None
     stopped, reason = None, ""
     if not broken and status is not None and status.failed:
-        reason = slot_contents.why_rows_are_missing(conn, client, definition)
+        reason = slot_contents.why_rows_are_missing(pipeline)
         stopped = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
     if not (broken or stopped) and restart_guard.drops_slot(config):
         stopped = Finding("slot-drop-on-stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
@@ -208,7 +203,7 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
     if not broken and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
         worst, broken = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause), True
     if stopped is not None:
-        reason = reason or slot_contents.why_table_is_not_enough(conn, client, definition)
+        reason = reason or slot_contents.why_table_is_not_enough(pipeline)
         _refuse_to_skip_slot(definition, stopped.cause, reason)
         worst, broken = stopped, True
     if broken:
@@ -249,8 +244,9 @@ def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> b
     return not definition.ownership.our_connector or restart_guard.drops_slot(config) or no_canary
 
 
-def _preflight(conn: Connection, client: ConnectClient, definition: Definition, *, broken: bool) -> None:
+def _preflight(pipeline: Pipeline, *, broken: bool) -> None:
     """Check the prerequisites of a recovery before anything is changed. Raises Refused."""
+    conn, definition = pipeline.conn, pipeline.definition
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)
     wanted = {
@@ -267,7 +263,7 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
         preflight.event_topics(definition, types, creates=definition.ownership.our_connector)
 
     # Without the table nothing else can be checked.
-    provision.check(conn, client, definition, repaired_before=repaired, error=Refused)
+    provision.check(pipeline, repaired_before=repaired, error=Refused)
     if tables.read(conn, outbox) is None:
         return
     row_format.read(conn, definition)
@@ -281,25 +277,6 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
             partial(preflight.room_for_ids, conn, definition),
         )
     )
-
-
-def check_no_switch(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if an `outboxctl switch` from the relay to the connector is unfinished.
-
-    When the switch is run again, it publishes the rows that remain in the outbox. If another command
-    published those rows first, they would be sent twice.
-    """
-    names = relay_names(definition)
-    if not relay_objects.read(conn, names).settings:
-        return
-    fenced = sql.SQL(statements.get("switch_read_cutover")).format(settings=names.qualified(names.settings))
-    row = conn.execute(fenced).fetchone()
-    if row and row[0] is not None:
-        raise Refused(
-            "a switch to the connector was interrupted",
-            where=f"table {definition.outbox.table}",
-            remedy="run outboxctl switch --to cdc again, or --to relay if the slot is gone",
-        )
 
 
 def _steps(
@@ -321,15 +298,12 @@ def _steps(
 
 
 def recover(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
+    pipeline: Pipeline,
     *,
     since: datetime | None = None,
     delivered_until: int | None = None,
     rate: float = RATE,
     settle_seconds: float = SETTLE_SECONDS,
-    say: Say,
 ) -> RecoveryResult:
     """Repair the pipeline and publish the outbox events that are missing from Kafka.
 
@@ -340,56 +314,47 @@ def recover(
 
     Raises Failed, Refused or Unreachable.
     """
-    say = _without_repetitions(say)
-    with pipeline_lock.hold(conn, definition.pipeline, say=say):
-        found = plan(conn, client, definition)
+    conn, definition, say = pipeline.conn, pipeline.definition, _without_repetitions(pipeline.say)
+    pipeline = replace(pipeline, say=say)
+    with pipeline.locked():
+        found = plan(pipeline)
         say(found.cause)
         published, dead = 0, dict[str, str]()
         relayed = publisher.read_current(conn, definition) is Publisher.RELAY
-        publish = partial(missing_rows.publish, conn, rate=rate, say=say, dead=None if relayed else dead)
-        missing = partial(missing_rows.find, conn, since=since, after=delivered_until)
+        publish = partial(missing_rows.publish, rate=rate, dead=None if relayed else dead)
+        missing = partial(missing_rows.find, since=since, after=delivered_until)
         if not relayed:
             publisher.store_connector(conn, definition, "recover")
-        for shard in found.lost:  # the slot may have held events that have no row
-            _record(conn, shard, Gap(found.code, f"slot {shard.postgres.slot} was lost or missing"))
-        for shard in found.repaired:
-            _stop(conn, client, shard, say)
-        for shard in found.repaired:
-            until = _skip_slot(conn, client, shard, found, say)
+        for shard in map(pipeline.of, found.lost):  # the slot may have held events that have no row
+            _record(shard, Gap(found.code, f"slot {shard.slot} was lost or missing"))
+        for shard in map(pipeline.of, found.repaired):
+            _stop(shard)
+        for shard in map(pipeline.of, found.repaired):
+            until = _skip_slot(shard, found)
             published += publish(shard, found.cause, missing(shard, until=until))
-            _create_stopped(conn, client, shard, say)
+            _create_stopped(shard)
         if not relayed:
-            _start(conn, client, definition, found, say)
+            _start(pipeline, found)
         if len(found.repaired) < len(definition.shards):
             say("comparing the rows with the topics")
             cause = found.cause if found.code == EVENTS_MISSING else "not delivered"
-            rows = missing(definition, wait=settle_seconds)
-            with missing_rows.not_overtaken(conn, client, definition, rows, say) as still_missing:
-                published += publish(definition, cause, still_missing)
+            rows = missing(pipeline, wait=settle_seconds)
+            with missing_rows.not_overtaken(pipeline, rows) as still_missing:
+                published += publish(pipeline, cause, still_missing)
         report = audit.audit(
-            conn,
-            definition,
-            since=since,
-            after=delivered_until,
-            settle_seconds=settle_seconds,
-            by="recover",
-            say=say,
+            pipeline, since=since, after=delivered_until, settle_seconds=settle_seconds, by="recover"
         )
     return RecoveryResult(found, published, report, dead)
 
 
 def preview(
-    conn: Connection,
-    definition: Definition,
-    found: RecoveryPlan,
-    *,
-    since: datetime | None,
-    after: int | None,
+    pipeline: Pipeline, found: RecoveryPlan, *, since: datetime | None, after: int | None
 ) -> list[EventId]:
     """Return the ids that a recovery would publish, as far as that is known now. Changes nothing."""
-    if tables.read(conn, definition.outbox.table) is None:
+    definition = pipeline.definition
+    if tables.read(pipeline.conn, definition.outbox.table) is None:
         return []
-    if "position" not in outbox_shape.read(conn, definition.outbox).columns:
+    if "position" not in outbox_shape.read(pipeline.conn, definition.outbox).columns:
         after = None  # the recovery adds the column
     ids: list[EventId] = []
     for shard in definition.shards:
@@ -402,32 +367,28 @@ def preview(
     return ids
 
 
-def _skip_slot(
-    conn: Connection, client: ConnectClient, shard: Definition, found: RecoveryPlan, say: Say
-) -> int:
+def _skip_slot(shard: Pipeline, found: RecoveryPlan) -> int:
     """Repair the slot of a stopped connector, advance it past all rows, and return their last position."""
 
     def check() -> None:
         # An event without a row may have been written since the plan looked at the slot.
-        if reason := slot_contents.why_slot_has_more(conn, shard):
-            connector_start.resume(conn, client, shard, _is_unfinished)
-            _refuse_to_skip_slot(shard, found.cause, reason)
+        if reason := slot_contents.why_slot_has_more(shard.conn, shard.definition):
+            connector_start.resume(shard, _is_unfinished)
+            _refuse_to_skip_slot(shard.definition, found.cause, reason)
 
-    _create_slot(conn, shard, say)
-    if _is_corrected(shard, client.config(shard.connect.connector)):
-        apply_while_stopped(conn, client, shard, say=say)
-    return cutover.establish(conn, shard, check=check if shard in found.readable else None, say=say)
+    _create_slot(shard)
+    if _is_corrected(shard.definition, shard.client.config(shard.connector)):
+        apply_while_stopped(shard)
+    return cutover.establish(shard, check=check if shard.definition in found.readable else None)
 
 
-def _start(
-    conn: Connection, client: ConnectClient, definition: Definition, found: RecoveryPlan, say: Say
-) -> None:
-    if len(found.repaired) < len(definition.shards):
+def _start(pipeline: Pipeline, found: RecoveryPlan) -> None:
+    if len(found.repaired) < len(pipeline.definition.shards):
         # Resuming the connector would not recreate a missing object, such as the heartbeat table.
-        provision.apply_postgres(conn, definition, say=say)
-    connector_start.start(conn, client, definition, outdated=_is_unfinished, say=say)
+        provision.apply_postgres(pipeline)
+    connector_start.start(pipeline, outdated=_is_unfinished)
     with suppress(psycopg.errors.InsufficientPrivilege):
-        gap_table.mark_repaired(conn, definition)
+        gap_table.mark_repaired(pipeline.conn, pipeline.definition)
 
 
 def _without_repetitions(say: Say) -> Say:
@@ -435,41 +396,38 @@ def _without_repetitions(say: Say) -> Say:
     return lambda text: None if text.endswith((": present", f"then: {RECOVER}")) else say(text)
 
 
-def _record(conn: Connection, shard: Definition, gap: Gap) -> None:
+def _record(shard: Pipeline, gap: Gap) -> None:
     with suppress(psycopg.errors.InsufficientPrivilege):
-        gap_table.record(conn, shard, gap)
+        gap_table.record(shard.conn, shard.definition, gap)
 
 
-def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
+def _stop(shard: Pipeline) -> None:
     """Stop the connector, and record that a recovery is in progress.
 
     Normally this function sets the connector's offset to UNFINISHED_OFFSET, which is never a real WAL
     position. If the connector does not exist, it records a gap instead.
     """
-    name = definition.connect.connector
+    client, name = shard.client, shard.connector
     if client.config(name) is None:
-        _record(conn, definition, _UNFINISHED)
+        _record(shard, _UNFINISHED)
         return
     stored = client.offsets(name)
-    detach(
-        conn, client, definition, lambda known: client.set_offset(known, UNFINISHED_OFFSET), again="recover"
-    )
-    say(f"connector {name} is stopped; its offset was {dict(stored.raw) if stored else 'none'}")
+    detach(shard, lambda known: client.set_offset(known, UNFINISHED_OFFSET), again="recover")
+    shard.say(f"connector {name} is stopped; its offset was {dict(stored.raw) if stored else 'none'}")
 
 
-def _create_stopped(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
+def _create_stopped(pipeline: Pipeline) -> None:
     """Create a missing connector without starting it: Connect keeps the offset of one that was deleted."""
-    if client.config(definition.connect.connector) is None:
-        apply_while_stopped(conn, client, definition, say=say)
-        _stop(conn, client, definition, say)
+    if pipeline.client.config(pipeline.connector) is None:
+        apply_while_stopped(pipeline)
+        _stop(pipeline)
 
 
-def _create_slot(conn: Connection, definition: Definition, say: Say) -> None:
-    slot = slots.read(conn, definition.postgres.slot)
-    if slot is not None and slot.lost:
-        slots.drop(conn, definition.postgres.slot)
-        say(f"slot {definition.postgres.slot}: dropped because it was lost")
-    provision.apply_postgres(conn, definition, say=say)
+def _create_slot(shard: Pipeline) -> None:
+    if slots.is_lost(shard.conn, shard.slot):
+        slots.drop(shard.conn, shard.slot)
+        shard.say(f"slot {shard.slot}: dropped because it was lost")
+    provision.apply_postgres(shard)
 
 
 def _is_unfinished(stored: SourceOffset | None) -> bool:

@@ -28,6 +28,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed, UsageError
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
@@ -35,7 +36,6 @@ from outbox_pipeline.relay.poison import Fault, fault_of, why_no_topic, why_unde
 from outbox_pipeline.relay.settings import producer_config
 from outbox_pipeline.servers import (
     Connection,
-    Say,
     expired_records,
     outbox_shape,
     publisher,
@@ -80,14 +80,12 @@ class Selection:
 
 
 def replay(
-    conn: Connection,
-    definition: Definition,
+    pipeline: Pipeline,
     selection: Selection,
     reason: str,
     *,
     rate: float = 1000.0,
     dry_run: bool = False,
-    say: Say = lambda _: None,
     undeliverable: Undeliverable | None = None,
     sleep: Callable[[float], None] = time.sleep,
     clock: Callable[[], float] = time.monotonic,
@@ -102,6 +100,7 @@ def replay(
     event, in which case earlier events remain published. With `undeliverable`, a row that is itself at fault
     is passed to that function instead, and the rows after it are published.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     if selection.ids is not None and not selection.ids:
         raise UsageError("no events are selected: the list of ids is empty", remedy="give at least one id")
     if not str(selection) and not selection.everything:
@@ -115,7 +114,9 @@ def replay(
         rows.shape.require(f"outboxctl replay --{'since' if selection.since else 'until'}", "occurred_at")
     types = _preflight(conn, definition, names, selection)
     if selection.until and (compacted := _compacted(definition, types)):
-        say(f"topic {compacted[0]} is compacted: later events are published too, so that no key goes back")
+        pipeline.say(
+            f"topic {compacted[0]} is compacted: later events are published too, so that no key goes back"
+        )
         selection = replace(selection, until=None)
         _preflight(conn, definition, names, selection)
     wide_publications.refuse_new_tables(conn, definition.outbox.table, "replay")
@@ -131,7 +132,7 @@ def replay(
     producer, sent, started = _RowProducer(rows, undeliverable or _fail), 0, clock()
     for chunk in found:
         sent += producer.publish(chunk)
-        say(f"sent so far: {sent:,}")
+        pipeline.say(f"sent so far: {sent:,}")
         sleep(max(0.0, sent / rate - (clock() - started)))
     end = sql.SQL(statements.get("replay_end")).format(**log)
     conn.execute(end, {"events": sent, "id": log_entry[0] if log_entry else None})

@@ -26,17 +26,18 @@ from outbox_connectors.definition_file import shard_limits
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import canary, registration, restart_guard
+from outbox_pipeline.connect import registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused, UsageError
-from outbox_pipeline.operations import connector_start, cutover, missing_rows, recover
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.operations import connector_start, cutover, missing_rows, recover, switch
+from outbox_pipeline.operations.connector_start import detach
 from outbox_pipeline.provision import (
     debezium_connector,
+    delivery_check,
     destroy,
     heartbeat_table,
     missing_events,
-    pipeline_lock,
     preflight,
     publications,
     server,
@@ -46,17 +47,14 @@ from outbox_pipeline.provision import (
 from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
 from outbox_pipeline.servers import (
     Connection,
-    Say,
     gap_table,
     lsn,
     publisher,
     shard_layout,
     slots,
-    time_limits,
 )
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.positions import APPLY, RECOVER
-from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.shard_layout import ShardPhase
 
@@ -122,19 +120,20 @@ def _connectors(shards: tuple[Definition, ...]) -> str:
     return f"connector {first}" if first == last else f"connectors {first} to {last}"
 
 
-def locked(conn: Connection, definition: Definition, say: Say) -> AbstractContextManager[None]:
+def locked(pipeline: Pipeline) -> AbstractContextManager[None]:
     """Return a context manager that holds the pipeline's lock. Call `plan` and `reshard` inside it.
 
     If another session holds the lock, entering waits for up to LOCK_SECONDS and then raises Refused.
     """
-    return pipeline_lock.hold(conn, definition.pipeline, say=say, timeout_seconds=LOCK_SECONDS, error=Refused)
+    return pipeline.locked(LOCK_SECONDS, Refused)
 
 
-def plan(conn: Connection, client: ConnectClient, definition: Definition, count: int) -> ReshardPlan:
+def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
     """Plan the change from the current number of shards to `count`. Changes nothing.
 
     Raises UsageError if the definition does not support `count` shards, and Refused if a step would fail.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     wanted, where = definition.with_shards(count), f"pipeline {definition.pipeline}"
     if found := shard_limits.obstacle(wanted):
         raise UsageError(f"cannot have {count} shards: {found[0]}", where=where, remedy=found[1])
@@ -143,7 +142,7 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition, count:
         raise Refused(
             "a relay publishes this outbox", where=where, remedy="run outboxctl switch --to cdc first"
         )
-    recover.check_no_switch(conn, definition)
+    switch.refuse_unfinished(pipeline)
     layout = shard_layout.read(conn, definition)
     active, retired = layout.counts(ShardPhase.ACTIVE), layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED)
     if not active:
@@ -152,8 +151,8 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition, count:
         shard_layout.refuse_other(conn, wanted)
     live, prepared = definition.with_shards(active[0]), layout.having(ShardPhase.PREPARED)
     if live != wanted:
-        _check_old(conn, client, live)
-        _check_new(conn, client, live, wanted)
+        _check_old(pipeline.of(live))
+        _check_new(pipeline.of(live), wanted)
     return ReshardPlan(
         live,
         wanted,
@@ -163,22 +162,22 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition, count:
     )
 
 
-def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> None:
+def _check_old(live: Pipeline) -> None:
     """Raise Refused unless the existing shards are healthy and resharding can remove them."""
-    lost = missing_events.described(conn, live)
+    lost = missing_events.described(live.conn, live.definition)
     for shard in live.shards:
-        found, name = recover.diagnose(conn, client, shard), shard.postgres.publication
+        found, name = recover.diagnose(shard), shard.definition.postgres.publication
         if found.broken or lost:
             cause = found.cause if found.broken else lost
             raise Refused(f"the pipeline must be repaired first: {cause}", remedy=RECOVER)
-        publication = publications.read(conn, name)
-        if publication and (not publication.ours or publications.other_tables(publication, shard)):
+        publication = publications.read(live.conn, name)
+        if publication and (not publication.ours or publications.other_tables(publication, shard.definition)):
             raise Refused(
                 "cannot be replaced: it belongs to another role, or publishes other tables too",
                 where=f"publication {name}",
                 remedy="run as its owner, with a publication that contains only the outbox",
             )
-    planned = [step.plan() for step in steps(conn, client, live)]
+    planned = [step.plan() for step in steps(live)]
     for one in planned:
         if one.kind in _CAPTURE_KINDS and one.state is not State.PRESENT:
             remedy = "finish an interrupted switch, or see outboxctl plan"
@@ -186,31 +185,30 @@ def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> Non
     refuse_blocked(planned, Refused)
 
 
-def _check_new(conn: Connection, client: ConnectClient, live: Definition, wanted: Definition) -> None:
+def _check_new(live: Pipeline, wanted: Definition) -> None:
     """Check that the shards in `wanted` can be created, and raise Refused if they cannot.
 
     The old slots are dropped only later, so the server must have room for the old and the new slots at the
     same time.
     """
+    conn = live.conn
     missing = sum(slots.read(conn, shard.postgres.slot) is None for shard in wanted.shards)
-    more = max(0, wanted.postgres.shards - live.postgres.shards)
+    more = max(0, wanted.postgres.shards - live.definition.postgres.shards)
     room = server.plan(server.read(conn), new_slots=missing, new_senders=more)
     objects = (
-        step.plan() for step in provision.postgres_steps(conn, wanted) if step.kind == publications.KIND
+        step.plan() for step in provision.postgres_steps(live.of(wanted)) if step.kind == publications.KIND
     )
     refuse_blocked((sharding.plan(conn, wanted), room, *objects), Refused)
     preflight.slot_rights(conn, wanted)
     for name in (shard.connect.connector for shard in wanted.shards):
-        if client.config(name) is not None:
+        if live.client.config(name) is not None:
             problem = "already exists and could deliver new events before older ones"
             raise Refused(
                 problem, where=f"connector {name}", remedy="find out who registered it, and delete it"
             )
 
 
-def reshard(
-    conn: Connection, client: ConnectClient, planned: ReshardPlan, *, since: datetime | None = None, say: Say
-) -> float:
+def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None = None) -> float:
     """Execute a reshard plan, and return how many seconds writers were blocked.
 
     The caller must hold the pipeline's lock from planning until this function returns.
@@ -220,91 +218,86 @@ def reshard(
 
     Raises Failed, Refused and Unreachable. To resume, make a new plan and call this function again.
     """
-    wanted, waited = planned.wanted, 0.0
-    for shard in planned.abandoned:
-        destroy.remove_shard(conn, client, shard, say)
+    conn, live, wanted, waited = pipeline.conn, pipeline.of(planned.live), pipeline.of(planned.wanted), 0.0
+    for shard in map(pipeline.of, planned.abandoned):
+        destroy.remove_shard(shard)
     if planned.cuts_over:
-        prepare(conn, wanted, say)
+        prepare(wanted)
         # After the cutover, new events wait for the old connectors, so let those clear their backlog first.
-        connector_start.wait_for_canary(conn, client, planned.live, say)
-        waited = cut_over(conn, planned.live, wanted, say)
-        say(f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms")
-    for shard in _shards_in(conn, wanted, ShardPhase.DRAINING):
-        _drain(conn, client, shard, since, say)
-        gap_table.move(conn, shard, wanted.shards[0])
-        _store_phase(conn, shard, ShardPhase.DRAINED)
-    for shard in _shards_in(conn, wanted, ShardPhase.DRAINED):
-        destroy.remove_shard(conn, client, shard, say)
+        connector_start.wait_for_canary(live)
+        waited = cut_over(live, planned.wanted)
+        pipeline.say(f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms")
+    for shard in _shards_in(wanted, ShardPhase.DRAINING):
+        _drain(shard, since)
+        gap_table.move(conn, shard.definition, planned.wanted.shards[0])
+        _store_phase(conn, shard.definition, ShardPhase.DRAINED)
+    for shard in _shards_in(wanted, ShardPhase.DRAINED):
+        destroy.remove_shard(shard)
     for shard in wanted.shards:
-        _start(conn, client, shard)
-    connector_start.wait_for_canary(conn, client, wanted, say)
-    for text in missing_events.warnings(conn, wanted):
-        say(f"warning: {text}")
+        _start(shard)
+    connector_start.wait_for_canary(wanted)
+    for text in missing_events.warnings(conn, planned.wanted):
+        pipeline.say(f"warning: {text}")
     return waited
 
 
-def prepare(conn: Connection, wanted: Definition, say: Say) -> None:
+def prepare(wanted: Pipeline) -> None:
     """Create the publications (without the outbox), the slots and the topics of new shards. Idempotent."""
-    via_root = sql.Literal(publications.needs_root(wanted))
-    for shard in wanted.shards:
+    conn = wanted.conn
+    via_root = sql.Literal(publications.needs_root(wanted.definition))
+    for shard in wanted.definition.shards:
         if publications.read(conn, shard.postgres.publication) is None:
             with conn.transaction():
                 _run(conn, shard, "reshard_create_publication", via_root=via_root)
                 _store_phase(conn, shard, ShardPhase.PREPARED)
         if slots.is_lost(conn, shard.postgres.slot):  # it has never held a row
             slots.drop(conn, shard.postgres.slot)
-    apply_slots_and_topics(conn, wanted, say=say)
+    apply_slots_and_topics(wanted)
 
 
-def cut_over(conn: Connection, live: Definition, wanted: Definition, say: Say = lambda _: None) -> float:
+def cut_over(live: Pipeline, wanted: Definition) -> float:
     """Move the outbox table from the old shards' publications to the new ones, in one transaction.
 
     Returns the longest time for which writers were blocked, in seconds.
     """
+    conn = live.conn
     attempts: list[float] = []  # when each began to block writers
 
     def move() -> None:
-        for shard in live.shards:
-            _run(conn, shard, "reshard_drop_table", table=tables.identifier(live.outbox.table))
+        for shard in live.definition.shards:
+            _run(conn, shard, "reshard_drop_table", table=tables.identifier(live.definition.outbox.table))
             _store_phase(conn, shard, ShardPhase.DRAINING)
         for shard in wanted.shards:
             _run(conn, shard, "add_table_to_publication", table=publications.member(shard))
             _store_phase(conn, shard, ShardPhase.ACTIVE)
         attempts.append(time.monotonic())
-        cutover.block_writers(conn, live)  # last, because the changes take effect only at the commit
+        cutover.block_writers(live)  # last, because the changes take effect only at the commit
 
-    table_locks.run(conn, [tables.identifier(live.outbox.table)], move, say=say)
+    table_locks.run(conn, [tables.identifier(live.definition.outbox.table)], move, say=live.say)
     earlier = table_locks.WAIT_FOR_VACUUM_SECONDS if len(attempts) > 1 else 0.0
     return max(time.monotonic() - attempts[-1], earlier)
 
 
-def _drain(
-    conn: Connection, client: ConnectClient, shard: Definition, since: datetime | None, say: Say
-) -> None:
+def _drain(shard: Pipeline, since: datetime | None) -> None:
     """Deliver the remaining rows of an old shard to Kafka, and stop the shard's connector.
 
     If the connector cannot deliver them, for example because its slot is lost, this function publishes the
     missing rows from the outbox table, except those older than `since`.
     """
-    name, found = shard.connect.connector, recover.diagnose(conn, client, shard)
+    client, name, found = shard.client, shard.connector, recover.diagnose(shard)
     if found.broken:
-        say(found.cause)
-        detach(
-            conn, client, shard, lambda _: client.set_offset(name, recover.UNFINISHED_OFFSET), again="reshard"
-        )
-        missing_rows.publish_all(conn, shard, found.cause, since=since, say=say)
+        shard.say(found.cause)
+        detach(shard, lambda _: client.set_offset(name, recover.UNFINISHED_OFFSET), again="reshard")
+        missing_rows.publish_all(shard, found.cause, since=since)
         return
     status = client.status(name)
     if status is None or not registration.is_working(status):
-        debezium_connector.register(client, shard, server_major(conn))
+        debezium_connector.register(shard)
     client.resume(name)  # the status may not show yet that an interrupted run has stopped it
-    diverged = gap_table.diverged_offsets(conn, shard)
-    last = canary.send_and_wait(
-        conn, shard, timeout_seconds=time_limits.CANARY_AFTER_START, diverged=diverged
-    )
+    last = delivery_check.send_canary(shard)
     client.stop(name)  # a task stores its offset when it stops; a running one by default only once a minute
     _await_offset(client, name, lsn.parse(last.lsn))
-    say(f"connector {name} has delivered all its rows")
+    shard.say(f"connector {name} has delivered all its rows")
 
 
 def _await_offset(client: ConnectClient, name: str, position: int) -> None:
@@ -326,16 +319,19 @@ def _await_offset(client: ConnectClient, name: str, position: int) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def _start(conn: Connection, client: ConnectClient, shard: Definition) -> None:
-    found = recover.diagnose(conn, client, shard)
+def _start(shard: Pipeline) -> None:
+    found = recover.diagnose(shard)
     if found.broken:
-        raise Refused(found.cause, remedy=f"with postgres.shards: {shard.postgres.shards}, run {RECOVER}")
-    if client.config(shard.connect.connector) is None:
-        debezium_connector.register(client, shard, server_major(conn))
+        raise Refused(
+            found.cause, remedy=f"with postgres.shards: {shard.definition.postgres.shards}, run {RECOVER}"
+        )
+    if shard.client.config(shard.connector) is None:
+        debezium_connector.register(shard)
 
 
-def _shards_in(conn: Connection, definition: Definition, phase: ShardPhase) -> list[Definition]:
-    return [one.definition(definition) for one in shard_layout.read(conn, definition).having(phase)]
+def _shards_in(pipeline: Pipeline, phase: ShardPhase) -> list[Pipeline]:
+    found = shard_layout.read(pipeline.conn, pipeline.definition).having(phase)
+    return [pipeline.of(one.definition(pipeline.definition)) for one in found]
 
 
 def _store_phase(conn: Connection, shard: Definition, phase: ShardPhase) -> None:

@@ -12,7 +12,7 @@ from psycopg import sql
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import captured_table
 from outbox_pipeline.provision import tables as outbox_tables
 from outbox_pipeline.relay import relay_objects
@@ -21,24 +21,27 @@ from outbox_pipeline.servers import Connection, record_sample, row_format
 from outbox_pipeline.servers.topic_reader import topic_pattern
 
 
-def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition: Definition) -> str:
+def why_table_is_not_enough(pipeline: Pipeline) -> str:
     """Return the reason why the connector's records cannot be rebuilt from the outbox table, or "".
 
     For a connector that `apply` created, the result is always "". Changes nothing. Raises Refused or
     Unreachable.
     """
+    definition = pipeline.definition
     if definition.ownership.our_connector:
         return ""
-    captured = captured_table.captured_by(conn, render_for_oldest(definition))
+    captured = captured_table.captured_by(pipeline.conn, render_for_oldest(definition))
     if others := [table for table in captured if table != definition.outbox.table]:
         return f"the connector also captures table {others[0]}"
-    return _why_records_have_no_rows(conn, client, definition)
+    return _why_records_have_no_rows(pipeline)
 
 
-def _why_records_have_no_rows(conn: Connection, client: ConnectClient, definition: Definition) -> str:
+def _why_records_have_no_rows(pipeline: Pipeline) -> str:
     """Compare the newest records with the table; an application that deletes its rows at once fails this."""
+    conn, definition = pipeline.conn, pipeline.definition
     used = filter(
-        topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(definition.connect.connector)
+        topic_pattern(definition.kafka.topic).fullmatch,
+        pipeline.client.used_topics(definition.connect.connector),
     )
     sample = record_sample.newest(
         definition.kafka, {*used, *(spec.name for spec in definition.kafka.aggregates.values())}
@@ -51,15 +54,16 @@ def _why_records_have_no_rows(conn: Connection, client: ConnectClient, definitio
     return record_sample.compare(conn, rows, sample, [names.qualified(table) for table in tables]).problem
 
 
-def why_rows_are_missing(conn: Connection, client: ConnectClient, definition: Definition) -> str:
+def why_rows_are_missing(pipeline: Pipeline) -> str:
     """Return why an idle slot may hold an event that has no row, as with `outbox.add(keep=False)`, or "".
 
     Decodes the slot without advancing it. That needs the id in the first column, as in the standard table.
     Any other table is judged by the connector's newest records.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     live = outbox_tables.read(conn, definition.outbox.table)
     if live is not None and not _has_id_first(conn, definition):
-        return _why_records_have_no_rows(conn, client, definition)
+        return _why_records_have_no_rows(pipeline)
     return why_slot_has_more(conn, definition)
 
 

@@ -20,7 +20,7 @@ To resume an interrupted switch, run it again. It inspects the servers to see wh
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -30,24 +30,22 @@ from typing import LiteralString
 import psycopg
 from psycopg import sql
 
-from outbox_connectors.definition import Definition
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
-from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import connector_start, cutover, delivery, slot_contents
-from outbox_pipeline.provision import pipeline_lock, preflight, tables
+from outbox_pipeline.operations.connector_start import detach
+from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.reconciliation import Comparison, compare
 from outbox_pipeline.relay import Mode, RelaySettings, inherited_rows, relay_objects
-from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
+from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import (
     Connection,
-    Say,
     gap_table,
     outbox_shape,
     publisher,
@@ -55,9 +53,8 @@ from outbox_pipeline.servers import (
     shard_layout,
     slots,
 )
-from outbox_pipeline.servers.outbox_shape import EventId
+from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.row_format import RowFormat
 
 BATCH_ROWS = 5000
 WORKERS_EXIT_SECONDS = 180.0
@@ -76,28 +73,7 @@ class SwitchResult:
     rows: int
 
 
-@dataclass(frozen=True, slots=True)
-class _RelayedOutbox:
-    conn: Connection
-    definition: Definition
-    names: RelayNames
-    stripes: int
-    rows: RowFormat
-
-    def run(self, name: LiteralString, **values: object) -> tuple[object, ...] | None:
-        query = sql.SQL(statements.get(name)).format(**identifiers(self.names, self.rows, self.stripes))
-        cursor = self.conn.execute(query, values)
-        return cursor.fetchone() if cursor.description else None
-
-
-def to_relay(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
-    *,
-    say: Say,
-    delivered_until: int | None = None,
-) -> SwitchResult:
+def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> SwitchResult:
     """Switch the outbox from the connector to the relay. The relay must be started separately.
 
     The relay must not repeat what the connector has published. Rows whose ids are found in Kafka are
@@ -110,32 +86,33 @@ def to_relay(
 
     Raises Failed if the relay is not set up or if the connector does not stop.
     """
-    relayed = check_to_relay(conn, client, definition)
-    with pipeline_lock.hold(conn, definition.pipeline, say=say):
+    conn, definition, say = pipeline.conn, pipeline.definition, pipeline.say
+    check_to_relay(pipeline)
+    with pipeline.locked():
         shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
-        moved = 0 if delivered_until is None else _archive_until(relayed, delivered_until)
-        moved += _archive_published(relayed, refuses=True)
+        moved = 0 if delivered_until is None else _archive_until(pipeline, delivered_until)
+        moved += _archive_published(pipeline, refuses=True)
         say(f"{moved:,} delivered, superseded or written-off rows moved to the history table")
         if publisher.read_current(conn, definition) is not Publisher.RELAY:
             # The offset belongs to the slot, which is dropped too.
-            for shard in definition.shards:
-                detach(conn, client, shard, client.reset_offsets, again="switch")
-                say(f"connector {shard.connect.connector} is stopped")
-            moved += _archive_published(relayed, refuses=False)  # the connector publishes nothing any more
+            for shard in pipeline.shards:
+                detach(shard, shard.client.reset_offsets, again="switch")
+                say(f"connector {shard.connector} is stopped")
+            moved += _archive_published(pipeline, refuses=False)  # the connector publishes nothing any more
             say(f"{moved:,} delivered, superseded or written-off rows in all; the relay publishes the others")
         if slots.find_any(conn, definition):
             # Until the slot is dropped, the connector remains the stored publisher.
             publisher.write(conn, definition, Publisher.CDC, publisher.SWITCH_TO_RELAY)
-            _drop_slot(conn, definition)
-        relayed.run("switch_write_cutover", until=None)
+            _drop_slot(pipeline)
+        _write_cutover(pipeline, None)
         publisher.write(conn, definition, Publisher.RELAY, publisher.SWITCH_TO_RELAY)
         with suppress(psycopg.errors.InsufficientPrivilege):
             gap_table.mark_repaired(conn, definition)
     return SwitchResult("relay", moved)
 
 
-def check_to_relay(conn: Connection, client: ConnectClient, definition: Definition) -> _RelayedOutbox:
-    """Check that the relay can take over from the connector, and return the relay's setup.
+def check_to_relay(pipeline: Pipeline) -> None:
+    """Check that the relay can take over from the connector.
 
     Changes nothing. Raises:
 
@@ -144,22 +121,21 @@ def check_to_relay(conn: Connection, client: ConnectClient, definition: Definiti
     - Refused if a required privilege or topic is missing, or there is too little disk space;
     - Unreachable if a server does not respond.
     """
-    relayed = _relayed_outbox(conn, definition)
-    _check_history(relayed)
-    wire_guard.refuse_other_form(definition, client)
-    preflight.require(_preflight_checks(relayed))
-    replaces = publisher.read_current(conn, definition) is not Publisher.RELAY
-    if replaces and (reason := slot_contents.why_table_is_not_enough(conn, client, definition)):
+    definition = pipeline.definition
+    _check_relay(pipeline)
+    wire_guard.refuse_other_form(definition, pipeline.client)
+    _preflight(pipeline)
+    replaces = publisher.read_current(pipeline.conn, definition) is not Publisher.RELAY
+    if replaces and (reason := slot_contents.why_table_is_not_enough(pipeline)):
         raise Refused(
             f"a relay cannot replace this connector: {reason}",
             where=f"connector {definition.connect.connector}",
             remedy="nothing was changed; keep the connector",
         )
-    return relayed
 
 
-def check_to_cdc(conn: Connection, client: ConnectClient, definition: Definition) -> _RelayedOutbox:
-    """Check the prerequisites for a switch to the connector, and return the relay's setup. Changes nothing.
+def check_to_cdc(pipeline: Pipeline) -> None:
+    """Check the prerequisites for a switch to the connector. Changes nothing.
 
     Raises Refused if:
 
@@ -170,18 +146,17 @@ def check_to_cdc(conn: Connection, client: ConnectClient, definition: Definition
     Raises Failed if the relay is not set up or Kafka Connect rejects the connector's configuration, and
     Unreachable if a server does not respond.
     """
-    relayed = _relayed_outbox(conn, definition)
-    _check_history(relayed)
-    wire_guard.refuse_other_form(definition, client)
-    provision.check(conn, client, definition, error=Refused)
-    if publisher.read_current(conn, definition) is Publisher.RELAY:
-        _refuse_waiting_rows(relayed.run("relay_count_blocked"))
-    preflight.require(_preflight_checks(relayed))
-    return relayed
+    definition = pipeline.definition
+    _check_relay(pipeline)
+    wire_guard.refuse_other_form(definition, pipeline.client)
+    provision.check(pipeline, error=Refused)
+    if publisher.read_current(pipeline.conn, definition) is Publisher.RELAY:
+        _refuse_waiting_rows(pipeline, "relay_count_blocked")
+    _preflight(pipeline)
 
 
-def _preflight_checks(relayed: _RelayedOutbox) -> tuple[Callable[[], None], ...]:
-    conn, definition, names = relayed.conn, relayed.definition, relayed.names
+def _preflight(pipeline: Pipeline) -> None:
+    conn, definition, names = pipeline.conn, pipeline.definition, relay_names(pipeline.definition)
     wanted = {
         names.outbox: ("SELECT", "DELETE", preflight.LOCK),
         names.history: ("SELECT", "INSERT"),
@@ -193,82 +168,110 @@ def _preflight_checks(relayed: _RelayedOutbox) -> tuple[Callable[[], None], ...]
         types = preflight.aggregate_types(conn, shape, names.qualified(names.outbox))
         preflight.event_topics(definition, types)
 
-    return (
-        partial(preflight.slot_rights, conn, definition),
-        partial(preflight.table_rights, conn, names.schema, wanted),
-        topics,
-        partial(preflight.room_for_ids, conn, definition),
+    preflight.require(
+        (
+            partial(preflight.slot_rights, conn, definition),
+            partial(preflight.table_rights, conn, names.schema, wanted),
+            topics,
+            partial(preflight.room_for_ids, conn, definition),
+        )
     )
 
 
-def _relayed_outbox(conn: Connection, definition: Definition) -> _RelayedOutbox:
+def _check_relay(pipeline: Pipeline) -> None:
+    conn, definition, names = pipeline.conn, pipeline.definition, relay_names(pipeline.definition)
     connector_start.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)
     tables.refuse_referenced(conn, definition.outbox.table)
-    names = relay_names(definition)
-    found = read_settings(conn, names)
+    found, remedy = read_settings(conn, names), "run outboxctl relay --init --archive"
     if found is None:
-        raise Failed(
-            f"outbox {definition.outbox.table} is not set up for a relay",
-            remedy="run outboxctl relay --init --archive",
-        )
+        raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=remedy)
     if found[0] != definition.pipeline:
         raise Refused(f"the relay of pipeline {found[0]} publishes outbox {definition.outbox.table}")
-    return _RelayedOutbox(conn, definition, names, found[1], row_format.read(conn, definition))
+    row_format.read(conn, definition)  # refuses if the records cannot be reproduced
+    if not relay_objects.read(conn, names).history:
+        raise Failed("the relay has no history table", remedy=remedy)
 
 
-def _check_history(relayed: _RelayedOutbox) -> None:
-    if not relay_objects.read(relayed.conn, relayed.names).history:
-        raise Failed("the relay has no history table", remedy="run outboxctl relay --init --archive")
+def refuse_unfinished(pipeline: Pipeline) -> None:
+    """Raise Refused if a switch from the relay to the connector is unfinished.
+
+    When the switch is run again, it publishes the rows that remain in the outbox. If another command
+    published those rows first, they would be sent twice.
+    """
+    relayed = relay_objects.read(pipeline.conn, relay_names(pipeline.definition)).settings
+    if relayed and _read_cutover(pipeline) is not None:
+        raise Refused(
+            "a switch to the connector was interrupted",
+            where=f"table {pipeline.definition.outbox.table}",
+            remedy="run outboxctl switch --to cdc again, or --to relay if the slot is gone",
+        )
 
 
-def _drop_slot(conn: Connection, definition: Definition) -> None:
-    for shard in definition.shards:
-        slots.drop(conn, shard.postgres.slot)
+def _statement(pipeline: Pipeline, name: LiteralString, **places: sql.Composable) -> sql.Composed:
+    names = relay_names(pipeline.definition)
+    places |= {"settings": names.qualified(names.settings), "dead_letter": names.qualified(names.dead_letter)}
+    return sql.SQL(statements.get(name)).format(**places)
 
 
-def _archive_until(relayed: _RelayedOutbox, position: int) -> int:
-    query = relayed.rows.shape.statement("switch_read_ids_until")
-    moved = 0
-    while ids := [one for (one,) in relayed.conn.execute(query, {"until": position, "limit": BATCH_ROWS})]:
-        moved += _archive(relayed, ids)
+def _read_cutover(pipeline: Pipeline) -> int | None:
+    row = pipeline.conn.execute(_statement(pipeline, "switch_read_cutover")).fetchone()
+    return row[0] if row else None
+
+
+def _write_cutover(pipeline: Pipeline, until: int | None) -> None:
+    pipeline.conn.execute(_statement(pipeline, "switch_write_cutover"), {"until": until})
+
+
+def _drop_slot(pipeline: Pipeline) -> None:
+    for shard in pipeline.shards:
+        slots.drop(pipeline.conn, shard.slot)
+
+
+def _archive_until(pipeline: Pipeline, position: int) -> int:
+    shape = outbox_shape.read(pipeline.conn, pipeline.definition.outbox)
+    query, moved = shape.statement("switch_read_ids_until"), 0
+    while ids := [one for (one,) in pipeline.conn.execute(query, {"until": position, "limit": BATCH_ROWS})]:
+        moved += _archive(pipeline, shape, ids)
     return moved
 
 
-def _archive_published(relayed: _RelayedOutbox, *, refuses: bool) -> int:
+def _archive_published(pipeline: Pipeline, *, refuses: bool) -> int:
     """Move the rows that the relay must not publish to the history table, and return their number.
 
     If it `refuses`, an unknown row raises Refused. That is decided before the connector is stopped.
     """
-    conn, definition = relayed.conn, relayed.definition
-    ((first,),) = conn.execute(relayed.rows.shape.statement("switch_read_first_position"), {})
+    conn, definition = pipeline.conn, pipeline.definition
+    shape = outbox_shape.read(conn, definition.outbox)
+    ((first,),) = conn.execute(shape.statement("switch_read_first_position"), {})
     if first is None:
         return 0
     with compare(definition, after=first - 1, final=True, lock_holder=conn.info.backend_pid) as found:
         if refuses and publisher.read_current(conn, definition) is not Publisher.RELAY:
-            _refuse_unknown(relayed, found)
-        return sum(_archive(relayed, [row.id for row in rows]) for rows in found.rows(*delivery.DELETABLE))
+            _refuse_unknown(pipeline, shape, found)
+        batches = ([row.id for row in rows] for rows in found.rows(*delivery.DELETABLE))
+        return sum(_archive(pipeline, shape, ids) for ids in batches)
 
 
-def _refuse_unknown(relayed: _RelayedOutbox, found: Comparison) -> None:
-    rows = inherited_rows.in_outbox(relayed.conn, relayed.definition, found.rows(*delivery.NOT_KNOWN))
+def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -> None:
+    rows = inherited_rows.in_outbox(pipeline.conn, pipeline.definition, found.rows(*delivery.NOT_KNOWN))
     if positions := [row.position for row in rows]:
         raise Refused(
-            f"{len(positions):,} rows (column {relayed.rows.shape.columns['position']}: {positions[0]} to "
+            f"{len(positions):,} rows (column {shape.columns['position']}: {positions[0]} to "
             f"{positions[-1]}) are in no topic, but may have been delivered; outboxctl audit says why",
-            where=f"table {relayed.definition.outbox.table}",
+            where=f"table {shape.table}",
             remedy="run the command again with --delivered-until N, where N is the position of the last "
             "row that your consumers have received; publish later ones with outboxctl replay first",
         )
 
 
-def _archive(relayed: _RelayedOutbox, ids: list[EventId]) -> int:
-    identified = identifiers(relayed.names, relayed.rows, relayed.stripes)
-    query = sql.SQL(statements.get("switch_archive")).format(**identified)
-    return relayed.conn.execute(query, {"ids": ids}).rowcount
+def _archive(pipeline: Pipeline, shape: OutboxShape, ids: list[EventId]) -> int:
+    names, columns = relay_names(pipeline.definition), outbox_shape.column_list(shape.live or shape.columns)
+    query = shape.statement("switch_archive", history=names.qualified(names.history), columns=columns)
+    return pipeline.conn.execute(query, {"ids": ids}).rowcount
 
 
-def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, say: Say) -> SwitchResult:
+def to_cdc(pipeline: Pipeline) -> SwitchResult:
     """Switch publishing from the relay to the Debezium connector, and verify that delivery works.
 
     Terminates the database sessions of the relay's workers. The relay then refuses to run for as long
@@ -279,52 +282,48 @@ def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, s
     - The relay is holding rows back because it could not publish an earlier row (a dead letter).
     - The slot is missing, and the outbox may still contain rows that the connector published earlier.
     """
-    relayed = check_to_cdc(conn, client, definition)
-    with pipeline_lock.hold(conn, definition.pipeline, say=say), workers_kept_out(conn, relayed.names):
-        found = relayed.run("switch_read_cutover")
-        until = found[0] if found else None
+    conn, definition, say = pipeline.conn, pipeline.definition, pipeline.say
+    check_to_cdc(pipeline)
+    with pipeline.locked(), workers_kept_out(conn, relay_names(definition)):
+        until = _read_cutover(pipeline)
         slot = slots.find_any(conn, definition)
         stored = publisher.read_stored(conn, definition)
         if until is None and slot is not None and stored is not Publisher.RELAY:
-            return _keep_connector(conn, client, definition, say)
+            return _keep_connector(pipeline)
         if until is None and slot is None:
-            inherited_rows.admit_relay(
-                conn, definition
-            )  # refuses if a row of the outbox was published already
+            inherited_rows.admit_relay(conn, definition)  # refuses if a row was published already
         if until is None or until == NO_CUTOVER_YET:
             # Record that the switch has begun, so that a rerun does not take the new slot for a live one.
-            relayed.run("switch_write_cutover", until=NO_CUTOVER_YET)
-            provision.apply_postgres(conn, definition, say=say)
-            until = _set_cutover(relayed, say)
+            _write_cutover(pipeline, NO_CUTOVER_YET)
+            provision.apply_postgres(pipeline)
+            until = _set_cutover(pipeline)
             say(f"the relay publishes the rows up to position {until}")
-        elif lost := _lost_slots(conn, definition):
+        elif lost := _lost_slots(pipeline):
             raise Refused(
                 "the slot was lost during a switch",
                 where=f"slot {lost[0]}",
                 remedy="run outboxctl switch --to relay, then --to cdc again",
             )
-        assert isinstance(until, int)
-        published_rows = _relay_remaining(relayed, until, say)
-        _start_connector(conn, client, definition, say)
-        relayed.run("switch_write_cutover", until=None)
+        published_rows = _relay_remaining(pipeline, until)
+        _start_connector(pipeline)
+        _write_cutover(pipeline, None)
     return SwitchResult("cdc", published_rows)
 
 
-def _lost_slots(conn: Connection, definition: Definition) -> list[str]:
-    live = {shard.postgres.slot: slots.read(conn, shard.postgres.slot) for shard in definition.shards}
+def _lost_slots(pipeline: Pipeline) -> list[str]:
+    live = {shard.slot: slots.read(pipeline.conn, shard.slot) for shard in pipeline.shards}
     return [name for name, slot in live.items() if slot is None or slot.lost]
 
 
-def _keep_connector(
-    conn: Connection, client: ConnectClient, definition: Definition, say: Say
-) -> SwitchResult:
+def _keep_connector(pipeline: Pipeline) -> SwitchResult:
     """Handle `outboxctl switch --to cdc` for an outbox that the connector already publishes.
 
     Resumes the connector if it is stopped, then verifies delivery. Raises Refused if the connector is
     stopped and has no stored offset. That state means that an earlier `switch --to relay` was
     interrupted.
     """
-    names = (shard.connect.connector for shard in definition.shards)
+    client = pipeline.client
+    names = (shard.connector for shard in pipeline.shards)
     stopped = [name for name in names if (status := client.status(name)) and status.state == "STOPPED"]
     for name in stopped:
         if client.offsets(name) is None:
@@ -335,7 +334,7 @@ def _keep_connector(
             )
     for name in stopped:
         client.resume(name)
-    connector_start.wait_for_canary(conn, client, definition, say)
+    connector_start.wait_for_canary(pipeline)
     return SwitchResult("cdc", 0)
 
 
@@ -359,44 +358,42 @@ def workers_kept_out(conn: Connection, names: RelayNames) -> Iterator[None]:
             conn.execute(statements.get("switch_allow_relay_start"), lock)
 
 
-def _set_cutover(relayed: _RelayedOutbox, say: Say) -> int:
+def _set_cutover(pipeline: Pipeline) -> int:
     """Choose and return the outbox position at which the connector takes over from the relay.
 
     In a single transaction, this stores the position and marks the connector as the outbox's publisher.
     """
 
     def note(until: int) -> None:
-        relayed.run("switch_write_cutover", until=until)
-        publisher.write(relayed.conn, relayed.definition, Publisher.CDC, "switch to cdc")
+        _write_cutover(pipeline, until)
+        publisher.write(pipeline.conn, pipeline.definition, Publisher.CDC, "switch to cdc")
 
-    return cutover.establish(relayed.conn, relayed.definition, note, say=say)
+    return cutover.establish(pipeline, note)
 
 
-def _relay_remaining(relayed: _RelayedOutbox, until: int, say: Say) -> int:
+def _relay_remaining(pipeline: Pipeline, until: int) -> int:
+    definition, names = pipeline.definition, relay_names(pipeline.definition)
+    stripes = relay_objects.current_options(pipeline.conn, definition).stripes
+    settings = RelaySettings(until_empty=True, mode=Mode.ARCHIVE)
     worker = RelayWorker(
-        relayed.definition,
-        relayed.names,
-        relayed.stripes,
-        RelaySettings(until_empty=True, mode=Mode.ARCHIVE),
-        say=say,
-        waiter=Waiter(),
-        stop=Event(),
-        until=until,
+        definition, names, stripes, settings, say=pipeline.say, waiter=Waiter(), stop=Event(), until=until
     )
     published_rows = worker.run().published
-    _refuse_waiting_rows(relayed.run("switch_count_left", until=until))
-    say(f"the relay has published {published_rows:,} more rows")
+    _refuse_waiting_rows(pipeline, "switch_count_left", until=until)
+    pipeline.say(f"the relay has published {published_rows:,} more rows")
     return published_rows
 
 
-def _refuse_waiting_rows(counted: tuple[object, ...] | None) -> None:
-    if counted is not None and counted[0]:
+def _refuse_waiting_rows(pipeline: Pipeline, count: LiteralString, **values: int) -> None:
+    places = row_format.read(pipeline.conn, pipeline.definition).places()
+    ((waiting,),) = pipeline.conn.execute(_statement(pipeline, count, **places), values)
+    if waiting:
         raise Refused(
-            f"{counted[0]} rows wait behind dead letters, and the connector would never publish them",
+            f"{waiting} rows wait behind dead letters, and the connector would never publish them",
             remedy="requeue or discard the dead letters (outboxctl dead-letters outbox), then switch again",
         )
 
 
-def _start_connector(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
+def _start_connector(pipeline: Pipeline) -> None:
     # A stored offset belongs to a slot that no longer exists.
-    connector_start.start(conn, client, definition, outdated=lambda _: True, say=say)
+    connector_start.start(pipeline, outdated=lambda _: True)

@@ -17,10 +17,11 @@ from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline.errors import Failed, Refused, UsageError
-from outbox_pipeline.provision import pipeline_lock, tables
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import Connection, Say, outbox_shape, publisher, trust, wide_publications
+from outbox_pipeline.servers import Connection, outbox_shape, publisher, trust, wide_publications
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import on_one_line
 from outbox_pipeline.servers.publisher import Publisher
@@ -42,13 +43,14 @@ class RowCounts:
     inverted: bool = False  # the newest row is called published, although an older one is not
 
 
-def plan(conn: Connection, definition: Definition, condition: str) -> RowCounts | None:
+def plan(pipeline: Pipeline, condition: str) -> RowCounts | None:
     """Count the rows that `condition` calls published, and the others. Changes nothing.
 
     Returns None if the relay has taken over with this condition. Raises UsageError if PostgreSQL rejects the
     condition, and Failed if the relay is not set up. Raises Refused if the condition is NULL for a row, the
     table has a publisher already, or a foreign key refers to it.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     shape, where = outbox_shape.read(conn, definition.outbox), f"table {definition.outbox.table}"
     current = publisher.read_current(conn, definition)
     if current is Publisher.RELAY:
@@ -74,20 +76,21 @@ def plan(conn: Connection, definition: Definition, condition: str) -> RowCounts 
     return found
 
 
-def take_over(conn: Connection, definition: Definition, condition: str, *, say: Say) -> RowCounts | None:
+def take_over(pipeline: Pipeline, condition: str) -> RowCounts | None:
     """Move the rows that meet `condition` out of the outbox, then record the relay as its publisher.
 
     Blocks no writer and deletes no row. After an interruption, call it again. Returns and raises as `plan`
     does, and raises Refused if the table changes as it does under a running poller. That check cannot notice
     a poller that has nothing to do, or that sleeps for longer than QUIET_SECONDS.
     """
-    with pipeline_lock.hold(conn, definition.pipeline, say=say):
-        found = plan(conn, definition, condition)
+    conn, definition = pipeline.conn, pipeline.definition
+    with pipeline.locked():
+        found = plan(pipeline, condition)
         if found is None:
             return None
         shape = outbox_shape.read(conn, definition.outbox)
         count = partial(_count, conn, shape, condition, found.last)
-        say(f"watching the table for {QUIET_SECONDS:.0f} s, to see that the poller has stopped")
+        pipeline.say(f"watching the table for {QUIET_SECONDS:.0f} s, to see that the poller has stopped")
         time.sleep(QUIET_SECONDS)
         _refuse_running_poller(shape, count(), found.published, found.pending)
         if found.published:

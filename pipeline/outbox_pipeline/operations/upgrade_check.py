@@ -12,12 +12,12 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import offsets, registration
-from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused, UsageError
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import connector_start, recover, upgrade_rules
 from outbox_pipeline.operations.upgrade_rules import UpgradeConnector, UpgradeServer
 from outbox_pipeline.provision import captured_table
-from outbox_pipeline.servers import Connection, gap_table, publisher, shard_layout, slots
+from outbox_pipeline.servers import Connection, publisher, shard_layout, slots
 from outbox_pipeline.servers.publisher import Publisher
 
 _BEYOND_EVERY_COMMIT = 2**63 - 1
@@ -65,26 +65,30 @@ class UpgradeReport:
         }
 
 
-def check(conn: Connection, client: ConnectClient, definition: Definition, target: int) -> UpgradeReport:
+def check(pipeline: Pipeline, target: int) -> UpgradeReport:
     """Report the remaining steps for an upgrade to PostgreSQL major version `target`. Changes nothing.
 
     Before the upgrade, counts undelivered events by peeking at the slot of each stopped connector. Raises
     Refused if the server is a standby or if the procedure does not support this pipeline. Can also raise
     UsageError, Failed or Unreachable.
     """
-    relayed = definition.rabbitmq is not None or publisher.read_current(conn, definition) is Publisher.RELAY
+    definition = pipeline.definition
+    relayed = (
+        definition.rabbitmq is not None
+        or publisher.read_current(pipeline.conn, definition) is Publisher.RELAY
+    )
     shards = () if relayed else definition.shards
-    server = _read_server(conn, definition, [shard.postgres.slot for shard in shards])
+    server = _read_server(pipeline.conn, definition, [shard.postgres.slot for shard in shards])
     if target < server.major:
         raise UsageError(
             f"--to {target}: the server is PostgreSQL {server.major}", remedy="give the new major version"
         )
     before = server.major < target
     if before and not relayed:
-        _refuse_unsupported(conn, client, definition, server)
+        _refuse_unsupported(pipeline, server)
     findings = list(upgrade_rules.server_before(server, target)) if before else []
     for shard in shards:
-        connector = _read_connector(conn, client, shard, count=before)
+        connector = _read_connector(pipeline.of(shard), count=before)
         found = (
             upgrade_rules.connector_before(connector, server)
             if before
@@ -107,18 +111,17 @@ def _read_server(conn: Connection, definition: Definition, own_slots: list[str])
     return server
 
 
-def _refuse_unsupported(
-    conn: Connection, client: ConnectClient, definition: Definition, server: UpgradeServer
-) -> None:
+def _refuse_unsupported(pipeline: Pipeline, server: UpgradeServer) -> None:
     """Raise Refused if the upgrade procedure would not work for this pipeline, or would lose changes.
 
     The check runs before the upgrade, so that the user finds out while the old server still exists.
     """
+    definition = pipeline.definition
     connector_start.refuse_operator(definition)
-    shard_layout.refuse_other(conn, definition)
+    shard_layout.refuse_other(pipeline.conn, definition)
     name = definition.connect.connector
-    config = None if definition.ownership.our_connector else client.config(name)
-    captured = captured_table.captured_by(conn, config) if config else []
+    config = None if definition.ownership.our_connector else pipeline.client.config(name)
+    captured = captured_table.captured_by(pipeline.conn, config) if config else []
     if others := [table for table in captured if table != definition.outbox.table]:
         raise Refused(
             f"the connector also captures table {others[0]}, whose changes this check cannot count",
@@ -126,18 +129,16 @@ def _refuse_unsupported(
             remedy='follow "Upgrading PostgreSQL" in the manual of Debezium',
         )
     if server.major < upgrade_rules.KEEPS_SLOTS:
-        recover.plan(conn, client, definition)
+        recover.plan(pipeline)
 
 
-def _read_connector(
-    conn: Connection, client: ConnectClient, definition: Definition, *, count: bool
-) -> UpgradeConnector:
-    name = definition.connect.connector
+def _read_connector(pipeline: Pipeline, *, count: bool) -> UpgradeConnector:
+    conn, client = pipeline.conn, pipeline.client
+    name = pipeline.connector
     config, status = client.config(name), client.status(name)
     if config is None or status is None:
         raise client.absent(name)
-    diverged = gap_table.diverged_offsets(conn, definition)
-    positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=diverged)
+    positions = pipeline.positions(config)
     state = offsets.state_of(positions)
     idle = status.stopped and positions.slot is not None and not positions.slot.active
     countable = count and idle and upgrade_rules.broken_slot(state) is None

@@ -6,13 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Refused, UsageError
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
 from outbox_pipeline.operations.audit_report import MAX_LISTED
-from outbox_pipeline.provision import pipeline_lock
 from outbox_pipeline.reconciliation import Outcome, Reconciler
-from outbox_pipeline.servers import Connection, Say, gap_table, outbox_shape
+from outbox_pipeline.servers import gap_table, outbox_shape
 from outbox_pipeline.servers.gaps import Gap
 
 SETTLE_SECONDS = 10.0
@@ -32,31 +31,30 @@ class WriteOff:
 
 
 def write_off(
-    conn: Connection,
-    definition: Definition,
+    pipeline: Pipeline,
     reason: str,
     *,
     ids: Sequence[str] = (),
     only_unknown: bool = False,
     dry_run: bool = False,
-    say: Say,
 ) -> WriteOff:
     """Write off the events with `ids`, or all missing and unknown events and the gaps.
 
     Such events are never published by a recovery, and their rows may be pruned. Raises Refused, before any
     change, if one of `ids` is neither missing nor unknown.
     """
+    conn, definition = pipeline.conn, pipeline.definition
     if not reason.strip():
         raise UsageError("a write-off needs a reason", remedy="give --reason")
     shape = outbox_shape.read(conn, definition.outbox)
     wanted = {shape.parse_id(one) for one in ids}
     outcomes = delivery.NOT_KNOWN if only_unknown else (Outcome.MISSING, *delivery.NOT_KNOWN)
     with (
-        pipeline_lock.hold(conn, definition.pipeline, say=say),
+        pipeline.locked(),
         Reconciler(definition, store=not dry_run, lock_holder=conn.info.backend_pid) as reconciler,
     ):
         tick = None if dry_run else delivery.ticker(conn, definition)
-        delivery.catch_up(reconciler, SETTLE_SECONDS, say, tick)
+        delivery.catch_up(reconciler, SETTLE_SECONDS, pipeline.say, tick)
         rows = (
             [row for row in some if not wanted or row.id in wanted] for some in reconciler.rows(*outcomes)
         )

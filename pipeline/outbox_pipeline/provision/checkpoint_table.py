@@ -9,8 +9,9 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.definition import Definition, Outbox, TableName
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import indexes, tables
-from outbox_pipeline.servers import Connection, Say, admin_rights, auxiliary_tables, wide_publications
+from outbox_pipeline.servers import Connection, admin_rights, auxiliary_tables, wide_publications
 from outbox_pipeline.servers.plan import ObjectPlan, State, blocked, on_one_line, text_of
 
 KIND: Final = "checkpoint"
@@ -70,17 +71,17 @@ def plan(conn: Connection, definition: Definition) -> ObjectPlan:
     return ObjectPlan(KIND, str(table), State.MISSING, statement=text_of(create), sql=create)
 
 
-def add(conn: Connection, definition: Definition, say: Say) -> None:
+def add(pipeline: Pipeline) -> None:
     """Create the table for an adopted connector, whose plan does not list it, or warn if it cannot be."""
-    if definition.ownership.our_connector:
+    if pipeline.definition.ownership.our_connector:
         return
-    planned = plan(conn, definition)
+    planned = plan(pipeline.conn, pipeline.definition)
     if planned.state is State.BLOCKED:
-        say(f"warning: no checkpoint can be stored in table {planned.name}: {planned.why}")
+        pipeline.say(f"warning: no checkpoint can be stored in table {planned.name}: {planned.why}")
     for statement in planned.sql:
-        conn.execute(statement)
+        pipeline.conn.execute(statement)
     if planned.sql:
-        say(f"{KIND} {planned.name}: created")
+        pipeline.say(f"{KIND} {planned.name}: created")
 
 
 def outbox_indexes(outbox: Outbox) -> Iterator[WantedIndex]:

@@ -16,6 +16,7 @@ from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.registration import Registration
 from outbox_pipeline.errors import OutboxError, Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import captured_table, publications, tables
 from outbox_pipeline.provision.pipeline import postgres_steps
 from outbox_pipeline.servers import Say, postgres, shard_layout
@@ -76,7 +77,11 @@ def check(
     blocked: list[str] = []
     if definition is not None and target.name == definition.connect.connector:
         with target.database(definition.postgres.database) as conn:
-            found = [step.plan() for step in postgres_steps(conn, definition) if step.kind in _SOURCE_KINDS]
+            found = [
+                step.plan()
+                for step in postgres_steps(Pipeline(conn, definition))
+                if step.kind in _SOURCE_KINDS
+            ]
         blocked = [f"{one.kind} {one.name}: {one.why}" for one in found if one.state is State.BLOCKED]
     else:
         definition = None

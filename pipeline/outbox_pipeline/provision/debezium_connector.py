@@ -20,8 +20,9 @@ from outbox_pipeline.connect.client import (
 from outbox_pipeline.connect.configuration import differences
 from outbox_pipeline.connect.registration import await_restart, foreign, is_working, require_debezium
 from outbox_pipeline.errors import Failed
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import exactly_once
-from outbox_pipeline.servers import Connection, gap_table, postgres
+from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import never_started
 
@@ -88,8 +89,9 @@ def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
     return kind == KIND and definition.connect.managed_by is ManagedBy.OPERATOR
 
 
-def compare(client: ConnectClient, definition: Definition, postgres_major: int) -> ObjectPlan:
+def compare(pipeline: Pipeline) -> ObjectPlan:
     """Read the connector and compare it with the definition. Raises Unreachable if no worker answers."""
+    client, definition = pipeline.client, pipeline.definition
     name = definition.connect.connector
     version = client.debezium_version()
     if version is None:
@@ -99,7 +101,7 @@ def compare(client: ConnectClient, definition: Definition, postgres_major: int) 
             f"{client.where} has no Debezium PostgreSQL connector installed",
             "unpack debezium-connector-postgres into a folder of the worker's plugin.path and restart it",
         )
-    wanted = render(definition, debezium=version, postgres_major=postgres_major)
+    wanted = render(definition, debezium=version, postgres_major=postgres.server_major(pipeline.conn))
     live = client.config(name)
     status = None if live is None else client.status(name)
     planned = plan(live, status, wanted, name)
@@ -115,14 +117,13 @@ def compare(client: ConnectClient, definition: Definition, postgres_major: int) 
     return planned
 
 
-def compare_registered(client: ConnectClient, definition: Definition, postgres_major: int) -> ObjectPlan:
+def compare_registered(pipeline: Pipeline) -> ObjectPlan:
     """Check that the connector still has the configuration that `register` just set, and return its plan.
 
     Raises Failed if another client has deleted or reconfigured the connector in the meantime.
     """
-    wanted = wanted_config(client, definition, postgres_major)
-    name = definition.connect.connector
-    return plan(refuse_undone(client, name, wanted), None, wanted, name)
+    wanted = wanted_config(pipeline)
+    return plan(refuse_undone(pipeline, wanted), None, wanted, pipeline.connector)
 
 
 def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
@@ -145,7 +146,7 @@ def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
     )
 
 
-def check(client: ConnectClient, definition: Definition, postgres_major: int, *, logs_in: bool) -> None:
+def check(pipeline: Pipeline, *, logs_in: bool) -> None:
     """Raise an error if `register` would fail. Changes nothing.
 
     Raises Refused if updating the connector would restart it at a moment when that could lose rows. Raises
@@ -154,11 +155,10 @@ def check(client: ConnectClient, definition: Definition, postgres_major: int, *,
     To validate the configuration, Connect logs in to the database with the connector's role. If that role is
     not ready yet, pass `logs_in=False` to skip the validation.
     """
+    client, definition = pipeline.client, pipeline.definition
     if is_left_to_operator(definition):
         return
-    name, version = definition.connect.connector, client.debezium_version()
-    assert version is not None  # `compare` was called before
-    wanted = render(definition, debezium=version, postgres_major=postgres_major)
+    name, wanted = pipeline.connector, wanted_config(pipeline)
     live = client.config(name)
     status = client.status(name) if live is not None else None
     due = live is None or any(_changes(live, wanted)) or (status is not None and status.failed)
@@ -168,33 +168,23 @@ def check(client: ConnectClient, definition: Definition, postgres_major: int, *,
         restart_guard.protect_offset(client, name, "apply", partial(_connect_as_admin, definition))
 
 
-def check_start(conn: Connection, client: ConnectClient, definition: Definition, postgres_major: int) -> None:
+def check_start(pipeline: Pipeline) -> None:
     """Raise Refused if it is unsafe for `apply` to start or restart the existing connector.
 
     A start is unsafe if the connector would fail or skip events. A slot that has not been created yet is no
     obstacle, because `apply` creates it before the connector starts.
     """
+    client, definition = pipeline.client, pipeline.definition
     name = definition.connect.connector
-    if (
-        is_left_to_operator(definition)
-        or compare(client, definition, postgres_major).state is not State.DIFFERENT
-    ):
+    if is_left_to_operator(definition) or compare(pipeline).state is not State.DIFFERENT:
         return
     restart_guard.protect_slot(client, name, "apply")
-    config = client.config(name) or {}
-    positions = offsets.read(
-        conn,
-        config,
-        lambda: client.offsets(name),
-        diverged=gap_table.diverged_offsets(conn, definition),
-    )
+    positions = pipeline.positions(client.config(name) or {})
     if not never_started(offsets.state_of(positions)):
         offsets.refuse_unsafe_start("apply", positions, may_force=False)
 
 
-def register(
-    client: ConnectClient, definition: Definition, postgres_major: int, *, start: bool = True
-) -> None:
+def register(pipeline: Pipeline, *, start: bool = True) -> None:
     """Create or update the connector, and restart the connector or its tasks if they are FAILED.
 
     Without `start`, a new connector is created in the state STOPPED.
@@ -202,9 +192,8 @@ def register(
     Does not wait for the task to start. Raises Failed, without changing anything, if Kafka Connect rejects
     the configuration. Raises Refused if the update would trigger a restart that could lose rows.
     """
-    name, version = definition.connect.connector, client.debezium_version()
-    assert version is not None  # `compare` was called before
-    wanted = render(definition, debezium=version, postgres_major=postgres_major)
+    client, definition = pipeline.client, pipeline.definition
+    name, wanted = pipeline.connector, wanted_config(pipeline)
     _refuse_invalid(client, client.to_store(name, wanted))
     live = client.config(name)
     if live is None and not start:
@@ -222,20 +211,25 @@ def register(
         await_restart(client, name)
 
 
-def wanted_config(client: ConnectClient, definition: Definition, postgres_major: int) -> dict[str, str]:
+def wanted_config(pipeline: Pipeline) -> dict[str, str]:
     """Render the connector configuration for the Debezium version installed on the worker.
 
     Raises Failed if Debezium is not installed.
     """
-    return render(definition, debezium=require_debezium(client), postgres_major=postgres_major)
+    return render(
+        pipeline.definition,
+        debezium=require_debezium(pipeline.client),
+        postgres_major=postgres.server_major(pipeline.conn),
+    )
 
 
-def refuse_undone(client: ConnectClient, name: str, wanted: Mapping[str, str]) -> dict[str, str]:
+def refuse_undone(pipeline: Pipeline, wanted: Mapping[str, str]) -> dict[str, str]:
     """Check that the connector's live configuration still matches `wanted`, and return it.
 
     Raises Failed if another client deleted the connector or replaced its configuration since `register`.
     """
-    live = client.config(name)
+    name = pipeline.connector
+    live = pipeline.client.config(name)
     if live is None:
         raise Failed(DELETED_BY_ANOTHER, where=f"connector {name}", remedy=OWNED_BY_ANOTHER)
     changes = _changes(live, wanted)

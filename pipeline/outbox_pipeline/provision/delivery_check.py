@@ -14,13 +14,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
-from outbox_connectors.definition import Definition
 from outbox_pipeline.connect import canary
-from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
+from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.errors import Failed
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import debezium_connector
-from outbox_pipeline.servers import Connection, gap_table, slots, time_limits
-from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers import gap_table, slots, time_limits
 
 STEADY_SECONDS = 15.0
 TIMEOUT_SECONDS = 120.0
@@ -40,9 +39,7 @@ class DeliveryCheck:
 
 
 def check_delivery(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
+    pipeline: Pipeline,
     *,
     steady_seconds: float = STEADY_SECONDS,
     timeout_seconds: float = TIMEOUT_SECONDS,
@@ -58,15 +55,18 @@ def check_delivery(
     deleted or reconfigured the connector. Also raises Failed, with the last observed state, if a task is not
     stable after `timeout_seconds`.
     """
-    started, major = clock(), server_major(conn)
-    shards = [(one, debezium_connector.wanted_config(client, one, major)) for one in definition.shards]
+    started = clock()
+    shards = [(one, debezium_connector.wanted_config(one)) for one in pipeline.shards]
     since: dict[tuple[str, int], float] = {}  # when each session of a slot was first seen
     while True:
         before, since, steady = since, {}, True
         for shard, wanted in shards:
-            status, slot = _look(conn, client, shard, wanted)
+            debezium_connector.refuse_undone(shard, wanted)
+            status = shard.client.status(shard.connector)
+            _refuse_failed(status, shard)
+            slot = slots.read(shard.conn, shard.slot)
             if slot is not None and slot.active_pid is not None and _running(status):
-                session = (shard.postgres.slot, slot.active_pid)
+                session = (shard.slot, slot.active_pid)
                 since[session] = before.get(session, clock())
                 if session in before and clock() - since[session] >= steady_seconds:
                     continue
@@ -77,30 +77,22 @@ def check_delivery(
             break
         sleep(POLL_SECONDS)
     seconds = clock() - started
-    if not has_heartbeat_table(definition):
+    if not has_heartbeat_table(pipeline.definition):
         return DeliveryCheck(seconds, None)
-    return DeliveryCheck(seconds, max(_canary_seconds(conn, client, *shard) for shard in shards))
+    return DeliveryCheck(seconds, max(_canary_seconds(*shard) for shard in shards))
 
 
-def _look(
-    conn: Connection, client: ConnectClient, shard: Definition, wanted: Mapping[str, str]
-) -> tuple[ConnectorStatus | None, slots.LiveSlot | None]:
-    debezium_connector.refuse_undone(client, shard.connect.connector, wanted)
-    status = client.status(shard.connect.connector)
-    _refuse_failed(status, shard)
-    return status, slots.read(conn, shard.postgres.slot)
+def send_canary(shard: Pipeline, seconds: float = time_limits.CANARY_AFTER_START) -> canary.CanaryArrival:
+    """Send a canary through one connector. Waits and raises as `canary.send_and_wait`."""
+    diverged = gap_table.diverged_offsets(shard.conn, shard.definition)
+    return canary.send_and_wait(shard.conn, shard.definition, timeout_seconds=seconds, diverged=diverged)
 
 
-def _canary_seconds(
-    conn: Connection, client: ConnectClient, shard: Definition, wanted: Mapping[str, str]
-) -> float:
+def _canary_seconds(shard: Pipeline, wanted: Mapping[str, str]) -> float:
     try:
-        diverged = gap_table.diverged_offsets(conn, shard)
-        return canary.send_and_wait(
-            conn, shard, timeout_seconds=time_limits.CANARY_AFTER_APPLY, diverged=diverged
-        ).seconds
+        return send_canary(shard, time_limits.CANARY_AFTER_APPLY).seconds
     finally:  # if the connector was deleted, report that rather than the missing canary
-        debezium_connector.refuse_undone(client, shard.connect.connector, wanted)
+        debezium_connector.refuse_undone(shard, wanted)
 
 
 def _running(status: ConnectorStatus | None) -> bool:
@@ -112,23 +104,23 @@ def _running(status: ConnectorStatus | None) -> bool:
     )
 
 
-def _refuse_failed(status: ConnectorStatus | None, definition: Definition) -> None:
+def _refuse_failed(status: ConnectorStatus | None, shard: Pipeline) -> None:
     if status is not None and status.failed:
         raise Failed(
             f"FAILED: {status.trace_line}",
-            where=f"connector {definition.connect.connector}",
+            where=f"connector {shard.connector}",
             remedy="fix the cause, then run outboxctl apply again",
         )
 
 
 def _not_steady(
-    status: ConnectorStatus | None, slot: slots.LiveSlot | None, definition: Definition, seconds: float
+    status: ConnectorStatus | None, slot: slots.LiveSlot | None, shard: Pipeline, seconds: float
 ) -> Failed:
     tasks = ", ".join(task.state for task in status.tasks) if status is not None else ""
     state = "not registered" if status is None else f"{status.state}, task {tasks or 'not started'}"
     use = "missing" if slot is None else "in use" if slot.active else "not in use"
     return Failed(
-        f"was not running steadily after {seconds:.0f} s: {state}, slot {definition.postgres.slot} {use}",
-        where=f"connector {definition.connect.connector}",
+        f"was not running steadily after {seconds:.0f} s: {state}, slot {shard.slot} {use}",
+        where=f"connector {shard.connector}",
         remedy="see the log of the Connect worker; outboxctl doctor checks for known problems",
     )

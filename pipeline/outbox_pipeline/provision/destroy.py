@@ -17,14 +17,13 @@ from psycopg import sql
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     debezium_connector,
     event_topics,
     heartbeat_table,
     monitoring,
-    pipeline_lock,
     preflight,
     publications,
     roles,
@@ -78,30 +77,24 @@ class RemovalStep:
     remove: Callable[[], None]
 
 
-def plan(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
-    *,
-    data: bool,
-    skip: Collection[str] = (),
-) -> tuple[Removal, ...]:
+def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple[Removal, ...]:
     """Return the action that `destroy` would take for each object. Changes nothing.
 
     Systems listed in `skip` (CONNECT, KAFKA) are not contacted, and their objects are kept. Raises Refused if
     the pipeline was adopted rather than created by `apply`.
     """
-    if not definition.ownership.our_connector:
+    if not pipeline.definition.ownership.our_connector:
         raise Refused(
             "destroy removes only what apply has created, and this pipeline was adopted",
-            where=f"connector {definition.connect.connector}",
+            where=f"connector {pipeline.connector}",
             remedy="to stop managing it, delete the definition file",
         )
-    return tuple(step.plan() for step in _steps(conn, client, definition, data, skip))
+    return tuple(step.plan() for step in _steps(pipeline, data, skip))
 
 
-def check(conn: Connection, definition: Definition, removals: Iterable[Removal]) -> None:
+def check(pipeline: Pipeline, removals: Iterable[Removal]) -> None:
     """Raise Refused if this role lacks the privileges to remove an object of `removals`. Changes nothing."""
+    conn, definition = pipeline.conn, pipeline.definition
     rights = admin_rights.read(conn, definition.outbox.table.schema)
     goes = {removal.kind for removal in removals if removal.removes}
     if debezium_connector.KIND in goes and debezium_connector.is_left_to_operator(definition):
@@ -131,40 +124,32 @@ def check(conn: Connection, definition: Definition, removals: Iterable[Removal])
             )
 
 
-def destroy(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
-    *,
-    data: bool,
-    say: Say,
-    skip: Collection[str] = (),
-) -> tuple[Removal, ...]:
+def destroy(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple[Removal, ...]:
     """Remove the pipeline, keeping the table and the topics unless `data` is set.
 
     Objects in the systems listed in `skip` are also kept. The function holds the pipeline's lock, runs all
     checks before removing anything, and is safe to rerun after an interruption. Raises Refused if privileges
     are missing, and Failed at the first object that cannot be removed.
     """
-    with pipeline_lock.hold(conn, definition.pipeline, say=say):
-        check(conn, definition, plan(conn, client, definition, data=data, skip=skip))
-        return tuple(_remove_step(step, say) for step in _steps(conn, client, definition, data, skip))
+    with pipeline.locked():
+        check(pipeline, plan(pipeline, data=data, skip=skip))
+        return tuple(_remove_step(step, pipeline.say) for step in _steps(pipeline, data, skip))
 
 
-def remove_shard(conn: Connection, client: ConnectClient, shard: Definition, say: Say) -> None:
+def remove_shard(shard: Pipeline) -> None:
     """Remove a shard's connector, slot and publication, and its topics for heartbeats.
 
     The shard must have delivered all its events, and the caller must hold the pipeline's lock. The
     publication is dropped last, because its SQL comment records the progress that an interrupted reshard
     needs to resume.
     """
-    for name in event_topics.heartbeat_topics(shard):
+    for name in event_topics.heartbeat_topics(shard.definition):
         try:
-            event_topics.remove(shard, name)
+            event_topics.remove(shard.definition, name)
         except OutboxError as error:
-            say(f"warning: topic {name} is no longer needed, but was not removed: {error.problem}")
-    for step in _capture_steps(conn, client, shard, ()):
-        _remove_step(step, say)
+            shard.say(f"warning: topic {name} is no longer needed, but was not removed: {error.problem}")
+    for step in _capture_steps(shard, ()):
+        _remove_step(step, shard.say)
 
 
 def _remove_step(step: RemovalStep, say: Say) -> Removal:
@@ -185,16 +170,11 @@ def _remove_step(step: RemovalStep, say: Say) -> Removal:
     return Removal(found.kind, found.name, "removed")
 
 
-def _steps(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
-    data: bool,
-    skip: Collection[str],
-) -> Iterator[RemovalStep]:
+def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[RemovalStep]:
+    conn, definition = pipeline.conn, pipeline.definition
     shards = _all_shards(conn, definition)
     for shard in shards:
-        yield from _capture_steps(conn, client, shard, skip)
+        yield from _capture_steps(pipeline.of(shard), skip)
     yield RemovalStep(
         partial(_plan_heartbeat, conn, definition), partial(heartbeat_table.drop, conn, definition)
     )
@@ -219,15 +199,17 @@ def _all_shards(conn: Connection, definition: Definition) -> list[Definition]:
     return [*definition.shards, *others]
 
 
-def _capture_steps(
-    conn: Connection, client: ConnectClient, shard: Definition, skip: Collection[str]
-) -> Iterator[RemovalStep]:
-    connector = RemovalStep(
-        partial(_plan_connector, client, shard), partial(_remove_connector, client, shard)
+def _capture_steps(shard: Pipeline, skip: Collection[str]) -> Iterator[RemovalStep]:
+    conn = shard.conn
+    connector = RemovalStep(partial(_plan_connector, shard), partial(_remove_connector, shard))
+    yield _unless_skipped(connector, skip, CONNECT, debezium_connector.KIND, shard.connector)
+    yield RemovalStep(
+        partial(_plan_slot, conn, shard.definition), partial(_remove_slot, conn, shard.definition)
     )
-    yield _unless_skipped(connector, skip, CONNECT, debezium_connector.KIND, shard.connect.connector)
-    yield RemovalStep(partial(_plan_slot, conn, shard), partial(_remove_slot, conn, shard))
-    yield RemovalStep(partial(_plan_publication, conn, shard), partial(_remove_publication, conn, shard))
+    yield RemovalStep(
+        partial(_plan_publication, conn, shard.definition),
+        partial(_remove_publication, conn, shard.definition),
+    )
 
 
 def _topic_step(definition: Definition, name: str, data: bool) -> RemovalStep:
@@ -259,17 +241,19 @@ def _removal(kind: str, name: str, exists: bool, keep: str = "") -> Removal:
     return Removal(kind, name, "keep" if keep else "remove", keep)
 
 
-def _plan_connector(client: ConnectClient, definition: Definition) -> Removal:
+def _plan_connector(pipeline: Pipeline) -> Removal:
+    definition = pipeline.definition
     name = definition.connect.connector
-    config = client.config(name)
+    config = pipeline.client.config(name)
     keep = ""
     if config is not None and config.get("slot.name") != definition.postgres.slot:
         keep = f"it reads slot {config.get('slot.name')}, not {definition.postgres.slot}"
     return _removal(debezium_connector.KIND, name, config is not None, keep)
 
 
-def _remove_connector(client: ConnectClient, definition: Definition) -> None:
-    name = definition.connect.connector
+def _remove_connector(pipeline: Pipeline) -> None:
+    client = pipeline.client
+    name = pipeline.connector
     client.stop(name)
     client.reset_offsets(name)  # a new connector of the same name would resume from the stored offset
     client.delete(name)

@@ -19,6 +19,7 @@ from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeat_check, offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import OutboxError
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     captured_table,
     debezium_connector,
@@ -79,7 +80,7 @@ class Report:
         }
 
 
-def examine(conn: Connection, client: ConnectClient, definition: Definition) -> Report:
+def examine(pipeline: Pipeline) -> Report:
     """Run all checks of `outboxctl doctor` and return the report.
 
     The checks leave the pipeline's objects unchanged and take no locks that block writers. If they discover a
@@ -89,7 +90,8 @@ def examine(conn: Connection, client: ConnectClient, definition: Definition) -> 
     error is raised. Instead, the report's `unseen` field lists the objects that could not be checked.
     Kafka and Connect are queried concurrently, so their time-outs do not add up.
     """
-    plan = provision.compare(conn, client, definition)
+    conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
+    plan = provision.compare(pipeline)
     found = [finding for planned in plan.objects for finding in _plan_findings(planned)]
     if plan.objects[0].kind == shard_layout.KIND:  # the live shards do not match the definition
         return Report(tuple(found), ())

@@ -16,7 +16,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import publications, tables
 from outbox_pipeline.provision.publications import LivePublication
 from outbox_pipeline.provision.tables import LiveTable
-from outbox_pipeline.servers import Connection, auxiliary_tables, wide_publications
+from outbox_pipeline.servers import Connection, admin_rights, auxiliary_tables, wide_publications
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 from outbox_pipeline.servers.wide_publications import WidePublications
@@ -56,11 +56,12 @@ def read(conn: Connection, definition: Definition) -> LiveHeartbeat:
     return LiveHeartbeat(tables.read(conn, name), published, row[0], row[1], wide)
 
 
-def plan(live: LiveHeartbeat, definition: Definition, rights: Rights) -> ObjectPlan:
-    """Plan the table, its grants and its entry in each shard's publication. Pure.
+def plan(conn: Connection, definition: Definition) -> ObjectPlan:
+    """Plan the table, its grants and its entry in each shard's publication.
 
     The plan is blocked if the new table would stop another reader of the database, such as a subscription.
     """
+    live, rights = read(conn, definition), admin_rights.read(conn, definition.outbox.table.schema)
     name = str(definition.heartbeat_table)
     if len(definition.heartbeat_table.name.encode()) > _NAME_BYTES:
         return blocked(KIND, name, f"is longer than {_NAME_BYTES} bytes", "give the outbox a shorter name")

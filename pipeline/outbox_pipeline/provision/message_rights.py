@@ -15,10 +15,10 @@ from psycopg import sql
 from psycopg.rows import class_row
 
 from outbox_connectors.checks import Finding, Severity
+from outbox_connectors.definition import Definition
 from outbox_connectors.findings import FindingKind, NextStep
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers import Connection, admin_rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, on_one_line, text_of
 
 KIND = "function"
@@ -50,12 +50,13 @@ def read(conn: Connection) -> LiveMessageRights:
     return found
 
 
-def plan(live: LiveMessageRights, rights: Rights) -> ObjectPlan:
-    """Plan to revoke EXECUTE on `pg_logical_emit_message` from PUBLIC. Performs no I/O.
+def plan(conn: Connection, definition: Definition) -> ObjectPlan:
+    """Plan to revoke EXECUTE on `pg_logical_emit_message` from PUBLIC.
 
     On some servers, such as Amazon RDS, the current role cannot change the function's grants. The plan
     then contains only a warning, and `apply` continues.
     """
+    live, rights = read(conn), admin_rights.read(conn, definition.outbox.table.schema)
     if not live.public:
         return ObjectPlan(KIND, NAME, State.PRESENT)
     found = (sql.SQL(statements.get("revoke_messages", rights.server_major)).format(),)

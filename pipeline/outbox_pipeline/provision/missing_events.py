@@ -11,8 +11,9 @@ import psycopg
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.reconciliation.reconciler import stored_missing
-from outbox_pipeline.servers import Connection, Say, gap_table, gaps, slots
+from outbox_pipeline.servers import Connection, gap_table, gaps, slots
 from outbox_pipeline.servers.plan import Plan
 from outbox_pipeline.servers.positions import RECOVER, RECOVERY
 
@@ -48,8 +49,9 @@ def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
     return (Finding(gaps.EVENTS_MISSING, Severity.CRITICAL, cause, RECOVERY, SOURCE),) if cause else ()
 
 
-def prepare(conn: Connection, definition: Definition, say: Say) -> None:
+def prepare(pipeline: Pipeline) -> None:
     """Create the gap table, and say the warning. Missing privileges are a warning too."""
+    conn, definition, say = pipeline.conn, pipeline.definition, pipeline.say
     try:
         gap_table.create(conn, definition)
     except psycopg.errors.InsufficientPrivilege as error:

@@ -6,9 +6,8 @@ event, and has no REPLICATION. `heartbeat_table` lets it write ticks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Final, LiteralString
 
 from psycopg import sql
@@ -55,14 +54,7 @@ def read(conn: Connection, definition: Definition, role: str) -> LiveWatcher:
     return found
 
 
-def planners(conn: Connection, definition: Definition) -> Iterator[tuple[str, str, Callable[[], ObjectPlan]]]:
-    """Yield kind, name and planning function of each role and of its grants."""
-    for role in definition.watch.roles:
-        yield roles.KIND, role, partial(_plan_role, conn, definition, role)
-        yield roles.GRANTS, role, partial(_plan_grants, conn, definition, role)
-
-
-def _plan_role(conn: Connection, definition: Definition, name: str) -> ObjectPlan:
+def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan:
     """Plan to create a missing role. The password of a role that `apply` did not create is left alone."""
     live, rights = read(conn, definition, name), admin_rights.read(conn, definition.outbox.table.schema)
     role, password = sql.Identifier(name), definition.watch.role_password
@@ -86,7 +78,7 @@ def _plan_role(conn: Connection, definition: Definition, name: str) -> ObjectPla
     return replace(planned, state=State.DIFFERENT, changes=changes) if live.exists else planned
 
 
-def _plan_grants(conn: Connection, definition: Definition, name: str) -> ObjectPlan:
+def plan_grants(name: str, conn: Connection, definition: Definition) -> ObjectPlan:
     """Plan a role's grants. One that the current role may not give is a warning: events flow without it."""
     rights = admin_rights.read(conn, definition.outbox.table.schema)
     lacking = [

@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from functools import partial
 
 import psycopg
-from psycopg import sql
 from psycopg.pq import TransactionStatus
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
@@ -17,8 +16,8 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     checkpoint_table,
     debezium_connector,
@@ -30,7 +29,6 @@ from outbox_pipeline.provision import (
     message_rights,
     missing_events,
     monitoring,
-    pipeline_lock,
     publications,
     roles,
     server,
@@ -49,7 +47,6 @@ from outbox_pipeline.servers import (
     wide_publications,
 )
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State, blocked
-from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.topics import TopicState
 
 # The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
@@ -66,112 +63,89 @@ class ProvisioningStep:
     name: str
     plan: Callable[[], ObjectPlan]
     apply: Callable[[ObjectPlan], None]
-    plan_afterwards: Callable[[], ObjectPlan] | None = (
-        None  # verifies the object after `apply`; defaults to `plan`
-    )
+    plan_afterwards: Callable[[], ObjectPlan] | None = None  # verifies after `apply`; by default `plan`
 
 
-def steps(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
-    *,
-    add_partitions: bool = False,
-    say: Say = lambda _: None,
-) -> Iterator[ProvisioningStep]:
+def steps(pipeline: Pipeline, *, add_partitions: bool = False) -> Iterator[ProvisioningStep]:
     """Yield a provisioning step for each object of the pipeline, in creation order.
 
     A step reads the live state when its `plan` is called, so it sees what earlier steps have created.
     """
-    major = server_major(conn)
-    yield from postgres_steps(conn, definition, say=say)
-    yield from _topic_steps(definition, add_partitions)
-    for shard in definition.shards:
-        yield ProvisioningStep(
-            debezium_connector.KIND,
-            shard.connect.connector,
-            partial(debezium_connector.compare, client, shard, major),
-            partial(_register, client, shard, major),
-            # It takes time until the task's state is known; `delivery_check` waits for it.
-            partial(debezium_connector.compare_registered, client, shard, major),
-        )
+    yield from postgres_steps(pipeline)
+    yield from _topic_steps(pipeline.definition, add_partitions)
+    yield from map(_connector_step, pipeline.shards)
 
 
-def _register(client: ConnectClient, definition: Definition, major: int, _: ObjectPlan) -> None:
-    debezium_connector.register(client, definition, major)
+def _connector_step(shard: Pipeline) -> ProvisioningStep:
+    return ProvisioningStep(
+        debezium_connector.KIND,
+        shard.connector,
+        partial(debezium_connector.compare, shard),
+        lambda _: debezium_connector.register(shard),
+        # It takes time until the task's state is known; `delivery_check` waits for it.
+        partial(debezium_connector.compare_registered, shard),
+    )
 
 
-def postgres_steps(
-    conn: Connection, definition: Definition, *, say: Say = lambda _: None
-) -> Iterator[ProvisioningStep]:
+def _sql_step(
+    pipeline: Pipeline, kind: str, name: object, planner: Callable[[Connection, Definition], ObjectPlan]
+) -> ProvisioningStep:
+    planned = partial(planner, pipeline.conn, pipeline.definition)
+    return ProvisioningStep(kind, str(name), planned, partial(execute_sql, pipeline))
+
+
+def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     """Yield a provisioning step for each PostgreSQL object, in creation order."""
+    definition, step = pipeline.definition, partial(_sql_step, pipeline)
     user = definition.postgres.connector.user
-    execute = partial(execute_sql, conn, definition, say)
-    yield ProvisioningStep(server.KIND, "PostgreSQL", partial(_plan_server, conn, definition), execute)
+    yield step(server.KIND, "PostgreSQL", _plan_server)
     if definition.postgres.shards > 1:
-        yield ProvisioningStep(
-            shard_layout.KIND, definition.pipeline, partial(sharding.plan, conn, definition), execute
-        )
-    yield ProvisioningStep(roles.KIND, user, partial(roles.read_and_plan_role, conn, definition), execute)
-    table, *others = table_steps(conn, definition, say)
+        yield step(shard_layout.KIND, definition.pipeline, sharding.plan)
+    yield step(roles.KIND, user, roles.read_and_plan_role)
+    table, *others = table_steps(pipeline)
     yield table
-    yield ProvisioningStep(roles.GRANTS, user, partial(_plan_connector_grants, conn, definition), execute)
+    yield step(roles.GRANTS, user, roles.plan_connector_grants)
     yield from others
-    yield from monitoring_steps(conn, definition, say)
+    yield from monitoring_steps(pipeline)
     if definition.postgres.restrict_messages:
-        yield ProvisioningStep(
-            message_rights.KIND, message_rights.NAME, partial(_plan_message_rights, conn, definition), execute
-        )
-    for shard in definition.shards:
-        name = shard.postgres.publication
-        yield ProvisioningStep(publications.KIND, name, partial(_plan_publication, conn, shard), execute)
+        yield step(message_rights.KIND, message_rights.NAME, message_rights.plan)
+    for shard in pipeline.shards:
+        yield _sql_step(shard, publications.KIND, shard.definition.postgres.publication, _plan_publication)
     if has_heartbeat_table(definition):
-        name = str(definition.heartbeat_table)
-        yield ProvisioningStep(
-            heartbeat_table.KIND, name, partial(_plan_heartbeat, conn, definition), execute
-        )
-    for shard in definition.shards:
-        make_slot = partial(_make_slot, conn, shard, say)
-        yield ProvisioningStep(slots.KIND, shard.postgres.slot, partial(_plan_slot, conn, shard), make_slot)
+        yield step(heartbeat_table.KIND, definition.heartbeat_table, heartbeat_table.plan)
+    for shard in pipeline.shards:
+        yield ProvisioningStep(slots.KIND, shard.slot, partial(_plan_slot, shard), partial(_make_slot, shard))
 
 
-def table_steps(conn: Connection, definition: Definition, say: Say) -> Iterator[ProvisioningStep]:
+def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     """Yield the steps that connector and relay both need: the outbox, writers' grants, further tables."""
-    execute, table = partial(execute_sql, conn, definition, say), str(definition.outbox.table)
-    yield ProvisioningStep(tables.KIND, table, partial(_plan_table, conn, definition), execute)
+    definition, step = pipeline.definition, partial(_sql_step, pipeline)
+    yield step(tables.KIND, definition.outbox.table, _plan_table)
     for writer in definition.outbox.writers:
-        yield ProvisioningStep(
-            roles.GRANTS, writer, partial(_plan_writer_grants, conn, definition, writer), execute
-        )
+        yield step(roles.GRANTS, writer, partial(roles.plan_writer_grants, writer))
     if dedup_table.is_wanted(definition):
-        planned = partial(dedup_table.plan, conn, definition)
-        yield ProvisioningStep(dedup_table.KIND, f"{table}_dedup", planned, execute)
+        yield step(dedup_table.KIND, f"{definition.outbox.table}_dedup", dedup_table.plan)
     if definition.ownership.our_connector:  # its plan lists only what loses events
         for index in checkpoint_table.outbox_indexes(definition.outbox):
-            yield index_step(conn, definition, say, index)
-        name, planned = (
-            str(checkpoint_table.name(definition)),
-            partial(checkpoint_table.plan, conn, definition),
-        )
-        yield ProvisioningStep(checkpoint_table.KIND, name, planned, execute)
+            yield index_step(pipeline, index)
+        yield step(checkpoint_table.KIND, checkpoint_table.name(definition), checkpoint_table.plan)
 
 
-def index_step(
-    conn: Connection, definition: Definition, say: Say, index: checkpoint_table.WantedIndex
-) -> ProvisioningStep:
+def index_step(pipeline: Pipeline, index: checkpoint_table.WantedIndex) -> ProvisioningStep:
     """Return the step for an index of the reconciliation."""
     return ProvisioningStep(
         indexes.KIND,
         f"{index.table.schema}.{index.name}",
-        lambda: index.plan(indexes.read(conn, index.table, index.name)),
-        partial(build_index, conn, definition, say),
+        lambda: index.plan(indexes.read(pipeline.conn, index.table, index.name)),
+        partial(build_index, pipeline),
     )
 
 
-def monitoring_steps(conn: Connection, definition: Definition, say: Say) -> Iterator[ProvisioningStep]:
-    """Return the steps for the monitoring roles. They follow those of the tables that these use."""
-    execute = partial(execute_sql, conn, definition, say)
-    return (ProvisioningStep(*planner, execute) for planner in monitoring.planners(conn, definition))
+def monitoring_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
+    """Yield the steps for the monitoring roles. They follow those of the tables that these use."""
+    for role in pipeline.definition.watch.roles:
+        yield _sql_step(pipeline, roles.KIND, role, partial(monitoring.plan_role, role))
+        yield _sql_step(pipeline, roles.GRANTS, role, partial(monitoring.plan_grants, role))
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
@@ -197,32 +171,20 @@ def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[Provi
         )
 
 
-def plan(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
-    *,
-    add_partitions: bool = False,
-) -> Plan:
+def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """Compare the pipeline's objects (tables, slots, topics and so on) with `definition`.
 
     The plan also warns of open gaps, and if no process is sending ticks.
     """
-    compared = compare(conn, client, definition, add_partitions=add_partitions)
-    found = missing_events.warned(conn, definition, compared)
-    if definition.watch.ticker is None or slots.has_ticker(conn):
+    compared = compare(pipeline, add_partitions=add_partitions)
+    found = missing_events.warned(pipeline.conn, pipeline.definition, compared)
+    if pipeline.definition.watch.ticker is None or slots.has_ticker(pipeline.conn):
         return found
     first = next((one for one in found.objects if one.kind == slots.KIND), None)
     return Plan(tuple(_with_heartbeat_warning(one) if one is first else one for one in found.objects))
 
 
-def compare(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
-    *,
-    add_partitions: bool = False,
-) -> Plan:
+def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """Compare every object of the pipeline with the definition, and return the plan. Changes nothing.
 
     PostgreSQL, Kafka and Connect are queried concurrently, so that their time-outs do not add up. If
@@ -231,9 +193,9 @@ def compare(
     If the shards that exist in PostgreSQL differ from those in the definition, no change is safe. The
     plan then reports only this mismatch.
     """
-    if other := sharding.other_layout(conn, definition):
+    if other := sharding.other_layout(pipeline.conn, pipeline.definition):
         return Plan((other,))
-    steps_to_apply = tuple(steps(conn, client, definition, add_partitions=add_partitions))
+    steps_to_apply = tuple(steps(pipeline, add_partitions=add_partitions))
     remote = [
         background_thread.start(
             partial(_plan_remote_objects, [step for step in steps_to_apply if step.kind == kind])
@@ -259,7 +221,8 @@ def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[Ob
                 continue
             except Unreachable as error:
                 silent = error
-        found.append(_not_read(step, silent))
+        why = f"could not be read: {silent.where + ': ' if silent.where else ''}{silent.problem}"
+        found.append(blocked(step.kind, step.name, why, silent.remedy, unseen=True))
     return tuple(found)
 
 
@@ -272,14 +235,7 @@ def _with_heartbeat_warning(planned: ObjectPlan) -> ObjectPlan:
     return replace(planned, warnings=(*planned.warnings, warning))
 
 
-def apply(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
-    *,
-    say: Say,
-    add_partitions: bool = False,
-) -> Plan:
+def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """Create the pipeline's missing objects, and update existing objects where that is safe.
 
     Holds the pipeline's lock throughout. Returns the plan as it was before the changes.
@@ -290,21 +246,24 @@ def apply(
     If a step fails, its error is raised and earlier changes are kept. Run `apply` again to continue from that
     step.
     """
-    with pipeline_lock.hold(conn, definition.pipeline, say=say):
-        publisher.refuse_connector_while_relayed(conn, definition)
-        check(conn, client, definition, add_partitions=add_partitions)
-        for shard in definition.shards:
-            debezium_connector.check_start(conn, client, shard, server_major(conn))
-        steps_to_apply = steps(conn, client, definition, add_partitions=add_partitions, say=say)
+    definition = pipeline.definition
+    with pipeline.locked():
+        publisher.refuse_connector_while_relayed(pipeline.conn, definition)
+        check(pipeline, add_partitions=add_partitions)
+        for shard in pipeline.shards:
+            debezium_connector.check_start(shard)
+        steps_to_apply = steps(pipeline, add_partitions=add_partitions)
         left = partial(debezium_connector.is_left_to_operator, definition)
         done = Plan(
-            tuple(step.plan() if left(step.kind) else _apply_step(step, say) for step in steps_to_apply)
+            tuple(
+                step.plan() if left(step.kind) else _apply_step(step, pipeline.say) for step in steps_to_apply
+            )
         )
         # Until the operator has corrected it, an adopted connector might capture the gap table too.
         if not awaits_operator(definition, done):
-            checkpoint_table.add(conn, definition, say)
-            missing_events.prepare(conn, definition, say)
-        for step in monitoring_steps(conn, definition, say):
+            checkpoint_table.add(pipeline)
+            missing_events.prepare(pipeline)
+        for step in monitoring_steps(pipeline):
             _apply_step(step, lambda _: None)  # the grants on these tables
         return done
 
@@ -315,51 +274,47 @@ def awaits_operator(definition: Definition, done: Plan) -> bool:
     return any(one.state is not State.PRESENT for one in left)
 
 
-def apply_while_stopped(conn: Connection, client: ConnectClient, definition: Definition, *, say: Say) -> None:
+def apply_while_stopped(pipeline: Pipeline) -> None:
     """Create the topics and create or update a stopped connector without starting it."""
-    for step in _topic_steps(definition, add_partitions=False):
-        _apply_step(step, say)
-    debezium_connector.register(client, definition, server_major(conn), start=False)
+    for step in _topic_steps(pipeline.definition, add_partitions=False):
+        _apply_step(step, pipeline.say)
+    debezium_connector.register(pipeline, start=False)
 
 
-def apply_slots_and_topics(conn: Connection, definition: Definition, *, say: Say) -> None:
+def apply_slots_and_topics(pipeline: Pipeline) -> None:
     """Create the topics and each shard's slot, and add the heartbeat table to the publications.
 
     The publications must already exist, and the caller must hold the pipeline's lock.
     """
     kinds = (heartbeat_table.KIND, slots.KIND)
-    of_slots = (step for step in postgres_steps(conn, definition, say=say) if step.kind in kinds)
-    for step in (*_topic_steps(definition, add_partitions=False), *of_slots):
-        _apply_step(step, say)
+    of_slots = (step for step in postgres_steps(pipeline) if step.kind in kinds)
+    for step in (*_topic_steps(pipeline.definition, add_partitions=False), *of_slots):
+        _apply_step(step, pipeline.say)
 
 
-def apply_postgres(conn: Connection, definition: Definition, *, say: Say = lambda _: None) -> Plan:
+def apply_postgres(pipeline: Pipeline) -> Plan:
     """Create only the objects in PostgreSQL: role, tables, grants, publication, slot.
 
     Apart from that it works like `apply`. `conn` must be in autocommit mode and connected to the connector's
     database.
     """
-    with pipeline_lock.hold(conn, definition.pipeline, say=say):
-        shard_layout.refuse_other(conn, definition)
-        return Plan(tuple(_apply_step(step, say) for step in postgres_steps(conn, definition, say=say)))
+    with pipeline.locked():
+        shard_layout.refuse_other(pipeline.conn, pipeline.definition)
+        return Plan(tuple(_apply_step(step, pipeline.say) for step in postgres_steps(pipeline)))
 
 
-def apply_steps(
-    conn: Connection, definition: Definition, todo: Sequence[ProvisioningStep], *, say: Say
-) -> Plan:
+def apply_steps(pipeline: Pipeline, todo: Sequence[ProvisioningStep]) -> Plan:
     """Apply steps as `apply` does, and return their plans from before the changes.
 
     Holds the pipeline's lock. Nothing is changed if an object is blocked.
     """
-    with pipeline_lock.hold(conn, definition.pipeline, say=say):
+    with pipeline.locked():
         refuse_blocked(step.plan() for step in todo)
-        return Plan(tuple(_apply_step(step, say) for step in todo))
+        return Plan(tuple(_apply_step(step, pipeline.say) for step in todo))
 
 
 def check(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
+    pipeline: Pipeline,
     *,
     add_partitions: bool = False,
     repaired_before: Callable[[ObjectPlan], bool] = lambda _: False,
@@ -376,10 +331,11 @@ def check(
       connector's role to validate it, so this check is skipped until they are ready.
     - Unreachable is raised if a server does not answer.
     """
-    found = compare(conn, client, definition, add_partitions=add_partitions)
+    definition = pipeline.definition
+    found = compare(pipeline, add_partitions=add_partitions)
     left = (one for one in found.objects if not debezium_connector.halted(one) and not repaired_before(one))
     refuse_blocked(left, error)
-    wide_publications.refuse_new_tables(conn, definition.outbox.table, "gap")
+    wide_publications.refuse_new_tables(pipeline.conn, definition.outbox.table, "gap")
     if any(planned.kind == tables.KIND and planned.state is State.MISSING for planned in found.objects):
         return
     user = definition.postgres.connector.user
@@ -388,8 +344,8 @@ def check(
         for planned in found.objects
         if planned.kind in (roles.KIND, roles.GRANTS) and planned.name == user
     )
-    for shard in definition.shards:
-        debezium_connector.check(client, shard, server_major(conn), logs_in=logs_in)
+    for shard in pipeline.shards:
+        debezium_connector.check(shard, logs_in=logs_in)
 
 
 def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Failed) -> None:
@@ -400,11 +356,6 @@ def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Fai
         also = f" (also {'; '.join(others)})" if others else ""
         kind = Unreachable if first.unseen else Refused if first.guarded else error
         raise kind(first.why + also, where=f"{first.kind} {first.name}", remedy=first.remedy)
-
-
-def _not_read(step: ProvisioningStep, error: OutboxError) -> ObjectPlan:
-    why = f"could not be read: {error.where + ': ' if error.where else ''}{error.problem}"
-    return blocked(step.kind, step.name, why, error.remedy, unseen=True)
 
 
 def _apply_step(step: ProvisioningStep, say: Say) -> ObjectPlan:
@@ -448,35 +399,33 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
     return Failed(problem, where=where, remedy=remedy)
 
 
-def execute_sql(conn: Connection, definition: Definition, say: Say, planned: ObjectPlan) -> None:
+def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Execute an object's planned SQL statements in one transaction, behind which writers wait only briefly.
 
     Raises TableBusy if the outbox table stays locked, and psycopg.Error.
     """
-    _transact(conn, definition, planned.sql, say)
 
-
-def _transact(conn: Connection, definition: Definition, todo: Sequence[sql.Composed], say: Say) -> None:
     def execute() -> None:
-        for statement in todo:
-            conn.execute(statement)
+        for statement in planned.sql:
+            pipeline.conn.execute(statement)
 
-    table_locks.run(conn, [tables.identifier(definition.outbox.table)], execute, say=say)
+    outbox = tables.identifier(pipeline.definition.outbox.table)
+    table_locks.run(pipeline.conn, [outbox], execute, say=pipeline.say)
 
 
-def build_index(conn: Connection, definition: Definition, say: Say, planned: ObjectPlan) -> None:
+def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Execute the statements of `indexes.plan` for an index of the outbox table, one at a time.
 
     Raises Failed if a transaction stays open for OPEN_TRANSACTIONS_SECONDS. A second run continues.
     """
     if any(map(indexes.is_concurrent, planned.sql)):
-        say(f"index {planned.name}: building it concurrently, which waits for open transactions")
+        pipeline.say(f"index {planned.name}: building it concurrently, which waits for open transactions")
     for statement in planned.sql:
         if indexes.is_concurrent(statement):
-            with _after_open_transactions(conn, planned):
-                conn.execute(statement)
+            with _after_open_transactions(pipeline.conn, planned):
+                pipeline.conn.execute(statement)
         else:
-            _transact(conn, definition, [statement], say)
+            execute_sql(pipeline, replace(planned, sql=(statement,)))
 
 
 @contextmanager
@@ -498,19 +447,20 @@ def _after_open_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[
             conn.execute(limit, {"milliseconds": None})  # NULL restores the session's default
 
 
-def _make_slot(conn: Connection, definition: Definition, say: Say, planned: ObjectPlan) -> None:
+def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Create the slot, or enable failover on an existing slot.
 
     PostgreSQL creates a slot only after all open write transactions have ended. If one of them keeps it
     waiting for more than OPEN_TRANSACTIONS_SECONDS, Failed is raised and names the oldest transaction.
     """
+    conn = pipeline.conn
     if planned.state is State.DIFFERENT:
-        slots.set_failover(definition)
+        slots.set_failover(pipeline.definition)
         return
-    slots.record_publication_first(conn, definition)
+    slots.record_publication_first(conn, pipeline.definition)
     open_ones = slots.open_writers(conn)
     if open_ones:
-        say(
+        pipeline.say(
             f"slot {planned.name}: waiting for {len(open_ones)} open transactions, "
             f"the oldest is {open_ones[0]}"
         )
@@ -524,10 +474,6 @@ def _plan_server(conn: Connection, definition: Definition) -> ObjectPlan:
     return server.plan(server.read(conn), new_slots=live.count(None), new_senders=unread)
 
 
-def _rights(conn: Connection, definition: Definition) -> admin_rights.Rights:
-    return admin_rights.read(conn, definition.outbox.table.schema)
-
-
 def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
     if found := trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner):
         return tables.block_untrusted(definition.outbox, found[0])
@@ -535,26 +481,9 @@ def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
     if live is None and (renamed := tables.block_renamed(conn, definition)):
         return renamed
     taken = tables.days_in_default(conn, live, definition.outbox, today)
-    planned = tables.plan(live, definition.outbox, _rights(conn, definition), today, taken)
+    rights = admin_rights.read(conn, definition.outbox.table.schema)
+    planned = tables.plan(live, definition.outbox, rights, today, taken)
     return dotted_types.with_check(conn, definition, live, planned)
-
-
-def _plan_connector_grants(conn: Connection, definition: Definition) -> ObjectPlan:
-    live = roles.read_grants(conn, definition.postgres.connector.user, definition)
-    return roles.plan_connector_grants(live, definition, _rights(conn, definition))
-
-
-def _plan_writer_grants(conn: Connection, definition: Definition, writer: str) -> ObjectPlan:
-    live = roles.read_grants(conn, writer, definition)
-    return roles.plan_writer_grants(writer, live, definition, _rights(conn, definition))
-
-
-def _plan_message_rights(conn: Connection, definition: Definition) -> ObjectPlan:
-    return message_rights.plan(message_rights.read(conn), _rights(conn, definition))
-
-
-def _plan_heartbeat(conn: Connection, definition: Definition) -> ObjectPlan:
-    return heartbeat_table.plan(heartbeat_table.read(conn, definition), definition, _rights(conn, definition))
 
 
 def _plan_publication(conn: Connection, definition: Definition) -> ObjectPlan:
@@ -562,15 +491,17 @@ def _plan_publication(conn: Connection, definition: Definition) -> ObjectPlan:
     return publications.plan(
         publications.read(conn, definition.postgres.publication),
         definition,
-        _rights(conn, definition),
+        admin_rights.read(conn, definition.outbox.table.schema),
         owns_table=table is None or table.ours,
         slot=slots.read(conn, definition.postgres.slot),
         now=datetime.now(UTC),
     )
 
 
-def _plan_slot(conn: Connection, definition: Definition) -> ObjectPlan:
-    live = slots.read(conn, definition.postgres.slot)
+def _plan_slot(shard: Pipeline) -> ObjectPlan:
+    conn, definition = shard.conn, shard.definition
+    live = slots.read(conn, shard.slot)
     published = publications.read(conn, definition.postgres.publication) is not None
     obstacle = slots.undecodable(conn, live, definition) if published else ""
-    return slots.plan(live, definition, _rights(conn, definition), obstacle=obstacle)
+    rights = admin_rights.read(conn, definition.outbox.table.schema)
+    return slots.plan(live, definition, rights, obstacle=obstacle)

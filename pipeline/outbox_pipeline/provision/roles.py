@@ -182,18 +182,15 @@ def _warnings(live: LiveRole, user: str) -> Iterator[str]:
         yield f"the password of {user} has expired (VALID UNTIL): the connector cannot log in"
 
 
-def plan_connector_grants(live: LiveGrants | None, definition: Definition, rights: Rights) -> ObjectPlan:
-    """Compare the connector's grants with the definition. Pure."""
-    return _plan_grants(definition.postgres.connector.user, live, "SELECT", definition, rights)
+def plan_connector_grants(conn: Connection, definition: Definition) -> ObjectPlan:
+    """Plan the grants with which the connector reads the outbox."""
+    user = definition.postgres.connector.user
+    return _plan_grants(conn, definition, user, read_grants(conn, user, definition), "SELECT")
 
 
-def plan_writer_grants(
-    writer: str, live: LiveGrants | None, definition: Definition, rights: Rights
-) -> ObjectPlan:
-    """Plan the grants that the role `writer` needs to insert into the outbox. Performs no I/O.
-
-    `live` is None if the role does not exist, in which case the plan is marked as blocked.
-    """
+def plan_writer_grants(writer: str, conn: Connection, definition: Definition) -> ObjectPlan:
+    """Plan the grants with which `writer` inserts into the outbox."""
+    live = read_grants(conn, writer, definition)
     if live is None:
         return blocked(
             GRANTS,
@@ -201,13 +198,14 @@ def plan_writer_grants(
             "does not exist, and apply does not create the roles of applications",
             f"run CREATE ROLE {quoted(writer)} LOGIN, or remove the role from outbox.writers",
         )
-    return _plan_grants(writer, live, "INSERT", definition, rights)
+    return _plan_grants(conn, definition, writer, live, "INSERT")
 
 
 def _plan_grants(
-    role: str, live: LiveGrants | None, privilege: str, definition: Definition, rights: Rights
+    conn: Connection, definition: Definition, role: str, live: LiveGrants | None, privilege: str
 ) -> ObjectPlan:
     table, database = definition.outbox.table, definition.postgres.database
+    rights = admin_rights.read(conn, table.schema)
     names = {
         "role": sql.Identifier(role),
         "database": sql.Identifier(database),

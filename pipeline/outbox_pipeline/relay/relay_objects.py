@@ -18,6 +18,7 @@ from outbox_connectors.definition import Definition, TopicSpec
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import checkpoint_table, event_topics, indexes, tables
 from outbox_pipeline.provision.pipeline import (
     ProvisioningStep,
@@ -98,17 +99,17 @@ def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Pla
 
     Raises Unreachable.
     """
-    return Plan(tuple(step.plan() for step in _steps(conn, definition, options, lambda _: None)))
+    return Plan(tuple(step.plan() for step in _steps(Pipeline(conn, definition), options)))
 
 
 def init(conn: Connection, definition: Definition, options: SetUpOptions, *, say: Say) -> Plan:
     """Create the relay's missing objects with `apply_steps`, and return the executed plan. Idempotent."""
-    return apply_steps(conn, definition, tuple(_steps(conn, definition, options, say)), say=say)
+    pipeline = Pipeline(conn, definition, say)
+    return apply_steps(pipeline, tuple(_steps(pipeline, options)))
 
 
-def _steps(
-    conn: Connection, definition: Definition, options: SetUpOptions, say: Say
-) -> Iterator[ProvisioningStep]:
+def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningStep]:
+    conn, definition = pipeline.conn, pipeline.definition
     outbox, names = definition.outbox, relay_names(definition)
 
     def objects() -> ObjectPlan:
@@ -124,20 +125,20 @@ def _steps(
 
     def create_objects(planned: ObjectPlan) -> None:
         publisher.create_table(conn, definition)  # the relay's own role may have no right to create it
-        execute_sql(conn, definition, say, planned)
-        checkpoint_table.add(conn, definition, say)
+        execute_sql(pipeline, planned)
+        checkpoint_table.add(pipeline)
 
     def index() -> ObjectPlan:
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))
         return indexes.plan(indexes.read(conn, outbox.table, names.index), index_key(rows, options.stripes))
 
-    yield from table_steps(conn, definition, say)
+    yield from table_steps(pipeline)
     yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", objects, create_objects)
-    build = partial(build_index, conn, definition, say)
+    build = partial(build_index, pipeline)
     yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", index, build)
     for wanted in checkpoint_table.history_indexes(outbox) if options.archive else ():
-        yield index_step(conn, definition, say, wanted)
-    yield from monitoring_steps(conn, definition, say)
+        yield index_step(pipeline, wanted)
+    yield from monitoring_steps(pipeline)
     if broker := definition.rabbitmq:
         from outbox_pipeline.servers.rabbitmq import exchange
 

@@ -23,6 +23,7 @@ from outbox_connectors.connector.profile import Version
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.servers import topics
 from support.crash_pipelines import ProvisionedPipeline, definition_of
 from support.kafka_admin import administrator
@@ -132,7 +133,7 @@ def ward(stack: Stack) -> Iterator[Ward]:
         made.callback(_drop, admin, name)
         conn = made.enter_context(database.connect())
         definition = definition_of(name, database)
-        provision.apply_postgres(conn, definition)
+        provision.apply_postgres(Pipeline(conn, definition))
         client = made.enter_context(ConnectClient(definition.connect))
         made.callback(_clean, client, definition.kafka.client, name)
         version = registration.require_debezium(client)

@@ -12,8 +12,8 @@ import pytest
 
 from fixtures.connector import Pipeline
 from fixtures.stack import Stack
+from outbox_pipeline import handle
 from outbox_pipeline.provision.debezium_connector import wanted_config
-from outbox_pipeline.servers.postgres import server_major
 from support.waiting import PATIENCE_SECONDS, until
 
 
@@ -162,7 +162,9 @@ def test_a_failed_task_shows_the_line_that_matters_and_is_restarted_alone(pipeli
 
 @pytest.mark.slow
 def test_a_corrected_configuration_is_not_blamed_for_the_old_failure(pipeline: Pipeline) -> None:
-    wanted = wanted_config(pipeline.client, pipeline.definition, server_major(pipeline.conn))
+    wanted = wanted_config(
+        handle.Pipeline(pipeline.conn, pipeline.definition, print, lambda: pipeline.client)
+    )
     pipeline.client.put_config(pipeline.connector, {**wanted, "publication.name": "misspelt"})
     pipeline.wait_until_failed()
     ran = pipeline.outboxctl("register", "--wait", "10")

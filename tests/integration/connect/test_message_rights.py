@@ -12,7 +12,7 @@ from psycopg.conninfo import make_conninfo
 from fixtures.provision import PASSWORD, Pipeline, Site
 from fixtures.stack import Database, Stack
 from outbox_connectors.findings import NextStep
-from outbox_pipeline import outbox, provision
+from outbox_pipeline import handle, outbox, provision
 from outbox_pipeline.provision import message_rights
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from support.waiting import until
@@ -42,7 +42,7 @@ def outsider(site: Site, own_roles: Callable[[Stack, str], None]) -> Iterator[ps
 
 def planned(site: Site) -> ObjectPlan:
     with site.admin() as conn:
-        objects = [step.plan() for step in provision.postgres_steps(conn, site.definition)]
+        objects = [step.plan() for step in provision.postgres_steps(handle.Pipeline(conn, site.definition))]
     return next(found for found in objects if found.kind == message_rights.KIND)
 
 
@@ -58,7 +58,7 @@ def test_apply_leaves_the_function_alone_and_doctor_reports_it(
     site: Site, outsider: psycopg.Connection
 ) -> None:
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(handle.Pipeline(conn, site.definition))
         rights = conn.execute(
             "SELECT DISTINCT proacl FROM pg_proc WHERE proname = %s", (message_rights.NAME,)
         )
@@ -74,7 +74,7 @@ def test_apply_takes_messages_from_public_if_asked_to(site: Site, outsider: psyc
     assert message_rights.REASON in before.statement
     assert message_rights.AFFECTED in before.statement
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(handle.Pipeline(conn, site.definition))
         assert list(message_rights.findings(message_rights.read(conn))) == []
     for statement in EMITS:
         with pytest.raises(psycopg.errors.InsufficientPrivilege):

@@ -8,6 +8,7 @@ import pytest
 from fixtures.provision import Site
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import offsets, restart_guard
+from outbox_pipeline.handle import Pipeline
 
 pytestmark = pytest.mark.matrix
 
@@ -20,7 +21,7 @@ def write(conn: psycopg.Connection, rows: int) -> None:
 
 def test_what_a_slot_holds_is_counted_and_not_consumed(site: Site) -> None:
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
         slot, publication = site.definition.postgres.slot, site.definition.postgres.publication
         config = {
             "slot.name": slot,
@@ -49,7 +50,7 @@ def test_what_a_slot_holds_is_counted_and_not_consumed(site: Site) -> None:
 
 def test_a_writer_is_found_whatever_the_major(site: Site) -> None:
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
         publication = site.definition.postgres.publication
         assert restart_guard.open_transactions(conn, publication) == ()
         with psycopg.connect(site.database.conninfo, application_name="slow writer") as writer:

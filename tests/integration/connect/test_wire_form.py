@@ -12,7 +12,7 @@ from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.connector.profile import PLACEMENT
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import outbox
+from outbox_pipeline import handle, outbox
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.operations import audit, replay
 from outbox_pipeline.operations.audit import AuditReport
@@ -78,7 +78,7 @@ def write(pipeline: Pipeline, count: int = 5) -> list[str]:
 
 def books(pipeline: Pipeline) -> AuditReport:
     with pipeline.site.admin() as conn:
-        return audit.audit(conn, pipeline.site.definition, settle_seconds=PATIENCE_SECONDS)
+        return audit.audit(handle.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS)
 
 
 def records(pipeline: Pipeline) -> list[Message]:
@@ -171,4 +171,6 @@ def test_a_reference_is_refused_by_its_name(own_pipeline: Pipeline) -> None:
     with own_pipeline.site.admin() as conn:
         changed = own_pipeline.changed(connect={"config": {"key.converter": "${file:/converters:key}"}})
         with pytest.raises(Refused, match=r"key.converter = .*only the worker knows its value"):
-            replay.replay(conn, changed.site.definition, Selection(aggregate_type="order"), "x")
+            replay.replay(
+                handle.Pipeline(conn, changed.site.definition), Selection(aggregate_type="order"), "x"
+            )

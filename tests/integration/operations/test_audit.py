@@ -14,6 +14,7 @@ from confluent_kafka import Producer
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.relay import Mode
@@ -23,7 +24,7 @@ from support.waiting import PATIENCE_SECONDS
 
 def audited(relayed: Relayed, *, since: datetime | None = None) -> AuditReport:
     with relayed.site.admin() as conn:
-        return audit.audit(conn, relayed.definition, since=since, settle_seconds=0)
+        return audit.audit(Pipeline(conn, relayed.definition), since=since, settle_seconds=0)
 
 
 @pytest.mark.slow
@@ -101,7 +102,7 @@ def test_what_a_consumer_has_not_applied(new_relayed: NewRelayed) -> None:
     assert (books["applied"], books["unapplied_count"], len(books["unapplied"])) == (98, 2, 2)
     with relayed.site.admin() as conn, relayed.connect() as far:
         inbox = audit.InboxTable(far, TableName("public", "inbox"), "nobody")
-        found = audit.audit(conn, relayed.definition, inbox=inbox, settle_seconds=0)
+        found = audit.audit(Pipeline(conn, relayed.definition), inbox=inbox, settle_seconds=0)
     assert (found.applied, found.unapplied) == (0, 100)
     done = relayed.outboxctl(
         "audit", "--inbox", from_file(relayed.site.database.conninfo), "--inbox-table", "nothing"

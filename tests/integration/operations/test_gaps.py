@@ -16,7 +16,7 @@ from psycopg import sql
 from fixtures.provision import Pipeline, run_outboxctl
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
-from outbox_pipeline import outbox
+from outbox_pipeline import handle, outbox
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers import gap_table
@@ -73,7 +73,7 @@ def gaps(pipeline: Pipeline) -> tuple[Gap, ...]:
 
 def books(pipeline: Pipeline, seconds: float = PATIENCE_SECONDS) -> AuditReport:
     with pipeline.site.admin() as conn:
-        return audit.audit(conn, pipeline.site.definition, settle_seconds=seconds)
+        return audit.audit(handle.Pipeline(conn, pipeline.site.definition), settle_seconds=seconds)
 
 
 def status(pipeline: Pipeline) -> dict[str, Any]:
@@ -183,7 +183,7 @@ def test_a_complete_audit_closes_a_gap(pipeline: Pipeline) -> None:
                 gap_table.record(conn, definition, Gap("publication_missing", "publication x was missing"))
             assert len(books(pipeline, 0).gaps) == 1
             other.rollback()
-        assert len(audit.audit(conn, definition, since=datetime.now(UTC)).gaps) == 1
+        assert len(audit.audit(handle.Pipeline(conn, definition), since=datetime.now(UTC)).gaps) == 1
         gap_table.record(conn, definition, Gap("history_diverged", "restored", position=7))
     assert [gap.position for gap in books(pipeline).gaps] == [7]
     assert pipeline.run("--json", "write-off", "--reason", "x").document()["gaps"] == []

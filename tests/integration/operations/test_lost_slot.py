@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from fixtures.provision import Pipeline
-from outbox_pipeline import outbox
+from outbox_pipeline import handle, outbox
 from outbox_pipeline.operations import audit
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -28,7 +28,12 @@ def test_the_gap_of_a_lost_slot_is_found_by_id_and_closed(own_pipeline: Pipeline
 
     send(2)
     with pipeline.site.admin() as conn:
-        assert audit.audit(conn, pipeline.site.definition, settle_seconds=PATIENCE_SECONDS).missing == 0
+        assert (
+            audit.audit(
+                handle.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS
+            ).missing
+            == 0
+        )
     assert pipeline.run("connectors", "stop").code == 0
     gap = send(2)
     until(

@@ -14,7 +14,7 @@ from psycopg import sql
 from fixtures.provision import Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import outbox
+from outbox_pipeline import handle, outbox
 from outbox_pipeline.operations import audit, missing_rows
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.servers import topics
@@ -236,7 +236,9 @@ def test_an_audit_sees_a_topic_that_is_created_while_it_waits(new_relayed: NewRe
     relayed.write(3, aggregate_type="invoice")
     with relayed.site.admin() as conn, ThreadPoolExecutor(1) as pool:
         audited = pool.submit(
-            audit.audit, conn, relayed.definition, settle_seconds=PATIENCE_SECONDS, say=lambda _: waits.set()
+            audit.audit,
+            handle.Pipeline(conn, relayed.definition, lambda _: waits.set()),
+            settle_seconds=PATIENCE_SECONDS,
         )
         assert waits.wait(PATIENCE_SECONDS)
         relayed.carry(Mode.ARCHIVE)

@@ -16,6 +16,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.operations.prune import PruneResult
 from outbox_pipeline.relay import Mode
@@ -68,7 +69,7 @@ def age(relayed: Relayed, by: str, limit: int) -> None:
 def run(relayed: Relayed, *, dry_run: bool = False) -> PruneResult:
     with relayed.site.admin() as conn:
         now = datetime.now(UTC)
-        return prune.prune(conn, relayed.definition, now, dry_run=dry_run, say=print)
+        return prune.prune(Pipeline(conn, relayed.definition, print), now, dry_run=dry_run)
 
 
 @pytest.mark.slow
@@ -188,7 +189,7 @@ def test_a_prune_stops_when_a_snapshot_gets_old(relayed: Relayed, monkeypatch: p
     with confirmed(relayed), relayed.connect() as reader, relayed.site.admin() as conn:
         reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         reader.execute("SELECT count(*) FROM outbox")
-        done = prune.prune(conn, relayed.definition, datetime.now(UTC), say=and_then_old)
+        done = prune.prune(Pipeline(conn, relayed.definition, and_then_old), datetime.now(UTC))
         reader.execute("COMMIT")
     assert 0 < done.rows == 200 - relayed.left() < 200
     assert "has held a snapshot" in done.stopped

@@ -14,6 +14,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline import provision, relay
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import recover
 from outbox_pipeline.relay import admission, inherited_rows
 from outbox_pipeline.servers import publisher
@@ -128,7 +129,7 @@ def test_apply_does_not_put_a_connector_beside_a_relay(relayed: Relayed) -> None
     with relayed.site.admin() as conn:
         publisher.refuse_connector_while_relayed(conn, relayed.definition)
         assert publisher.read_stored(conn, relayed.definition) is Publisher.CDC
-        provision.apply_postgres(conn, relayed.definition)
+        provision.apply_postgres(Pipeline(conn, relayed.definition))
 
 
 def test_recover_leaves_to_switch_what_is_its(relayed: Relayed) -> None:
@@ -136,11 +137,11 @@ def test_recover_leaves_to_switch_what_is_its(relayed: Relayed) -> None:
     start(relayed)
     with relayed.site.admin() as conn, ConnectClient(definition.connect) as client:
         with pytest.raises(Refused, match="a relay publishes this outbox"):
-            recover.plan(conn, client, definition)
+            recover.plan(Pipeline(conn, definition, get_client=lambda: client))
         publisher.write(conn, definition, Publisher.CDC, "test")
         conn.execute("UPDATE outbox_relay SET until_position = 7")
         with pytest.raises(Refused, match="a switch to the connector was interrupted"):
-            recover.plan(conn, client, definition)
+            recover.plan(Pipeline(conn, definition, get_client=lambda: client))
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.record import EventFields
-from outbox_pipeline import outbox
+from outbox_pipeline import handle, outbox
 from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.operations import audit, cutover, missing_rows, recover, slot_contents
 from outbox_pipeline.operations.audit import AuditReport
@@ -57,7 +57,7 @@ class Aggregates:
 
 def books(pipeline: Pipeline) -> AuditReport:
     with pipeline.site.admin() as conn:
-        return audit.audit(conn, pipeline.site.definition, settle_seconds=PATIENCE_SECONDS)
+        return audit.audit(handle.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS)
 
 
 def stop(pipeline: Pipeline) -> None:
@@ -191,7 +191,7 @@ def test_nor_is_it_skipped_if_the_table_has_custom_columns(pipeline: Pipeline) -
     names = ("id", "aggregate_type", "aggregate_id", "event_type", "payload", "occurred_at", "position")
     custom = pipeline.changed(outbox={"columns": {name: name for name in names}}).site.definition
     with pipeline.site.admin() as conn, pipeline.client() as client:
-        assert slot_contents.why_rows_are_missing(conn, client, custom)
+        assert slot_contents.why_rows_are_missing(handle.Pipeline(conn, custom, get_client=lambda: client))
 
 
 def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
@@ -206,10 +206,10 @@ def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
     with pipeline.site.admin() as conn, pipeline.client() as client, pytest.MonkeyPatch.context() as patch:
         patch.setattr(missing_rows, "find", _interrupted)
         with pytest.raises(KeyboardInterrupt):
-            recover.recover(conn, client, pipeline.site.definition, say=print)
+            recover.recover(handle.Pipeline(conn, pipeline.site.definition, print, lambda: client))
     written.write(10)
     with pipeline.site.admin() as conn, pipeline.client() as client:
-        done = recover.recover(conn, client, pipeline.site.definition, say=print)
+        done = recover.recover(handle.Pipeline(conn, pipeline.site.definition, print, lambda: client))
     assert done.report.missing == 0
     assert done.report.written == 40
     check(pipeline, written)

@@ -14,6 +14,7 @@ from conformance.publishers import _arrived
 from fixtures.provision import run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import UsageError
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import replay
 from outbox_pipeline.operations.replay import Selection
 from outbox_pipeline.relay import Mode
@@ -21,7 +22,7 @@ from outbox_pipeline.relay import Mode
 
 def again(relayed: Relayed, selection: Selection, reason: str) -> int:
     with relayed.site.admin() as conn:
-        return replay.replay(conn, relayed.definition, selection, reason)
+        return replay.replay(Pipeline(conn, relayed.definition), selection, reason)
 
 
 @pytest.mark.slow

@@ -22,8 +22,8 @@ import pytest
 from fixtures.provision import Answer, Pipeline
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed
+from outbox_pipeline.handle import open_pipeline
 from outbox_pipeline.operations import connector_start, cutover, reshard
-from outbox_pipeline.provision import pipeline_lock
 from outbox_pipeline.servers import gap_table, slots
 from outbox_pipeline.servers.gaps import EVENTS_MISSING, Gap
 from programs.reshard_killed_at import POINTS
@@ -140,7 +140,7 @@ def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> N
         assert "outboxctl reshard 2 --dry-run" in refusal(two, "apply")
         verdict(two, "shards_differ")
         assert "max_replication_slots is 64, " in refusal(one, "reshard", "64")
-        with one.site.admin() as conn, pipeline_lock.hold(conn, site.definition.pipeline, say=print):
+        with open_pipeline(one.site.definition) as other, other.locked():
             assert "has been changing pipeline" in refusal(one, "reshard", "2")  # as switch and recover do
         assert "redirected to the new shards" in done(one, "reshard", "2", "--dry-run").out
         interrupt(one, 3, "a slot created")

@@ -21,7 +21,7 @@ import pytest
 
 from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import relay
+from outbox_pipeline import handle, relay
 from outbox_pipeline.errors import OutboxError, Refused
 from outbox_pipeline.operations import audit, switch
 from outbox_pipeline.relay import relay_objects
@@ -46,7 +46,7 @@ class Site(LoadedPipeline):
         """Switch in this process."""
         move = switch.to_relay if to == "relay" else switch.to_cdc
         with self.pipeline.site.admin() as conn, self.pipeline.client() as client:
-            move(conn, client, self.definition, say=print)
+            move(handle.Pipeline(conn, self.definition, print, lambda: client))
 
     def interrupted(self, to: str, point: str) -> None:
         """Switch as far as a point that may not be reached, and leave everything there."""
@@ -178,7 +178,12 @@ def test_a_slot_dropped_by_hand(own_pipeline: Pipeline) -> None:
     assert (stayed.code, stayed.out) == (0, "the connector is the publisher now\n"), stayed.err
     pipeline.run("send", "order", "1", "Placed", "{}")
     with pipeline.site.admin() as conn:
-        assert audit.audit(conn, pipeline.site.definition, settle_seconds=PATIENCE_SECONDS).missing == 0
+        assert (
+            audit.audit(
+                handle.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS
+            ).missing
+            == 0
+        )
     with pipeline.client() as client:
         client.stop(pipeline.site.definition.connect.connector)
         idle = "SELECT 1 FROM pg_replication_slots WHERE slot_name = {slot} AND NOT active"

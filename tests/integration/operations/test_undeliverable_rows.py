@@ -12,6 +12,7 @@ from fixtures.provision import Site, overlaid
 from fixtures.relay import Relayed
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.errors import OutboxError
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import missing_rows
 from outbox_pipeline.provision.dotted_types import CHECK
 from outbox_pipeline.relay import dead_letters
@@ -28,7 +29,9 @@ TYPES = ("order", "order_line", "order.line", "a.b_c", "a_b.c", "a_b_c")
 def apply(site: Site, *aggregates: str) -> None:
     listed: dict[str, object] = {"kafka": {"aggregates": {name: {} for name in aggregates}}}
     with site.admin() as conn:
-        provision.apply_postgres(conn, Site(site.database, overlaid(site.document, listed)).definition)
+        provision.apply_postgres(
+            Pipeline(conn, Site(site.database, overlaid(site.document, listed)).definition)
+        )
 
 
 def accepted(site: Site) -> set[str]:
@@ -91,7 +94,7 @@ def test_each_undeliverable_row_is_set_aside_and_the_others_arrive_in_order(rela
                 [ids[says], kind, secrets.token_hex(size // 2)],
             )
         relayed.write(150, keys=3, aggregate_type="a_b")
-        assert missing_rows.publish_all(conn, relayed.definition, "test", since=None, say=print) == 750
+        assert missing_rows.publish_all(Pipeline(conn, relayed.definition, print), "test", since=None) == 750
         causes = {one["id"]: one["cause"] for one in dead_letters.find(conn, relayed.definition)}
     assert causes.keys() == set(ids.values())
     assert all(says in causes[one] for says, one in ids.items()), causes
@@ -107,6 +110,6 @@ def test_every_refusal_by_the_broker_is_traced_to_its_row(relayed: Relayed) -> N
     relayed.write(20, aggregate_type="tiny")
     with relayed.site.admin() as conn:
         conn.execute("DROP TABLE outbox_relay")
-        assert missing_rows.publish_all(conn, relayed.definition, "test", since=None, say=print) == 0
+        assert missing_rows.publish_all(Pipeline(conn, relayed.definition, print), "test", since=None) == 0
         assert {one["id"] for one in dead_letters.find(conn, relayed.definition)} == relayed.written.keys()
     assert "not counted above: 20" in relayed.outboxctl("audit").stderr

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 from fixtures.relay import NewRelayed
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit
 from outbox_pipeline.relay import Mode
 from support.raw_records import NOT_UTF8, RawRecord, write_raw
@@ -19,7 +20,7 @@ def test_audit_and_tail_go_on(new_relayed: NewRelayed) -> None:
     odd = RawRecord(b'"\\ud800"', b"k", [(b"id", b"\xff")])
     write_raw(relayed.definition.kafka.client["bootstrap.servers"], topic, [strange, odd, strange])
     with relayed.site.admin() as conn:
-        books = audit.audit(conn, relayed.definition, settle_seconds=0)
+        books = audit.audit(Pipeline(conn, relayed.definition), settle_seconds=0)
     assert (books.written, books.delivered, books.missing, books.unexpected) == (20, 20, 0, 0)
     done = relayed.outboxctl(
         "--json", "tail", "--aggregate", "order", "--from-beginning", "--max", "23", "--timeout", "60"

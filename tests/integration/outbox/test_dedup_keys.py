@@ -11,6 +11,7 @@ import pytest
 from fixtures.provision import NewSite, Site
 from fixtures.stack import Stack
 from outbox_pipeline import outbox, provision
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import dedup_table
 from outbox_pipeline.servers.plan import State
@@ -23,7 +24,7 @@ FIELDS: dict[str, Any] = {"aggregate_type": "order", "aggregate_id": 1, "event_t
 def applied(new_site: NewSite, server: Stack, **settings: str) -> Site:
     site = new_site(server, outbox=settings)
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
     return site
 
 
@@ -81,9 +82,9 @@ def test_prune_forgets_only_keys_older_than_keep_and_a_day(new_site: NewSite, se
         conn.execute(
             "INSERT INTO outbox_dedup SELECT int4send(n), '2020-01-01' FROM generate_series(1, 6000) n"
         )
-        prune.prune(conn, site.definition, prune.read_clock(conn), dry_run=True)
+        prune.prune(Pipeline(conn, site.definition), prune.read_clock(conn), dry_run=True)
         assert not is_new(site, "old")
-        prune.prune(conn, site.definition, prune.read_clock(conn))
+        prune.prune(Pipeline(conn, site.definition), prune.read_clock(conn))
         assert conn.execute("SELECT FROM outbox_dedup").rowcount == 1
     assert (is_new(site, "old"), is_new(site, "young")) == (True, False)
 
@@ -93,9 +94,9 @@ def test_apply_adds_the_table_and_its_grants_to_an_older_pipeline(new_site: NewS
     with site.admin() as conn:
         for damage in ("DROP TABLE outbox_dedup", f"REVOKE INSERT ON outbox_dedup FROM {site.writer}"):
             conn.execute(damage.encode())
-            done = provision.apply_postgres(conn, site.definition)
+            done = provision.apply_postgres(Pipeline(conn, site.definition))
             assert [one.kind for one in done.objects if one.state is not State.PRESENT] == [dedup_table.KIND]
             assert is_new(site, damage)
         conn.execute("ALTER TABLE outbox_dedup ADD theirs int")
-        steps = provision.postgres_steps(conn, site.definition)
+        steps = provision.postgres_steps(Pipeline(conn, site.definition))
         assert next(step.plan() for step in steps if step.kind == dedup_table.KIND).state is State.BLOCKED

@@ -10,7 +10,7 @@ import pytest
 from fixtures.provision import NewSite, Pipeline, Site
 from fixtures.stack import Stack
 from outbox_connectors.definition import Definition, TopicSpec
-from outbox_pipeline import outbox, provision
+from outbox_pipeline import handle, outbox, provision
 from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import event_topics, heartbeat_table
@@ -37,7 +37,7 @@ def changes(conn: psycopg.Connection, shard: Definition) -> list[tuple[str, byte
 
 
 def planned(conn: psycopg.Connection, definition: Definition) -> ObjectPlan:
-    steps = provision.postgres_steps(conn, definition)
+    steps = provision.postgres_steps(handle.Pipeline(conn, definition))
     return next(step.plan() for step in steps if step.kind == heartbeat_table.KIND)
 
 
@@ -51,7 +51,7 @@ def write_events(conn: psycopg.Connection, count: int, payload: bytes | None = b
 def test_a_writer_ticks_and_the_table_does_not_grow(site: Site) -> None:
     definition = site.definition
     with site.admin() as conn, site.connect(site.writer) as writer:
-        provision.apply_postgres(conn, definition)
+        provision.apply_postgres(handle.Pipeline(conn, definition))
         ticks = [heartbeats.write(writer, definition) for _ in range(3)]
         assert conn.execute("SELECT id FROM outbox_heartbeat").fetchall() == [(ticks[-1].id,)]
         found = changes(conn, definition)
@@ -67,7 +67,7 @@ def test_a_writer_ticks_and_the_table_does_not_grow(site: Site) -> None:
 def test_a_shard_receives_only_its_own_heartbeats(place: Site) -> None:
     definition = place.definition.with_shards(2)
     with place.admin() as conn:
-        provision.apply_postgres(conn, definition)
+        provision.apply_postgres(handle.Pipeline(conn, definition))
         ticks = [heartbeats.write(conn, shard) for shard in definition.shards]
         for shard, tick in zip(definition.shards, ticks, strict=True):
             assert [tick.is_in(data) for _, data in changes(conn, shard)] == [False, True]
@@ -84,9 +84,9 @@ def test_a_shard_receives_only_its_own_heartbeats(place: Site) -> None:
 def test_apply_repairs_it(place: Site, damage: str) -> None:
     definition = place.definition
     with place.admin() as conn, place.connect(place.writer) as writer:
-        provision.apply_postgres(conn, definition)
+        provision.apply_postgres(handle.Pipeline(conn, definition))
         conn.execute(damage.format(publication=definition.postgres.publication, writer=place.writer).encode())
-        done = provision.apply_postgres(conn, definition)
+        done = provision.apply_postgres(handle.Pipeline(conn, definition))
         assert [one.kind for one in done.objects if one.state is not State.PRESENT] == [heartbeat_table.KIND]
         assert heartbeats.write(writer, definition).is_in(changes(conn, definition)[-1][1])
 

@@ -22,6 +22,7 @@ from outbox_connectors.shared.clients import table_locks
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.errors import Failed
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, maintenance
 from outbox_pipeline.provision import indexes, pipeline
 from outbox_pipeline.reconciliation import Reconciler
@@ -80,8 +81,8 @@ def test_an_outbox_from_before_the_reconciliation_is_upgraded_beside_its_writers
         conn.execute("DROP INDEX public.outbox_position; DROP TABLE public.outbox_checkpoint")
 
         def apply(admin: Connection) -> None:
-            steps = tuple(pipeline.table_steps(admin, relayed.definition, print))
-            pipeline.apply_steps(admin, relayed.definition, steps, say=print)
+            steps = tuple(pipeline.table_steps(Pipeline(admin, relayed.definition, print)))
+            pipeline.apply_steps(Pipeline(admin, relayed.definition, print), steps)
 
         beside_an_open_transaction(relayed.site, apply)
         assert not relay_objects.plan(conn, relayed.definition, relay_objects.SetUpOptions(4)).differences
@@ -102,21 +103,25 @@ def test_writers_pass_while_partitions_are_created(new_relayed: NewRelayed) -> N
 def test_writers_pass_during_apply_and_a_cutover(relayed: Relayed) -> None:
     definition = relayed.definition
     with relayed.site.admin() as conn:
-        provision.apply_postgres(conn, definition)
+        provision.apply_postgres(Pipeline(conn, definition))
         conn.execute("DROP TRIGGER keep_copy_rows_apart ON public.outbox")
-    beside_an_open_transaction(relayed.site, lambda conn: provision.apply_postgres(conn, definition))
+    beside_an_open_transaction(
+        relayed.site, lambda conn: provision.apply_postgres(Pipeline(conn, definition))
+    )
     noted: list[int] = []
-    beside_an_open_transaction(relayed.site, lambda conn: cutover.establish(conn, definition, noted.append))
+    beside_an_open_transaction(
+        relayed.site, lambda conn: cutover.establish(Pipeline(conn, definition), noted.append)
+    )
     assert noted == [4]
 
 
 def test_a_cutover_lies_behind_every_row_whatever_the_sequence_says(relayed: Relayed) -> None:
     relayed.write(5)
     with relayed.site.admin() as conn:
-        provision.apply_postgres(conn, relayed.definition)
+        provision.apply_postgres(Pipeline(conn, relayed.definition))
         for last, expected in ((9, 9), (2, 5)):
             conn.execute("SELECT setval('outbox_position_seq', %s)", (last,))
-            assert cutover.establish(conn, relayed.definition) == expected
+            assert cutover.establish(Pipeline(conn, relayed.definition)) == expected
 
 
 def test_a_relay_refuses_an_interrupted_index_until_it_is_rebuilt(
@@ -157,7 +162,7 @@ def test_the_index_of_a_partitioned_table_is_completed_from_every_step(site: Sit
                 conn.execute(statement)
             planned = indexes.plan(indexes.read(conn, table, "log_order"), key)
             assert planned.sql == whole[done:]
-            pipeline.build_index(conn, site.definition, print, planned)
+            pipeline.build_index(Pipeline(conn, site.definition, print), planned)
             assert indexes.plan(indexes.read(conn, table, "log_order"), key).state is State.PRESENT
             assert conn.execute(INVALID).fetchone() == (0,)
             conn.execute("DROP INDEX log_order")
@@ -192,7 +197,7 @@ def test_an_existing_partitioned_table_is_published_under_its_own_name(
             """CREATE TABLE outbox (id bigint, aggregate_type text, aggregate_id text, payload jsonb)
             PARTITION BY RANGE (id); CREATE TABLE outbox_rest PARTITION OF outbox DEFAULT"""
         )
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
         published = {name for (name,) in conn.execute("SELECT tablename FROM pg_publication_tables")}
     assert published & {"outbox", "outbox_rest"} == {"outbox"}
 

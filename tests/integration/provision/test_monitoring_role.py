@@ -11,6 +11,7 @@ from psycopg import sql
 from fixtures.provision import PASSWORD, NewSite, Site
 from fixtures.stack import Stack
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import destroy, roles
 from outbox_pipeline.provision.pipeline import apply_postgres, postgres_steps
 from outbox_pipeline.servers.plan import State
@@ -28,16 +29,20 @@ def site(
 def destroyed(site: Site) -> bool:
     """Destroy the pipeline's objects in PostgreSQL, and return whether the monitoring role is gone."""
     with site.admin() as conn, ConnectClient(site.definition.connect) as client:
-        destroy.destroy(conn, client, site.definition, data=False, say=print, skip=("connect", "kafka"))
+        destroy.destroy(
+            Pipeline(conn, site.definition, print, lambda: client), data=False, skip=("connect", "kafka")
+        )
         return roles.read_role(conn, site.definition.watch.roles[0]) is None
 
 
 def test_the_script_of_the_plan_creates_a_role_that_can_only_watch(site: Site) -> None:
     with site.admin() as conn:
-        planned = [step.plan() for step in postgres_steps(conn, site.definition)]
+        planned = [step.plan() for step in postgres_steps(Pipeline(conn, site.definition))]
         for statement in (statement for one in planned for statement in one.sql):
             conn.execute(statement)
-        assert {step.plan().state for step in postgres_steps(conn, site.definition)} == {State.PRESENT}
+        assert {step.plan().state for step in postgres_steps(Pipeline(conn, site.definition))} == {
+            State.PRESENT
+        }
     assert not any("SCRAM-SHA-256$" in one.statement for one in planned)
     with site.connect(site.definition.watch.roles[0]) as conn:
         conn.execute("SELECT FROM events.outbox, events.outbox_position_seq, pg_ls_waldir()")
@@ -59,7 +64,7 @@ def test_a_role_that_exists_gets_the_grants_and_keeps_its_password(site: Site) -
     name = site.definition.watch.roles[0]
     with site.admin() as conn:
         conn.execute(sql.SQL("CREATE ROLE {} LOGIN PASSWORD 'its own'").format(sql.Identifier(name)))
-        apply_postgres(conn, site.definition)
+        apply_postgres(Pipeline(conn, site.definition))
     with site.connect(name, "its own") as conn:
         conn.execute("SELECT FROM events.outbox")
     assert not destroyed(site)

@@ -15,6 +15,7 @@ from psycopg.conninfo import make_conninfo
 
 from fixtures.provision import PASSWORD, Pipeline
 from fixtures.stack import Stack
+from outbox_pipeline import handle
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.provision import doctor
 from outbox_pipeline.servers import topics
@@ -327,7 +328,7 @@ def test_a_worker_that_does_not_answer_is_asked_once(untouched: Pipeline) -> Non
             connect={"url": f"http://127.0.0.1:{silent.getsockname()[1]}"}
         ).site.definition
         with ConnectClient(definition.connect, timeout=0.2) as client:
-            report = doctor.examine(conn, client, definition)
+            report = doctor.examine(handle.Pipeline(conn, definition, print, lambda: client))
         silent.accept()[0].close()
         silent.settimeout(0)
         with pytest.raises(BlockingIOError):

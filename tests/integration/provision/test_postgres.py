@@ -15,6 +15,7 @@ from fixtures.provision import PASSWORD, NewSite, Site
 from fixtures.stack import Stack
 from outbox_connectors import record
 from outbox_pipeline import provision
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations.maintenance import create_partitions
 from outbox_pipeline.provision import publications, tables
 from outbox_pipeline.servers import admin_rights, slots
@@ -48,7 +49,7 @@ def insert(conn: psycopg.Connection[Any], **changed: Any) -> None:
 def states(site: Site) -> dict[str, str]:
     """How every object of the PostgreSQL side stands."""
     with site.admin() as conn:
-        found = [step.plan() for step in provision.postgres_steps(conn, site.definition)]
+        found = [step.plan() for step in provision.postgres_steps(Pipeline(conn, site.definition))]
     return {f"{planned.kind} {planned.name}": planned.state.value for planned in found}
 
 
@@ -67,14 +68,14 @@ def peeked(site: Site) -> int:
 @pytest.fixture
 def applied(site: Site) -> Site:
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
     return site
 
 
 def test_everything_is_made_in_order_and_nothing_differs_after(site: Site) -> None:
     with site.admin() as conn:
-        done = provision.apply_postgres(conn, site.definition)
-        again = provision.apply_postgres(conn, site.definition)
+        done = provision.apply_postgres(Pipeline(conn, site.definition))
+        again = provision.apply_postgres(Pipeline(conn, site.definition))
     assert [found.kind for found in done.objects] == [
         "server", "role", "table", "grants", "grants", "dedup", "index", "checkpoint",
         "publication", "heartbeat", "slot",
@@ -155,7 +156,7 @@ def test_rows_of_one_copy_have_positions_of_their_own(applied: Site) -> None:
 def test_bytea_payloads(server: Stack, new_site: NewSite) -> None:
     site = new_site(server, outbox={"payload": "bytea"})
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
         insert(conn, payload=b"\x00" * record.MAX_PAYLOAD_BYTES)
         with pytest.raises(psycopg.errors.CheckViolation):
             insert(conn, payload=b"\x00" * (record.MAX_PAYLOAD_BYTES + 1))
@@ -165,7 +166,7 @@ def test_bytea_payloads(server: Stack, new_site: NewSite) -> None:
 def test_daily_partitions(server: Stack, new_site: NewSite) -> None:
     site = new_site(server, outbox={"partition": "daily"})
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
         for moment in ("2001-02-03 00:00:00+00", "2026-11-29 12:00:00+00", "infinity"):
             insert(conn, occurred_at=moment)
         publication = publications.read(conn, site.definition.postgres.publication)
@@ -184,7 +185,7 @@ def test_daily_partitions_are_added_as_time_goes_by(server: Stack, new_site: New
         for statement in tables.ddl(site.definition.outbox, date(2020, 1, 1)):
             conn.execute(statement)
         before = states(site)
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
     assert before["table public.outbox"] == "different"
     assert set(states(site).values()) == {"present"}
 
@@ -214,7 +215,7 @@ def test_a_day_that_went_to_the_default_partition_does_not_stop_the_others(
             conn.execute(statement)
         insert(conn, occurred_at=datetime.now(UTC))
         insert(conn, occurred_at="infinity")
-        done = provision.apply_postgres(conn, site.definition)
+        done = provision.apply_postgres(Pipeline(conn, site.definition))
         live = tables.read(conn, site.definition.outbox.table)
     [table] = [found for found in done.objects if found.kind == "table"]
     assert "no partition can be created for that day" in table.warnings[0]
@@ -226,7 +227,7 @@ def test_a_day_that_went_to_the_default_partition_does_not_stop_the_others(
 def test_a_schema_of_its_own_is_made(server: Stack, new_site: NewSite) -> None:
     site = new_site(server, outbox={"table": "events.Outbox"})
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
     assert set(states(site).values()) == {"present"}
     with site.connect(site.writer) as conn, pytest.raises(psycopg.errors.NotNullViolation):
         conn.execute('INSERT INTO events."Outbox" DEFAULT VALUES')
@@ -237,7 +238,7 @@ def test_the_script_for_a_dba_does_the_same(site: Site) -> None:
     with site.admin() as conn:
         script = "\n".join(
             text_of(planned.sql)
-            for planned in (step.plan() for step in provision.postgres_steps(conn, site.definition))
+            for planned in (step.plan() for step in provision.postgres_steps(Pipeline(conn, site.definition)))
         )
     assert PASSWORD not in script
     with site.admin() as conn:
@@ -251,7 +252,7 @@ def test_an_inherited_catalog_xmin_does_not_make_the_publication_late(site: Site
     definition, other = site.definition, f"{site.definition.pipeline}_other"
     with site.admin() as conn:
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (other,))
-        provision.apply_postgres(conn, definition)
+        provision.apply_postgres(Pipeline(conn, definition))
         conn.execute("SELECT pg_drop_replication_slot(%s)", (other,))
         assert not slots.publication_newer_than_slot(
             conn, definition.postgres.publication, definition.postgres.slot
@@ -263,7 +264,7 @@ def test_a_comment_on_the_publication_is_kept(site: Site) -> None:
     name = sql.Identifier(definition.postgres.publication)
     with site.admin() as conn:
         conn.execute(sql.SQL("CREATE PUBLICATION {0}; COMMENT ON PUBLICATION {0} IS 'ask Kim'").format(name))
-        provision.apply_postgres(conn, definition)
+        provision.apply_postgres(Pipeline(conn, definition))
         comments = conn.execute("SELECT obj_description(oid, 'pg_publication') FROM pg_publication")
         assert comments.fetchall() == [("ask Kim",)]
 

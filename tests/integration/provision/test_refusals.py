@@ -17,6 +17,7 @@ from fixtures.provision import PASSWORD, NewSite, Site, overlaid
 from fixtures.stack import Stack
 from outbox_connectors.errors import Failed
 from outbox_pipeline import provision
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.servers.plan import ObjectPlan, State
 
 
@@ -43,13 +44,13 @@ def reading(site: Site, conninfo: str) -> Iterator[None]:
 
 def planned(site: Site, kind: str, name: str = "") -> ObjectPlan:
     with site.admin() as conn:
-        found = [step.plan() for step in provision.postgres_steps(conn, site.definition)]
+        found = [step.plan() for step in provision.postgres_steps(Pipeline(conn, site.definition))]
     return next(one for one in found if one.kind == kind and name in ("", one.name))
 
 
 def refusal(site: Site) -> Failed:
     with site.admin() as conn, pytest.raises(Failed) as refused:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
     assert "\n" not in str(refused.value)
     assert refused.value.remedy
     return refused.value
@@ -57,7 +58,7 @@ def refusal(site: Site) -> Failed:
 
 def apply(site: Site) -> None:
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
 
 
 def run(site: Site, *texts: LiteralString) -> None:
@@ -154,9 +155,9 @@ def test_a_drift_that_apply_mends(place: Site, damage: LiteralString) -> None:
     apply(place)
     run(place, damage)
     with place.admin() as conn:
-        before = [step.plan() for step in provision.postgres_steps(conn, place.definition)]
-        provision.apply_postgres(conn, place.definition)
-        after = [step.plan() for step in provision.postgres_steps(conn, place.definition)]
+        before = [step.plan() for step in provision.postgres_steps(Pipeline(conn, place.definition))]
+        provision.apply_postgres(Pipeline(conn, place.definition))
+        after = [step.plan() for step in provision.postgres_steps(Pipeline(conn, place.definition))]
     assert [one for one in before if one.state in (State.MISSING, State.DIFFERENT)]
     assert {one.state for one in after} == {State.PRESENT}
 
@@ -296,7 +297,7 @@ def test_up_to_17_a_slot_older_than_its_publication_is_named(
     )
     warned: list[str] = []
     with site.admin() as conn, pytest.raises(Failed, match="older than the publication") as refused:
-        provision.apply_postgres(conn, site.definition, say=warned.append)
+        provision.apply_postgres(Pipeline(conn, site.definition, warned.append))
     assert any("cannot decode rows of public.outbox" in text for text in warned)
     assert "pg_replication_slot_advance" in refused.value.remedy
     with site.database.connect() as conn:
@@ -346,7 +347,7 @@ def test_an_owner_with_createrole_and_replication_needs_no_superuser(
     site = limited("CREATEROLE REPLICATION", owns=True, place=new_site(postgres_server(major)))
     apply(site)
     with site.admin() as conn:
-        found = [step.plan() for step in provision.postgres_steps(conn, site.definition)]
+        found = [step.plan() for step in provision.postgres_steps(Pipeline(conn, site.definition))]
     assert {one.state for one in found} == {State.PRESENT}
 
 
@@ -354,7 +355,8 @@ def test_each_missing_right_is_named_with_its_statement(limited: Callable[..., S
     site = limited()
     with site.admin() as conn:
         found = {
-            one.kind: one for one in (step.plan() for step in provision.postgres_steps(conn, site.definition))
+            one.kind: one
+            for one in (step.plan() for step in provision.postgres_steps(Pipeline(conn, site.definition)))
         }
     admin = f'"{site.definition.pipeline}_admin"'
     assert f"ALTER ROLE {admin} CREATEROLE REPLICATION" in found["role"].remedy

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import LiteralString
 
 import psycopg
@@ -12,13 +13,14 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from fixtures.provision import PASSWORD, NewSite, Site
-from fixtures.stack import Database, Stack, in_use, run
+from fixtures.stack import Stack, in_use, run
 from local_stack.exports import variables
 from local_stack.instance import load
 from local_stack.layout import Layout
 from outbox_connectors.errors import Failed
 from outbox_pipeline import provision
-from outbox_pipeline.provision import pipeline_lock, server
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.provision import server
 from outbox_pipeline.servers.plan import State
 
 
@@ -71,7 +73,7 @@ def test_a_server_that_cannot_decode_is_left_untouched(
     with settings(spare, values):
         site = new_site(spare)
         with site.admin() as conn, pytest.raises(Failed) as refused:
-            provision.apply_postgres(conn, site.definition)
+            provision.apply_postgres(Pipeline(conn, site.definition))
         assert problem in refused.value.problem
         assert remedy in refused.value.remedy
         with site.admin() as conn:
@@ -114,7 +116,7 @@ def owner_of(site: Site, attributes: LiteralString) -> str:
 def run_printed_sql(site: Site, role: str | None) -> None:
     """Run what `plan --sql` prints, in its order, as the role that asked for it; then the slot."""
     with site.admin() as conn:
-        planned = [step.plan() for step in provision.postgres_steps(conn, site.definition)]
+        planned = [step.plan() for step in provision.postgres_steps(Pipeline(conn, site.definition))]
     assert [one.kind for one in planned if one.state is State.BLOCKED] == []
     slot = planned[-1]
     with site.database.connect() as conn:
@@ -129,7 +131,9 @@ def run_printed_sql(site: Site, role: str | None) -> None:
     with site.connect(site.definition.postgres.connector.user) as conn:
         assert conn.execute("SELECT count(*) FROM outbox").fetchone() == (0,)
     with site.admin() as conn:
-        states = {step.kind: step.plan().state for step in provision.postgres_steps(conn, site.definition)}
+        states = {
+            step.kind: step.plan().state for step in provision.postgres_steps(Pipeline(conn, site.definition))
+        }
     assert set(states.values()) == {State.PRESENT}
 
 
@@ -177,11 +181,11 @@ def test_a_transaction_that_holds_the_slot_up_is_named(place: Site, monkeypatch:
         other.execute("CREATE TABLE unfinished (id int)")
         said: list[str] = []
         with place.admin() as conn, pytest.raises(Failed) as refused:
-            provision.apply_postgres(conn, place.definition, say=said.append)
+            provision.apply_postgres(Pipeline(conn, place.definition, said.append))
     assert any("open transactions, the oldest is pid" in text for text in said)
     assert "cannot be created while pid" in refused.value.problem
     with place.admin() as conn:
-        provision.apply_postgres(conn, place.definition)
+        provision.apply_postgres(Pipeline(conn, place.definition))
 
 
 def test_the_second_names_the_first_and_gives_up_in_the_end(
@@ -189,33 +193,31 @@ def test_the_second_names_the_first_and_gives_up_in_the_end(
 ) -> None:
     said: list[str] = []
     now = iter(range(0, 10_000, 50))
+    shop, another = (replace(place.definition, pipeline=name) for name in ("shop", "another"))
     with place.admin() as first, place.admin() as second:
         first.execute("SET application_name = 'apply in the cellar'")
-        with pipeline_lock.hold(first, "shop", say=said.append):
+        with Pipeline(first, shop, said.append).locked():
             with (
                 pytest.raises(Failed, match="has been changing pipeline shop for more than 120 s"),
-                pipeline_lock.hold(
-                    second, "shop", say=said.append, clock=lambda: next(now), sleep=lambda _: None
-                ),
+                Pipeline(second, shop, said.append).locked(clock=lambda: next(now), sleep=lambda _: None),
             ):
                 pass
-            with pipeline_lock.hold(second, "another", say=said.append):
+            with Pipeline(second, another, said.append).locked():
                 pass
-        with pipeline_lock.hold(second, "shop", say=said.append):
+        with Pipeline(second, shop, said.append).locked():
             pass
     assert len(said) == 1
     assert "apply in the cellar" in said[0]
 
 
 @pytest.mark.slow
-def test_the_lock_goes_with_its_session(new_database: Callable[[Stack], Database], postgres: Stack) -> None:
-    database = new_database(postgres)
-    with database.connect() as second:
-        first = database.connect()
-        held = pipeline_lock.hold(first, "shop", say=lambda _: None)
+def test_the_lock_goes_with_its_session(place: Site) -> None:
+    with place.admin() as second:
+        first = place.database.connect()
+        held = Pipeline(first, place.definition).locked()
         held.__enter__()
         first.close()
-        with pipeline_lock.hold(second, "shop", say=lambda _: None):
+        with Pipeline(second, place.definition).locked():
             pass
 
 
@@ -230,8 +232,8 @@ def test_a_prepared_transaction_that_holds_the_slot_up_is_named_and_no_bystander
             with other.transaction(force_rollback=True):
                 other.execute("CREATE TABLE innocent (id int)")
                 with pytest.raises(Failed) as refused:
-                    provision.apply_postgres(conn, place.definition)
+                    provision.apply_postgres(Pipeline(conn, place.definition))
         finally:
             other.execute("ROLLBACK PREPARED 'order 17'")
         assert "cannot be created while prepared transaction 'order 17'" in refused.value.problem
-        provision.apply_postgres(conn, place.definition)
+        provision.apply_postgres(Pipeline(conn, place.definition))

@@ -17,6 +17,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.errors import Failed, Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import reshard
 from outbox_pipeline.relay import inherited_rows
 from outbox_pipeline.servers.plan import ObjectPlan, State
@@ -37,7 +38,7 @@ def filtering(request: pytest.FixtureRequest, postgres_server: Callable[[int], S
 def sharded(new_site: NewSite, filtering: Stack) -> Site:
     site = new_site(filtering, postgres={"shards": 3})
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
     return site
 
 
@@ -53,7 +54,7 @@ def rows_in_slots(conn: Connection, definition: Definition) -> list[int]:
 
 
 def differing(conn: Connection, definition: Definition) -> list[ObjectPlan]:
-    plans = (step.plan() for step in provision.postgres_steps(conn, definition))
+    plans = (step.plan() for step in provision.postgres_steps(Pipeline(conn, definition)))
     return [one for one in plans if one.state is not State.PRESENT]
 
 
@@ -92,7 +93,7 @@ def test_an_outdated_definition_creates_no_slot_and_admits_no_relay(sharded: Sit
     outdated = sharded.definition.with_shards(1)
     with sharded.admin() as conn:
         with pytest.raises(Refused, match=r"the live pipeline has 3; .* set postgres.shards: 3"):
-            provision.apply_postgres(conn, outdated)
+            provision.apply_postgres(Pipeline(conn, outdated))
         with pytest.raises(Refused, match=r"_1of3: .* has a slot"):
             inherited_rows.admit_relay(conn, outdated)
 
@@ -103,7 +104,7 @@ def test_a_table_without_a_usable_key(new_site: NewSite, filtering: Stack, colum
     with site.admin() as conn:
         conn.execute(f"CREATE TABLE outbox (id uuid PRIMARY KEY, {column})")
         with pytest.raises(Failed, match="has no column aggregate_id that is text or varchar and NOT NULL"):
-            provision.apply_postgres(conn, site.definition)
+            provision.apply_postgres(Pipeline(conn, site.definition))
 
 
 def test_a_key_with_another_name_and_type(new_site: NewSite, filtering: Stack) -> None:
@@ -114,7 +115,7 @@ def test_a_key_with_another_name_and_type(new_site: NewSite, filtering: Stack) -
             "CREATE TABLE outbox (id uuid PRIMARY KEY, aggregate_type text NOT NULL, payload jsonb,"
             ' "Key" varchar(40) NOT NULL)'
         )
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
         assert differing(conn, site.definition) == []
 
 
@@ -122,7 +123,7 @@ def test_postgresql_14(new_site: NewSite, postgres_server: Callable[[int], Stack
     site = new_site(postgres_server(14), postgres={"shards": 2})
     expected = "row filters of PostgreSQL 15, but the server is 14"
     with site.admin() as conn, pytest.raises(Failed, match=expected):
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
 
 
 @pytest.mark.slow
@@ -134,14 +135,14 @@ def test_a_cutover_gives_each_row_to_one_slot(
     site = new_site(filtering, outbox={"partition": partition}, kafka=kafka)
     old, new = site.definition, site.definition.with_shards(3)
     with site.admin() as conn, site.admin() as early, site.admin() as late, ThreadPoolExecutor() as aside:
-        provision.apply_postgres(conn, old)
+        provision.apply_postgres(Pipeline(conn, old))
         conn.execute("CREATE TABLE orders (id int)")
-        reshard.prepare(conn, new, print)
+        reshard.prepare(Pipeline(conn, new, print))
         with late.transaction():  # it begins before the cutover, and writes its events after it
             late.execute("INSERT INTO orders VALUES (1)")
             with early.transaction():
                 write(early, 3)
-                moved = aside.submit(reshard.cut_over, conn, old, new)
+                moved = aside.submit(reshard.cut_over, Pipeline(conn, old), new)
                 waits = "SELECT 1 FROM pg_locks WHERE pid = %s AND NOT granted"
                 until(lambda: early.execute(waits, [conn.info.backend_pid]).fetchall(), "the cutover waits")
                 write(early, 4)

@@ -10,6 +10,7 @@ from psycopg import sql
 
 from fixtures.provision import PASSWORD, Pipeline
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline import handle
 from outbox_pipeline.provision import pipeline as provisioning
 from outbox_pipeline.servers import trust
 from support.secret_files import from_file
@@ -104,7 +105,7 @@ def squat(pipeline: Pipeline, statements: LiteralString) -> None:
 def provisioned(pipeline: Pipeline) -> None:
     """Create the outbox as the administrator, without the slot: nothing of it outlives the database."""
     with pipeline.site.admin() as conn:
-        for step in provisioning.postgres_steps(conn, pipeline.site.definition):
+        for step in provisioning.postgres_steps(handle.Pipeline(conn, pipeline.site.definition)):
             if step.kind == "table":
                 step.apply(step.plan())
 

@@ -14,7 +14,7 @@ from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import outbox
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.provision import pipeline_lock
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare, rounds
 from outbox_pipeline.reconciliation.standing import OPEN_TRANSACTION, PUBLISHER
 from outbox_pipeline.relay import Mode
@@ -122,7 +122,7 @@ def test_each_shard_is_judged_by_its_own_slot(by_hand: HandPublished) -> None:
         standing = reconciler.step(PATIENCE_SECONDS)
         assert (standing.missing, standing.in_flight) == (first, 50 - first)
         by_hand.run("SELECT pg_drop_replication_slot(%s)", sharded.shards[1].postgres.slot)
-        with by_hand.relayed.connect() as conn, pipeline_lock.hold(conn, sharded.pipeline, say=print):
+        with by_hand.relayed.connect() as conn, Pipeline(conn, sharded).locked():
             assert reconciler.step(PATIENCE_SECONDS).missing == first
         until(lambda: reconciler.step().missing == 50, "the rows of the shard without a slot")
 

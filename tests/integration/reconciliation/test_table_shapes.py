@@ -11,6 +11,7 @@ from confluent_kafka import OFFSET_END
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
 from outbox_pipeline.servers import auxiliary_tables
@@ -128,7 +129,7 @@ def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_re
     def pruned() -> int:
         by_hand.run("UPDATE outbox SET occurred_at = now() - '40 days'::interval WHERE position < 4")
         with by_hand.relayed.site.admin() as conn:
-            return prune.prune(conn, by_hand.definition, prune.read_clock(conn)).rows
+            return prune.prune(Pipeline(conn, by_hand.definition), prune.read_clock(conn)).rows
 
     by_hand.write(5)
     by_hand.publish()

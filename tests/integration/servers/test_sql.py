@@ -22,6 +22,7 @@ from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.outbox_table import OutboxTable, insertion
 from outbox_pipeline.provision import tables
 from outbox_pipeline.reconciliation import Reconciler
@@ -83,7 +84,7 @@ WORDS = {
 def test_every_statement_is_understood(site: Site) -> None:
     """Let the server parse and analyse each; statements that change objects are only parsed by it."""
     with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
+        provision.apply_postgres(Pipeline(conn, site.definition))
         for statement in tables.ddl(
             replace(site.definition.outbox, payload=Payload.BYTEA, table=BYTEA), TODAY
         ):
@@ -189,7 +190,7 @@ def test_statements_on_the_outbox_are_understood_with_other_columns(site: Site, 
 def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> None:
     definition, one = site.definition, PositionSet.of([1])
     with site.admin() as conn:
-        provision.apply_postgres(conn, definition)
+        provision.apply_postgres(Pipeline(conn, definition))
         if shape:
             create, table, columns, _ = ADOPTED[shape]
             conn.execute('CREATE SCHEMA "App"')

@@ -16,6 +16,7 @@ from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
@@ -72,7 +73,7 @@ def build(
     if positions.offset is not None:
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
     changes: dict[str, list[str]] = {}
-    for planned in provision.compare(conn, client, definition).objects:
+    for planned in provision.compare(Pipeline(conn, definition, get_client=lambda: client)).objects:
         if planned.state is State.BLOCKED:
             code, cause = f"{planned.kind}-{planned.state}", f"{planned.kind} {planned.name} {planned.why}"
             lossy.append(Finding(code, Severity.CRITICAL, cause, NextStep(planned.remedy)))
