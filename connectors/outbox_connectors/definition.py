@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from enum import StrEnum
-from typing import ClassVar, Final, Self
+from typing import ClassVar, Final, Self, get_args
 
 from outbox_connectors.errors import UsageError
 from outbox_connectors.shared.text.masking import Secret
@@ -292,6 +292,9 @@ class RabbitMQ:
 
 # `name` is the value of `relay.destination`, and the name of the module in `outbox_pipeline.destinations`.
 DestinationSettings = Kafka | RabbitMQ
+DESTINATIONS: Final[Mapping[str, type[DestinationSettings]]] = {
+    kind.name: kind for kind in get_args(DestinationSettings)
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,8 @@ from unittest import mock
 
 from outbox_connectors.definition_file.loading import load
 from outbox_pipeline import relay
+from outbox_pipeline.destinations.kafka.producers import StripeProducer
 from outbox_pipeline.relay import worker_session
-from outbox_pipeline.relay.producer import StripeProducer
 from outbox_pipeline.relay.worker_session import RelaySession
 
 POINTS = (

@@ -20,11 +20,11 @@ from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition, Payload, RabbitMQ
 from outbox_connectors.errors import AccessDenied, ExitCode, Failed, Refused, UsageError
 from outbox_connectors.record import HEADERS, WRITTEN, JsonText, OutboxEvent
-from outbox_connectors.shared.clients.amqp_message import routing_key_of
 from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
+from outbox_pipeline.destinations.rabbitmq.message import routing_key_of
 from outbox_pipeline.outbox_table import OutboxTable, parameters
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import outbox_shape, postgres, topic_reader

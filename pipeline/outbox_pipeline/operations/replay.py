@@ -27,13 +27,14 @@ from outbox_connectors.record import Record, Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.destination import Fault
+from outbox_pipeline.destinations.kafka.producers import fault_of, producer_config
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
-from outbox_pipeline.relay.poison import Fault, fault_of, why_no_topic, why_undeliverable
-from outbox_pipeline.relay.settings import producer_config
+from outbox_pipeline.relay.poison import why_no_topic, why_undeliverable
 from outbox_pipeline.servers import (
     Connection,
     expired_records,

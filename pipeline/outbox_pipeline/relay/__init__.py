@@ -15,7 +15,6 @@ killed or frozen at any point. With `transactions=False` or with RabbitMQ, deliv
 
 from __future__ import annotations
 
-from dataclasses import replace
 from threading import Event
 
 import psycopg
@@ -55,8 +54,6 @@ def run(
     outbox. Raises Unreachable if a server is unavailable at startup or the port is in use. If a server
     becomes unavailable later, the relay waits for it.
     """
-    if definition.rabbitmq is not None:
-        settings = replace(settings, transactions=False)
     try:
         with postgres.as_admin(definition, "outboxctl relay") as conn:
             stripes = admission.check_start(conn, definition, settings)

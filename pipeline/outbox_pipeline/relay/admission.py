@@ -20,19 +20,16 @@ from datetime import UTC, datetime
 from threading import Event
 from typing import Final
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection, TopicPartition
-from confluent_kafka.admin import AclOperation
 from psycopg import sql
 
-from outbox_connectors.definition import Definition
-from outbox_connectors.shared.clients.watermarks import watermarks
+from outbox_connectors.definition import DESTINATIONS, Definition
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import wire_guard
-from outbox_pipeline.errors import AccessDenied, Failed, Refused, Unreachable
+from outbox_pipeline.destination import destination_of
+from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.provision import tables
-from outbox_pipeline.relay import inherited_rows, progress, relay_objects
+from outbox_pipeline.relay import inherited_rows, relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
-from outbox_pipeline.relay.settings import Mode, RelaySettings, progress_config
+from outbox_pipeline.relay.settings import Mode, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import RelaySession, read_settings
 from outbox_pipeline.servers import (
@@ -41,10 +38,7 @@ from outbox_pipeline.servers import (
     postgres,
     publisher,
     row_format,
-    time_limits,
-    topics,
 )
-from outbox_pipeline.servers.kafka import administrator, new_client, unreachable
 from outbox_pipeline.servers.plan import ChangeKind, State
 
 SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a switch locks out the workers
@@ -66,8 +60,8 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
     - A foreign key refers to the outbox.
     - The outbox may contain rows that are already in Kafka and would be published again.
     """
-    if definition.has_kafka:
-        wire_guard.refuse_other_form(definition, None)
+    destination = destination_of(definition)
+    destination.check_definition()
     names = relay_names(definition)
     found = read_settings(conn, names)
     if found is None:
@@ -87,14 +81,8 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
         archive = " --archive" if settings.mode is Mode.ARCHIVE else ""
         raise Failed(f"{what} is missing", where=planned.name, remedy=_SET_UP + archive)
     publisher.refuse_relay_while_connected(conn, definition)
-    if definition.rabbitmq is not None:
-        from outbox_pipeline.servers.rabbitmq import exchange
-
-        exchange.require_writable(definition.rabbitmq)
-    published: dict[int, int] = {}
-    if settings.transactions:
-        _check_progress_topic(definition, names, stripes)
-        published = last_published(definition, names, stripes)
+    destination.admit(stripes, transactions=settings.transactions)
+    published = destination.last_published(stripes, START_TIMEOUT_SECONDS, transactions=settings.transactions)
     admit(conn, definition, names, published)
     return stripes
 
@@ -117,11 +105,8 @@ def open_session(
     publish rows a second time, which can happen when a database failover has lost the latest commits.
     Other failures raise Unreachable or psycopg.Error.
     """
-    published = (
-        last_published(definition, names, stripes, timeout_seconds=SESSION_TIMEOUT_SECONDS)
-        if transactions
-        else {}
-    )
+    destination = destination_of(definition)
+    published = destination.last_published(stripes, SESSION_TIMEOUT_SECONDS, transactions=transactions)
     session = RelaySession.open(definition, names, stripes)
     try:
         while not session.try_enter():
@@ -143,17 +128,19 @@ def open_session(
 
 
 def _refuse_other_destination(conn: Connection, definition: Definition, names: RelayNames) -> None:
-    def mixed() -> bool:
-        found = conn.execute(statements.get("relay_read_other_destination"), {"lock": names.lock})
-        return found.fetchone() == (True,)
+    def others() -> list[str]:
+        values = {"lock": names.lock, "destinations": list(DESTINATIONS.keys() - {own.name})}
+        found = conn.execute(statements.get("relay_read_destinations"), values)
+        return [DESTINATIONS[name].title for (name,) in found]
 
-    if not mixed():
+    own = definition.destination
+    if not others():
         return
     time.sleep(SWITCH_POLL_SECONDS)  # a session that is ending releases its locks one by one
-    if mixed():
+    if found := others():
         raise Refused(
-            f"another relay publishes to {'Kafka' if definition.rabbitmq else 'RabbitMQ'}, "
-            "so the events would be split between Kafka and RabbitMQ",
+            f"another relay publishes to {found[0]}, "
+            f"so the events would be split between {' and '.join(sorted((own.title, *found)))}",
             where=f"table {definition.outbox.table}",
             remedy="stop every relay before you change relay.destination",
         )
@@ -188,54 +175,6 @@ def stripes_ahead(conn: Connection, names: RelayNames, published: Mapping[int, i
     return {stripe: n for stripe, n in published.items() if n > noted.get(stripe, 0)}
 
 
-def last_published(
-    definition: Definition, names: RelayNames, stripes: int, *, timeout_seconds: float = START_TIMEOUT_SECONDS
-) -> dict[int, int]:
-    """Return {stripe: number of its last committed batch}, read from the relay's progress topic in Kafka.
-
-    A stripe without a committed batch is left out. Raises Unreachable.
-    """
-    servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
-    consumer = new_client(Consumer, progress_config(definition, names))
-    try:
-        searches = {}
-        for stripe in range(stripes):
-            low, end = watermarks(consumer, names.progress_topic, stripe, timeout_seconds)
-            searches[stripe] = progress.search_starts(low, end)
-        found: dict[int, int] = {}
-        while tails := [
-            TopicPartition(names.progress_topic, stripe, begin)
-            for stripe, starts in searches.items()
-            if stripe not in found and (begin := next(starts, None)) is not None
-        ]:
-            consumer.assign(tails)
-            found |= _last_numbers(consumer, len(tails), servers, timeout_seconds)
-        return found
-    except KafkaException as error:
-        raise unreachable(servers, [error.args[0]]) from error
-    finally:
-        consumer.close()
-
-
-def _last_numbers(
-    consumer: Consumer, partitions: int, servers: str, timeout_seconds: float
-) -> dict[int, int]:
-    found: dict[int, int] = {}
-    ended: set[int | None] = set()
-    deadline = time.monotonic() + timeout_seconds
-    while len(ended) < partitions:
-        if time.monotonic() > deadline:
-            raise Unreachable("Kafka does not answer", where=servers)
-        for message in consumer.consume(500, 0.2):
-            error, stripe = message.error(), message.partition()
-            if error is None and stripe is not None:
-                if (number := progress.parse_number(message.value())) is not None:
-                    found[stripe] = number
-            elif error is not None and error.code() == KafkaError._PARTITION_EOF:
-                ended.add(stripe)
-    return found
-
-
 def _check_table(conn: Connection, definition: Definition) -> None:
     outbox = definition.outbox
     ours = admin_rights.read(conn, outbox.table.schema)
@@ -243,27 +182,3 @@ def _check_table(conn: Connection, definition: Definition) -> None:
     column_missing = any(change.kind is ChangeKind.MISSING_COLUMN for change in planned.changes)
     if planned.state is State.BLOCKED and column_missing:
         raise Failed(planned.why, where=f"table {planned.name}", remedy=planned.remedy)
-
-
-def _check_progress_topic(definition: Definition, names: RelayNames, stripes: int) -> None:
-    found = topics.inspect(definition.kafka, [names.progress_topic])[names.progress_topic]
-    if found is None or found.partitions < stripes:
-        have = "is missing" if found is None else f"has {found.partitions} partitions for {stripes} stripes"
-        raise Failed(have, where=f"topic {names.progress_topic}", remedy=_SET_UP)
-    _check_rights(definition, names.progress_topic)
-
-
-def _check_rights(definition: Definition, topic: str) -> None:
-    # When Kafka refuses a transaction, it does not name the topic, so the rows would seem to be the cause.
-    admin = administrator(definition.kafka)
-    asked = admin.client.describe_topics(TopicCollection([topic]), include_authorized_operations=True)
-    allowed = admin.wait(
-        asked[topic], time_limits.KAFKA_ADMIN, "DESCRIBE", f"topic {topic}"
-    ).authorized_operations
-    missing = [one.name for one in (AclOperation.READ, AclOperation.WRITE) if one not in (allowed or (one,))]
-    if missing:
-        raise AccessDenied(
-            f"Kafka refuses {' and '.join(missing)}",
-            where=f"topic {topic}",
-            remedy="grant these operations, or run with --transactions off",
-        )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from outbox_connectors.definition import Definition
+from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
 from outbox_pipeline.servers import Connection, gap_table, outbox_shape, publisher
@@ -32,7 +33,7 @@ def admit_relay(conn: Connection, definition: Definition, *, restored: bool = Fa
     6. A row of the outbox is already in a Kafka topic: refuse.
     7. Otherwise: accept.
 
-    RabbitMQ has no topics to search, so rule 6 is different there. It refuses if the last publisher is
+    For a destination that cannot be searched, rule 6 is different. It refuses if the last publisher is
     unknown and a connector was once set up for the outbox.
 
     Pass `restored=True` after a database restore, because a restore can bring back published rows.
@@ -71,12 +72,12 @@ def _prove_unpublished(
             where=table,
             remedy=TO_RELAY if had_connector else _FROM_POLLER,
         )
-    if definition.rabbitmq is not None:
+    count = destination_of(definition).count_published(conn)
+    if count is None:
         if found is None and gap_table.exists(conn, definition):  # created only together with a connector
             problem = "a connector was set up for this outbox: its rows may be in Kafka already"
             raise Refused(problem, where=table, remedy=publisher.with_kafka(definition, TO_RELAY))
-        return  # there is no topic that could hold a row
-    count = published(conn, definition)
+        return
     # Another relay may have been admitted and have published rows since this one started.
     began = not restored and publisher.read_stored(conn, definition) is Publisher.RELAY
     if count and not began:

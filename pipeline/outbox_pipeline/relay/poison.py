@@ -14,38 +14,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from confluent_kafka import KafkaError
-
 from outbox_connectors import record
-from outbox_connectors.record import Record, Row
+from outbox_connectors.record import Row
 
 _AGGREGATE_TYPE: Final = re.compile(record.AGGREGATE_TYPE_PATTERN)
 _NEEDED: Final = ("aggregate_type", "aggregate_id", "event_type", "event_version", "occurred_at")
-
-# An upper bound for the bytes that a record batch of one record adds to key, value and headers: 61 for the
-# batch, 21 for the record, and the lengths of each header.
-_FRAME_BYTES: Final = 96
-_FRAME_BYTES_PER_HEADER: Final = 6
-
-ROW_AT_FAULT: Final = frozenset(
-    {
-        KafkaError.MSG_SIZE_TOO_LARGE,
-        KafkaError.RECORD_LIST_TOO_LARGE,
-        KafkaError.INVALID_RECORD,
-        KafkaError.INVALID_MSG,
-        KafkaError.INVALID_MSG_SIZE,
-        KafkaError.INVALID_TIMESTAMP,
-        KafkaError.TOPIC_EXCEPTION,
-        KafkaError.POLICY_VIOLATION,
-    }
-)
-TOPIC_AT_FAULT: Final = frozenset(
-    {
-        KafkaError.TOPIC_AUTHORIZATION_FAILED,
-        KafkaError.UNKNOWN_TOPIC_OR_PART,
-        KafkaError._UNKNOWN_TOPIC,
-    }
-)
 
 
 class OnPoison(StrEnum):
@@ -54,21 +27,6 @@ class OnPoison(StrEnum):
     SKIP = "skip"  # later events of the aggregate are published without it
     BLOCK_AGGREGATE = "block_aggregate"  # they wait until the dead letter is requeued or discarded
     STOP = "stop"  # the relay exits, and the row stays in the outbox
-
-
-class Fault(StrEnum):
-    """The reason why Kafka rejected a batch: a row, a topic or something else."""
-
-    ROW = "row"
-    TOPIC = "topic"
-    OTHER = "other"
-
-
-def fault_of(code: int) -> Fault:
-    """Classify a Kafka error code as a problem with a row, a topic or something else."""
-    if code in ROW_AT_FAULT:
-        return Fault.ROW
-    return Fault.TOPIC if code in TOPIC_AT_FAULT else Fault.OTHER
 
 
 def why_undeliverable(row: Row) -> str:
@@ -90,12 +48,6 @@ def why_no_topic(row: Row) -> str:
     if aggregate_type in (".", "..") or not _AGGREGATE_TYPE.fullmatch(aggregate_type):
         return f"aggregate_type {aggregate_type[:60]!r} cannot be part of a topic name"
     return ""
-
-
-def size_of(made: Record) -> int:
-    """Return an upper bound for the bytes of a produce request that contains only this record."""
-    headers = sum(len(name) + len(value or b"") + _FRAME_BYTES_PER_HEADER for name, value in made.headers)
-    return len(made.key or b"") + len(made.value or b"") + headers + _FRAME_BYTES
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from outbox_connectors.definition import Definition
 from outbox_connectors.record import Row
-from outbox_connectors.shared.clients.amqp_message import UNROUTABLE
+from outbox_pipeline.destination import UNROUTABLE, BrokenRows, Fault, RefusedBatch
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.relay.destinations import TopicUnavailable
-from outbox_pipeline.relay.poison import Fault, OnPoison, Search, fault_of, why_no_topic, why_undeliverable
-from outbox_pipeline.relay.producer import BrokenRows, RefusedBatch
+from outbox_pipeline.relay.poison import OnPoison, Search, why_no_topic, why_undeliverable
 from outbox_pipeline.relay.stripe_publisher import StripePublisher
 
 
@@ -41,28 +38,18 @@ def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
     return BrokenRows(found) if found else None
 
 
-def decide(
-    owned: StripePublisher,
-    error: RefusedBatch | TopicUnavailable,
-    definition: Definition,
-    on_poison: OnPoison,
-    now: float,
-) -> RefusalDecision:
+def decide(owned: StripePublisher, error: RefusedBatch, on_poison: OnPoison) -> RefusalDecision:
     """Decide what to do with a batch that the broker refused: retry, split, or remove the bad rows.
 
     Raises Failed if a row can never be published and `on_poison` is STOP.
     """
     rows = owned.rows
-    if isinstance(error, TopicUnavailable):
-        at_fault = next(row for row in rows if definition.kafka.topic_of(row.aggregate_type) == error.topic)
-        return _hold_back_type(owned, at_fault.aggregate_type)
     if isinstance(error, BrokenRows):
         return _with_dead_letters(owned, error.found, on_poison)
-    fault = fault_of(error.code)
-    if fault is Fault.OTHER:
+    if error.fault is Fault.OTHER:
         return RefusalDecision(owned.search, wait=True)
     at = 0 if len(rows) == 1 else error.at
-    if at is not None and fault is Fault.ROW:
+    if at is not None and error.fault is Fault.ROW:
         return _with_dead_letters(owned, [(at, error.problem)], on_poison)
     if at is not None:
         return _hold_back_type(owned, rows[at].aggregate_type)

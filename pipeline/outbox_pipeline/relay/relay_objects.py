@@ -7,19 +7,20 @@ each stripe's rows. Workers therefore read that number from the database, not fr
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import LiteralString
 
 from psycopg import sql
 from psycopg.rows import dict_row
 
-from outbox_connectors.definition import Definition, TopicSpec
+from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
+from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import checkpoint_table, event_topics, indexes, tables
+from outbox_pipeline.provision import checkpoint_table, indexes, tables
 from outbox_pipeline.provision.pipeline import (
     ProvisioningStep,
     apply_steps,
@@ -37,13 +38,11 @@ from outbox_pipeline.servers import (
     outbox_shape,
     publisher,
     row_format,
-    topics,
     wide_publications,
 )
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, Plan, State, blocked, text_of
 from outbox_pipeline.servers.row_format import RowFormat
-from outbox_pipeline.servers.topics import TopicState
 
 KIND = "relay"
 
@@ -139,26 +138,7 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
     for wanted in checkpoint_table.history_indexes(outbox) if options.archive else ():
         yield index_step(pipeline, wanted)
     yield from monitoring_steps(pipeline)
-    if broker := definition.rabbitmq:
-        from outbox_pipeline.servers.rabbitmq import exchange
-
-        yield ProvisioningStep(
-            exchange.KIND, broker.exchange, partial(exchange.plan, broker), lambda _: exchange.declare(broker)
-        )
-    else:
-        yield from _topic_steps(definition, options.stripes)
-
-
-def _topic_steps(definition: Definition, stripes: int) -> Iterator[ProvisioningStep]:
-    own = progress_topic(definition, stripes)
-    for spec in [*definition.kafka.aggregates.values(), own]:
-
-        def topic(spec: TopicSpec = spec) -> ObjectPlan:
-            live = topics.inspect(definition.kafka, [spec.name])[spec.name]
-            return _plan_own_topic(live, spec) if spec is own else event_topics.plan(live, spec)
-
-        change = partial(event_topics.create_or_alter, definition.kafka, spec)
-        yield ProvisioningStep(event_topics.KIND, spec.name, topic, change)
+    yield from destination_of(definition).steps(options.stripes)
 
 
 def check_adopted(conn: Connection, definition: Definition, shape: OutboxShape) -> None:
@@ -173,28 +153,6 @@ def check_adopted(conn: Connection, definition: Definition, shape: OutboxShape) 
             where=f"table {shape.table}",
             remedy="make the column NOT NULL and give it a unique index",
         )
-
-
-def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
-    """Plan the changes to the progress topic.
-
-    Every change is allowed, including more partitions, because none affects the batch numbers.
-    """
-    planned = event_topics.plan(live, spec, add_partitions=True)
-    if planned.state is State.BLOCKED:
-        return replace(planned, state=State.DIFFERENT, why="", remedy="")
-    return planned
-
-
-def progress_topic(definition: Definition, stripes: int) -> TopicSpec:
-    """Return the specification of the progress topic, with one partition per stripe.
-
-    It is compacted, because only the newest number is needed.
-    """
-    config = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
-    return TopicSpec(
-        relay_names(definition).progress_topic, stripes, definition.kafka.defaults.replication_factor, config
-    )
 
 
 def plan_objects(

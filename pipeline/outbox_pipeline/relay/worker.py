@@ -13,7 +13,6 @@ import random
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import closing
 from threading import Event, Thread
 from typing import Any, Final
 
@@ -21,18 +20,15 @@ import psycopg
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.service import backoff
+from outbox_pipeline.destination import Abandoned, Fenced, RefusedBatch, UnconfirmedBatch, destination_of
 from outbox_pipeline.errors import AccessDenied, Failed, Unreachable
 from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.batch_numbers import Progress, resume
 from outbox_pipeline.relay.counters import RelayCounters
-from outbox_pipeline.relay.destinations import Destinations, TopicUnavailable
-from outbox_pipeline.relay.exchange_producer import ExchangeProducer, SharedExchange, UnconfirmedBatch
 from outbox_pipeline.relay.health import WorkerReport
 from outbox_pipeline.relay.names import RelayNames
-from outbox_pipeline.relay.producer import Fenced, PlainProducer, RefusedBatch, StripeProducer
-from outbox_pipeline.relay.progress import Abandoned
-from outbox_pipeline.relay.settings import RelaySettings, producer_config, progress_config
-from outbox_pipeline.relay.stripe_publisher import Phase, StripePublisher, publish
+from outbox_pipeline.relay.settings import RelaySettings
+from outbox_pipeline.relay.stripe_publisher import Phase, StripePublisher
 from outbox_pipeline.relay.stripes import moves
 from outbox_pipeline.relay.unwritable_topics import UnwritableTopics
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
@@ -83,8 +79,6 @@ class RelayWorker:
         self._clock = clock
         self._rng = rng or random.Random()
         self._mine: dict[int, StripePublisher] = {}
-        self._destinations = Destinations(definition)
-        self._exchange: SharedExchange | None = None
         self._unwritable = UnwritableTopics()
         self._polling_delay = PollingDelay()
         self._next_rebalance = 0.0
@@ -97,10 +91,8 @@ class RelayWorker:
 
         Waits while the database or a broker is unavailable. Raises OutboxError on a permanent failure.
         """
-        if self._definition.rabbitmq is None:
-            return self._run()
-        self._exchange = SharedExchange(self._definition.rabbitmq, self._definition.pipeline, self._say)
-        with closing(self._exchange):
+        destination = destination_of(self._definition)
+        with destination.producers(self._say, transactions=self._settings.transactions) as self._new_producer:
             return self._run()
 
     def _run(self) -> RelayCounters:
@@ -167,9 +159,7 @@ class RelayWorker:
             self._forget(owned.stripe)
 
     def _forget(self, stripe: int) -> None:
-        del self._mine[stripe]
-        if self._exchange is not None:
-            self._exchange.forget(stripe)
+        self._mine.pop(stripe).producer.release()
 
     # -- the loop ------------------------------------------------------------------------------------
 
@@ -224,28 +214,17 @@ class RelayWorker:
         for stripe in todo.take:
             if session.try_stripe(stripe):
                 self.counters.taken += 1
-                self._take_over(stripe)
+                self._take_over(session, stripe)
 
-    def _take_over(self, stripe: int) -> None:
+    def _take_over(self, session: RelaySession, stripe: int) -> None:
         """Start taking over a stripe from the worker that published it before.
 
         With Kafka transactions, a background thread fences the previous worker's producer.
 
         This worker's database session must already hold the lock on the stripe.
         """
-        producer = (
-            ExchangeProducer(self._exchange, stripe) if self._exchange else self._kafka_producer(stripe)
-        )
+        producer = self._new_producer(stripe, session.row_format)
         self._mine[stripe] = StripePublisher(stripe, producer, self._in_thread(producer.take_over))
-
-    def _kafka_producer(self, stripe: int) -> StripeProducer | PlainProducer:
-        config = producer_config(
-            self._definition, self._names, stripe, transactions=self._settings.transactions
-        )
-        if self._settings.transactions:
-            progress = progress_config(self._definition, self._names)
-            return StripeProducer(config, progress, self._names.progress_topic, stripe)
-        return PlainProducer(config)
 
     def _in_thread(self, function: Callable[..., int | None], *args: Any) -> Future[int | None]:
         """Run a blocking broker call in a background thread, and return a future for its result.
@@ -276,16 +255,15 @@ class RelayWorker:
             if future is None or not future.done():
                 continue
             owned.future = None
-            if isinstance(owned.producer, ExchangeProducer):
-                self.counters.sent_again += owned.producer.sent_again
-                owned.producer.sent_again = 0
+            self.counters.sent_again += owned.producer.sent_again
+            owned.producer.sent_again = 0
             try:
                 answer = future.result()
             except Fenced as error:
                 self._replace_producer(session, owned, error)
             except Abandoned:
                 owned.phase = Phase.READY
-            except (RefusedBatch, TopicUnavailable) as error:
+            except RefusedBatch as error:
                 self._refused(session, owned, error)
             except Unreachable as error:
                 self._wait_for_broker(owned, error)
@@ -335,15 +313,13 @@ class RelayWorker:
         self._say(f"stripe {owned.stripe}: {error.problem}")
         del self._mine[owned.stripe]
         if owned.stripe in session.workers().mine:
-            self._take_over(owned.stripe)
+            self._take_over(session, owned.stripe)
             new = self._mine[owned.stripe]
             new.search, new.attempts, new.resume_at = owned.search, owned.attempts, owned.resume_at
 
-    def _refused(
-        self, session: RelaySession, owned: StripePublisher, error: RefusedBatch | TopicUnavailable
-    ) -> None:
+    def _refused(self, session: RelaySession, owned: StripePublisher, error: RefusedBatch) -> None:
         self.counters.refused += 1
-        decision = refusals.decide(owned, error, self._definition, self._settings.on_poison, self._clock())
+        decision = refusals.decide(owned, error, self._settings.on_poison)
         n = owned.progress.last
         with session.conn.transaction():
             for row, cause in decision.dead_letters:
@@ -360,8 +336,7 @@ class RelayWorker:
         owned.search = decision.search
         if decision.wait:
             owned.pause(self._clock())
-        # A plain producer cannot be used again after a refusal.
-        if isinstance(owned.producer, PlainProducer) or (isinstance(error, RefusedBatch) and error.spent):
+        if error.spent or not owned.producer.survives_refusal:
             self._replace_producer(session, owned, Fenced(error.problem))
         elif not decision.wait:
             self._send(session, owned)
@@ -373,17 +348,7 @@ class RelayWorker:
             self._finished(owned)
             return
         owned.phase = Phase.SENDING
-        if isinstance(owned.producer, ExchangeProducer):
-            owned.future = self._in_thread(owned.producer.send, owned.rows, owned.progress.last)
-            return
-        owned.future = self._in_thread(
-            publish,
-            owned.producer,
-            owned.rows,
-            owned.progress.last,
-            session.row_format,
-            self._destinations,
-        )
+        owned.future = self._in_thread(owned.producer.send, owned.rows, owned.progress.last)
 
     def _find_stripes_with_rows(self, session: RelaySession) -> None:
         """Poll the idle stripes with one query, flag those that have rows, and schedule the next poll."""
@@ -401,7 +366,7 @@ class RelayWorker:
         """Send the next batch for each ready stripe, or release the stripe if it is marked for release."""
         now = self._clock()
         for owned in list(self._mine.values()):
-            if owned.phase is Phase.PAUSING and owned.to_release and self._exchange is not None:
+            if owned.phase is Phase.PAUSING and owned.to_release and owned.producer.hands_over_unsent:
                 owned.phase = Phase.READY  # the next owner sends the batch
             if owned.phase is Phase.PAUSING and now >= owned.resume_at:
                 self._send(session, owned)

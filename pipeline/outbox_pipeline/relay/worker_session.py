@@ -68,8 +68,8 @@ class RelaySession:
             session.slot = definition.postgres.slot
             conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})
             conn.execute(session._statement("relay_listen"))
-            if definition.rabbitmq is not None:
-                conn.execute(statements.get("relay_mark_rabbitmq"), {"lock": names.lock})
+            mark = {"lock": names.lock, "destination": definition.destination.name}
+            conn.execute(statements.get("relay_mark_destination"), mark)
         except BaseException:
             conn.close()
             raise

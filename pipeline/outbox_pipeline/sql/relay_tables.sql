@@ -55,9 +55,9 @@ CREATE TABLE {settings} (
 -- Drop the function that notified the relay of an outbox that no longer exists. Needs ownership of it.
 DROP FUNCTION IF EXISTS {notify}()
 
--- name: relay_mark_rabbitmq
--- Mark this session as a worker that publishes to RabbitMQ, with a shared advisory lock.
-SELECT pg_advisory_lock_shared(hashtext(%(lock)s || ' rabbitmq'), 0) AS marked
+-- name: relay_mark_destination
+-- Mark this session with the destination to which it publishes, by a shared advisory lock.
+SELECT pg_advisory_lock_shared(hashtext(%(lock)s || ' ' || %(destination)s), 0) AS marked
 
 -- name: relay_read_objects
 -- Read which of the relay's objects exist, and the expression of its index.
@@ -75,17 +75,18 @@ SELECT
     ) AS wakes,
     ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass(%(history)s)) AS history_columns
 
--- name: relay_read_other_destination
--- Read whether some workers of an outbox publish to RabbitMQ and others to Kafka.
-SELECT count(DISTINCT rabbitmq) > 1 AS mixed
-FROM (
-    SELECT bool_or(classid = hashtext(%(lock)s || ' rabbitmq')::oid) AS rabbitmq
-    FROM pg_locks
+-- name: relay_read_destinations
+-- Read to which of the given destinations a worker of the outbox publishes.
+SELECT destination
+FROM unnest(%(destinations)s::text[]) AS destination
+WHERE EXISTS (
+    SELECT FROM pg_locks
     WHERE locktype = 'advisory' AND objsubid = 2 AND objid = 0 AND granted
       AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
     GROUP BY pid
     HAVING bool_or(classid = hashtext(%(lock)s)::oid)
-) AS workers
+       AND bool_or(classid = hashtext(%(lock)s || ' ' || destination)::oid)
+)
 
 -- name: relay_read_settings
 -- Read which pipeline relays the outbox and how many stripes it has.

@@ -14,8 +14,8 @@ from confluent_kafka.admin import NewTopic
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import relay
+from outbox_pipeline.destinations.kafka import progress
 from outbox_pipeline.errors import Unreachable
-from outbox_pipeline.relay import progress
 from outbox_pipeline.relay.names import relay_names
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until

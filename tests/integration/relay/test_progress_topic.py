@@ -10,7 +10,7 @@ from confluent_kafka import Producer
 from fixtures.stack import Stack
 from outbox_connectors.definition import TopicSpec
 from outbox_connectors.definition_file import loading
-from outbox_pipeline.relay import admission, progress
+from outbox_pipeline.destinations.kafka import progress
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import topics
 from support.waiting import PATIENCE_SECONDS
@@ -40,4 +40,4 @@ def test_the_last_number_is_found_behind_aborted_batches_and_foreign_records(
     producer.commit_transaction(PATIENCE_SECONDS)
     write({1: [b"10"] * many, 3: [b"1"] * many})
     producer.abort_transaction(PATIENCE_SECONDS)
-    assert admission.last_published(definition, names, 5) == {0: 7, 1: 8, 2: 9}
+    assert progress.last_published(definition, names, 5, PATIENCE_SECONDS) == {0: 7, 1: 8, 2: 9}

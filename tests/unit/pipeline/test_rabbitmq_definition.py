@@ -16,8 +16,8 @@ from outbox_connectors.record import Row
 from outbox_connectors.shared.clients.secret_reference import resolve
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import cli
+from outbox_pipeline.destinations.rabbitmq.message import rounds
 from outbox_pipeline.interruption import Interruption
-from outbox_pipeline.relay.exchange_producer import rounds
 
 REFUSED = (
     "render",

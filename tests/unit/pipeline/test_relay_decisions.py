@@ -8,8 +8,10 @@ import pytest
 from confluent_kafka import KafkaError
 
 from outbox_connectors.record import Record, Row
+from outbox_pipeline.destination import Fault
+from outbox_pipeline.destinations.kafka.producers import fault_of, size_of
 from outbox_pipeline.relay.batch_numbers import Progress, resume
-from outbox_pipeline.relay.poison import Fault, Search, fault_of, size_of, why_undeliverable
+from outbox_pipeline.relay.poison import Search, why_undeliverable
 from outbox_pipeline.relay.stripes import moves
 from outbox_pipeline.relay.unwritable_topics import LONGEST_SECONDS, UnwritableTopics
 from outbox_pipeline.relay.wakeup import PollingDelay

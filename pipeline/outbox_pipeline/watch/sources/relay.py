@@ -11,8 +11,8 @@ from typing import Any
 import psycopg
 from psycopg import sql as composed
 
-from outbox_connectors.shared.clients.amqp_message import UNROUTABLE
 from outbox_pipeline import sql
+from outbox_pipeline.destination import UNROUTABLE
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.relay_names import RelayNames, stripe_of
 from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample, StoredPublisher

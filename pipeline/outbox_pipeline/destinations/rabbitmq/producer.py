@@ -1,21 +1,29 @@
-"""Publish batches of messages to RabbitMQ and collect the publisher confirms asynchronously.
+"""Publish outbox rows to a RabbitMQ exchange, at least once and in order for each aggregate.
+
+RabbitMQ may reject one message and accept the next, for example when a full queue has room again.
+A later event could then overtake an earlier one. To prevent this, an event is sent only after
+RabbitMQ has confirmed the previous event of the same aggregate. Events of different aggregates are
+sent together.
+
+If one queue rejects a message (nack), the other queues keep it, and get a duplicate with each further
+attempt. So a stripe limits its unconfirmed messages to a window, which is one message at first and after
+each failure, and grows with each success.
 
 RabbitMQ confirms a persistent message once all of its queues have stored it. A mandatory message that reaches
 no queue is first returned and then also confirmed (https://www.rabbitmq.com/docs/confirms).
 
-pika is not thread-safe, so all pika calls run on one event loop thread. Callers pass their messages to that
-thread.
+pika is not thread-safe, so all pika calls run on one event loop thread.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
-from threading import Event, Thread
+from threading import Event, Lock, Thread
 from typing import Any, Final
 
 import pika
@@ -24,11 +32,16 @@ from pika.adapters.select_connection import IOLoop
 from pika.channel import Channel
 
 from outbox_connectors.definition import RabbitMQ
-from outbox_connectors.shared.clients.amqp_message import UNROUTABLE, AmqpMessage
+from outbox_connectors.record import Row
+from outbox_pipeline.destination import UNROUTABLE, Abandoned, BrokenRows, Producer, UnconfirmedBatch
+from outbox_pipeline.destinations.rabbitmq.message import AmqpMessage, rounds, row_message, why_unsendable
 from outbox_pipeline.errors import DefinitionError, Failed, Unreachable
 from outbox_pipeline.servers import Say, time_limits
 from outbox_pipeline.servers.rabbitmq.connecting import CLIENT_ERRORS, failure, parameters
+from outbox_pipeline.servers.rabbitmq.exchange import ExchangeClient
 
+MAX_WINDOW: Final = 10_000
+QUEUE_CHECK_SECONDS: Final = 1.0  # between two checks that the queues of `relay.queues` exist
 CHECK_SECONDS: Final = 1.0  # between two checks for overdue confirms
 # pika sends only when its event loop runs. A channel yields to the loop after this many messages, so that
 # the broker works on them while the next ones are encoded.
@@ -265,3 +278,113 @@ class ConfirmingConnection:
                 problem, remedy = f"no confirm for {limit:g} s", "check that every bound queue has a leader"
                 channel.fail(Unreachable(problem, where=str(self._broker), remedy=remedy))
         self._loop.call_later(CHECK_SECONDS, self._fail_overdue)
+
+
+class SharedExchange:
+    """The RabbitMQ connection shared by a worker's stripes.
+
+    A problem that affects several stripes is reported only once.
+    """
+
+    def __init__(self, broker: RabbitMQ, pipeline: str, say: Say) -> None:
+        self.broker = broker
+        self.connection = ConfirmingConnection(broker, f"outboxctl relay {pipeline}", say)
+        self._say = say
+        self._problems: dict[int, str] = {}
+        self._lock = Lock()
+        self._client, self._client_lock = ExchangeClient(broker), Lock()
+        self._next_queue_check = 0.0
+
+    def close(self) -> None:
+        """Close the connections."""
+        self.connection.close()
+        with self._client_lock:
+            self._client.close()
+
+    def require_queues(self) -> None:
+        """Raise Unreachable if a queue of `relay.queues` is missing. A success is valid for a second."""
+        with self._client_lock:
+            if time.monotonic() >= self._next_queue_check:
+                self._client.require_queues()
+                self._next_queue_check = time.monotonic() + QUEUE_CHECK_SECONDS
+
+    def report_failure(self, stripe: int, error: Unreachable) -> None:
+        """Record a stripe's error, and print it unless the same problem has already been reported.
+
+        Two errors count as the same problem if they have the same `remedy` text.
+        """
+        with self._lock:
+            if error.remedy not in self._problems.values():
+                self._say(f"{error}; the rows wait in the outbox")
+            self._problems[stripe] = error.remedy
+
+    def report_success(self, stripe: int) -> None:
+        """Clear a stripe's error, and print a recovery message if it was the last failing stripe."""
+        with self._lock:
+            if self._problems.pop(stripe, None) is not None and not self._problems:
+                self._say(f"{self.broker}: confirms messages again")
+
+    def forget(self, stripe: int) -> None:
+        """Clear the recorded error of a stripe that the worker no longer owns."""
+        with self._lock:
+            self._problems.pop(stripe, None)
+
+
+class ExchangeProducer(Producer):
+    """Publishes the batches of one stripe on a dedicated RabbitMQ channel."""
+
+    hands_over_unsent = True
+
+    def __init__(self, exchange: SharedExchange, stripe: int) -> None:
+        super().__init__()
+        self._exchange, self._stripe = exchange, stripe
+        self._batch = 0
+        self._delivered: set[str] = set()  # ids already delivered from the current batch
+        self._sent: set[str] = set()  # ids of the current batch that the broker may have received
+        self._window = 1
+
+    def release(self) -> None:
+        self._exchange.forget(self._stripe)
+
+    def send(self, rows: Sequence[Row], n: int) -> None:
+        """Publish `rows` and wait until RabbitMQ has confirmed every row and routed it to a queue.
+
+        A retry with the same number skips the rows that were already delivered.
+        """
+        if n != self._batch:
+            self._batch, self._delivered, self._sent = n, set(), set()
+        try:
+            self._exchange.require_queues()
+        except Unreachable as error:
+            raise self._unconfirmed(error) from error
+        before = len(self._delivered)
+        for waiting in rounds(row for row in rows if row.id not in self._delivered):
+            messages = [row_message(row, self._exchange.broker.routing_key) for row in waiting]
+            _refuse(rows, {one.message_id: cause for one in messages if (cause := why_unsendable(one))})
+            while messages:
+                if self.abandoned.is_set():
+                    raise Abandoned("the worker has stopped waiting")
+                some, messages = messages[: self._window], messages[self._window :]
+                confirms = self._exchange.connection.publish(self._stripe, some)
+                self.sent_again += len(confirms.sent & self._sent)
+                self._sent |= confirms.sent
+                self._delivered |= confirms.delivered
+                if confirms.error is not None:
+                    self._window = 1
+                elif len(some) == self._window:
+                    self._window = min(MAX_WINDOW, self._window + max(1, self._window // 4))
+                _refuse(rows, confirms.undeliverable)
+                if confirms.error is not None:
+                    rejected = len(confirms.sent - confirms.delivered)
+                    raise self._unconfirmed(confirms.error, len(self._delivered) - before, rejected)
+        self._exchange.report_success(self._stripe)
+
+    def _unconfirmed(self, error: Unreachable, delivered: int = 0, rejected: int = 0) -> UnconfirmedBatch:
+        if not self.abandoned.is_set():
+            self._exchange.report_failure(self._stripe, error)
+        return UnconfirmedBatch(error.problem, delivered=delivered, rejected=rejected)
+
+
+def _refuse(rows: Sequence[Row], causes: Mapping[str, str]) -> None:
+    if causes:
+        raise BrokenRows([(at, causes[row.id]) for at, row in enumerate(rows) if row.id in causes])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Final, NamedTuple
 
@@ -10,8 +11,6 @@ from outbox_connectors.record import OutboxEvent, Row, wire_time
 MAX_SHORT_STRING: Final = 255  # bytes of a routing key or a property (AMQP 0-9-1, section 4.2.5.3)
 # Properties have to fit into one frame, 131,072 bytes by default; a character takes up to four bytes.
 MAX_HEADER_CHARACTERS: Final = 30_000
-# If the broker returns a message because no queue takes it, the dead letter's cause starts with this word.
-UNROUTABLE: Final = "unroutable"
 
 
 class AmqpMessage(NamedTuple):
@@ -88,3 +87,17 @@ def why_unsendable(message: AmqpMessage) -> str:
     if sum(map(len, message.headers.values())) > MAX_HEADER_CHARACTERS:
         return f"the headers have more than {MAX_HEADER_CHARACTERS:,} characters"
     return ""
+
+
+def rounds(rows: Iterable[Row]) -> list[list[Row]]:
+    """Split rows into rounds, where round n contains the nth row of each aggregate. Pure."""
+    found: list[list[Row]] = []
+    counts: dict[tuple[str, str], int] = {}
+    for row in rows:
+        aggregate = row.aggregate_type, row.aggregate_id
+        earlier = counts.get(aggregate, 0)
+        counts[aggregate] = earlier + 1
+        if earlier == len(found):
+            found.append([])
+        found[earlier].append(row)
+    return found

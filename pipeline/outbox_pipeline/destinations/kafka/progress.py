@@ -17,10 +17,15 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
+from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients.watermarks import watermarks
-from outbox_pipeline.errors import AccessDenied, OutboxError, Unreachable
-from outbox_pipeline.servers.kafka import new_client
+from outbox_pipeline.destination import Abandoned
+from outbox_pipeline.errors import AccessDenied, Unreachable
+from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS, client_settings, new_client, unreachable
+from outbox_pipeline.servers.relay_names import RelayNames
 
+# The longest pause between two attempts to reach a broker; the client's default of 10 s would extend outages.
+RECONNECT_MS: Final = 1000
 # How long one call waits before the worker's `abandoned` flag is checked again.
 CALL_SECONDS: Final = 1.0
 # How long to wait for a missing partition: a broker that has just started may not know it yet.
@@ -38,8 +43,18 @@ _MISSING: Final = frozenset(
 )
 
 
-class Abandoned(OutboxError):
-    """A broker call was canceled because the worker lost its database session or is shutting down."""
+def progress_config(definition: Definition, names: RelayNames) -> dict[str, Any]:
+    """Return the Kafka consumer configuration for reading the relay's progress topic."""
+    return {
+        **DEFAULT_SETTINGS,
+        "reconnect.backoff.max.ms": RECONNECT_MS,
+        "fetch.wait.max.ms": 10,
+        **client_settings(definition.kafka),
+        "group.id": names.group,  # librdkafka requires one
+        "enable.auto.commit": False,
+        "enable.partition.eof": True,
+        "isolation.level": "read_committed",
+    }
 
 
 def check_rights(reason: KafkaError, topic: str, *, about_topic: bool) -> None:
@@ -142,3 +157,51 @@ def _last_between(
             else:
                 check_rights(reason, part.topic, about_topic=True)
     raise Abandoned("the worker has stopped waiting")
+
+
+def last_published(
+    definition: Definition, names: RelayNames, stripes: int, timeout_seconds: float
+) -> dict[int, int]:
+    """Return {stripe: number of its last committed batch}, read from the relay's progress topic in Kafka.
+
+    A stripe without a committed batch is left out. Raises Unreachable.
+    """
+    servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
+    consumer = new_client(Consumer, progress_config(definition, names))
+    try:
+        searches = {}
+        for stripe in range(stripes):
+            low, end = watermarks(consumer, names.progress_topic, stripe, timeout_seconds)
+            searches[stripe] = search_starts(low, end)
+        found: dict[int, int] = {}
+        while tails := [
+            TopicPartition(names.progress_topic, stripe, begin)
+            for stripe, starts in searches.items()
+            if stripe not in found and (begin := next(starts, None)) is not None
+        ]:
+            consumer.assign(tails)
+            found |= _last_numbers(consumer, len(tails), servers, timeout_seconds)
+        return found
+    except KafkaException as error:
+        raise unreachable(servers, [error.args[0]]) from error
+    finally:
+        consumer.close()
+
+
+def _last_numbers(
+    consumer: Consumer, partitions: int, servers: str, timeout_seconds: float
+) -> dict[int, int]:
+    found: dict[int, int] = {}
+    ended: set[int | None] = set()
+    deadline = time.monotonic() + timeout_seconds
+    while len(ended) < partitions:
+        if time.monotonic() > deadline:
+            raise Unreachable("Kafka does not answer", where=servers)
+        for message in consumer.consume(500, 0.2):
+            error, stripe = message.error(), message.partition()
+            if error is None and stripe is not None:
+                if (number := parse_number(message.value())) is not None:
+                    found[stripe] = number
+            elif error is not None and error.code() == KafkaError._PARTITION_EOF:
+                ended.add(stripe)
+    return found

@@ -1,0 +1,162 @@
+"""The protocol of a destination: the broker, or whatever else the relay publishes to.
+
+The implementation for `relay.destination: NAME` is `DESTINATION` in the module
+`outbox_pipeline.destinations.NAME`. It is found by that name, so it may use the relay and the watch.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from enum import StrEnum
+from importlib import import_module
+from threading import Event
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.record import Row
+from outbox_pipeline.errors import OutboxError, Unreachable
+
+if TYPE_CHECKING:
+    from outbox_pipeline.provision.pipeline import ProvisioningStep
+    from outbox_pipeline.servers import Connection, Say
+    from outbox_pipeline.servers.row_format import RowFormat
+
+# If the broker returns a message because no queue takes it, the dead letter's cause starts with this word.
+UNROUTABLE: Final = "unroutable"
+_SLOWEST_WITH_PROGRESS: Final = 5  # attempts; the pause is then 1.6 s
+_DELIVERED_PER_REJECTED: Final = 4
+
+
+class Abandoned(OutboxError):
+    """A broker call was canceled because the worker lost its database session or is shutting down."""
+
+
+class Fenced(OutboxError):
+    """Another producer has taken over this stripe, or the broker refuses this one. A new one is needed."""
+
+
+class Fault(StrEnum):
+    """Why a batch was refused, which decides the relay's reaction."""
+
+    ROW = "row"  # too large or invalid: it becomes a dead letter, or the relay stops
+    TOPIC = "topic"  # missing or forbidden: its rows wait, and the other rows are published
+    OTHER = "other"  # treated as temporary: the same batch is sent again
+
+
+class RefusedBatch(OutboxError):
+    """The broker refused a batch. With Kafka transactions, consumers of committed data see none of it.
+
+    `at` is the index of the refused row, if known. `spent` means that the producer cannot be used any more.
+    """
+
+    def __init__(self, fault: Fault, cause: str, at: int | None = None, *, spent: bool = False) -> None:
+        super().__init__(cause)
+        self.fault, self.at, self.spent = fault, at, spent
+
+
+class BrokenRows(RefusedBatch):
+    """A batch contains undeliverable rows. `found` lists them as (index in the batch, cause) pairs."""
+
+    def __init__(self, found: Sequence[tuple[int, str]]) -> None:
+        super().__init__(Fault.ROW, found[0][1])
+        self.found = found
+
+
+class UnconfirmedBatch(Unreachable):
+    """Not all rows of a batch were confirmed. This attempt `delivered` some and had some `rejected`."""
+
+    def __init__(self, problem: str, *, delivered: int = 0, rejected: int = 0) -> None:
+        super().__init__(problem)
+        self.delivered, self.rejected = delivered, rejected
+
+    def attempts_to_count(self, earlier: int) -> int:
+        """Return how many of the `earlier` failed attempts count towards the next pause.
+
+        The pause adapts to the reader of a full queue: it grows until the queue has room for several times as
+        many messages as it then rejects, and shrinks from there.
+        """
+        if not self.delivered:
+            return earlier
+        worthwhile = self.delivered >= _DELIVERED_PER_REJECTED * self.rejected
+        return max(0, min(earlier, _SLOWEST_WITH_PROGRESS) - (2 if worthwhile else 0))
+
+
+class Producer(ABC):
+    """Publishes the batches of one stripe. `take_over` and `send` run in a thread, one call at a time."""
+
+    survives_refusal: ClassVar[bool] = True  # False: it is replaced after any refused batch
+    hands_over_unsent: ClassVar[bool] = False  # a stripe may be released while its batch waits for a retry
+
+    def __init__(self) -> None:
+        self.abandoned = Event()  # set when the worker no longer waits for a call
+        self.sent_again = 0  # events; the worker reads and resets it between two calls
+
+    def take_over(self) -> int | None:
+        """Fence the stripe's previous producer, and return the number of its last published batch.
+
+        None means that it is not known. The new owner then repeats a batch that may have been published.
+        """
+        return None
+
+    @abstractmethod
+    def send(self, rows: Sequence[Row], n: int) -> None:
+        """Publish batch number `n`, in order for each aggregate, and return once it is durable.
+
+        The rows are then deleted. After Unreachable the batch is sent again, but AccessDenied ends the relay.
+        Also raises RefusedBatch, Fenced and Abandoned.
+        """
+
+    def stuck(self, now: float) -> bool:
+        """Return whether a call hangs at the monotonic time `now`, so that the producer must be replaced."""
+        return False
+
+    def release(self) -> None:
+        """Note that the worker no longer owns the stripe."""
+        return
+
+
+class Destination(ABC):
+    """What the relay and the commands need of a destination. Creating it contacts no server.
+
+    The defaults are those of a destination that gets each event at least once and cannot be read back.
+    `transactions` is the relay's option; a destination that has none ignores it.
+    """
+
+    def __init__(self, definition: Definition) -> None:
+        self.definition = definition
+
+    @abstractmethod
+    def steps(self, stripes: int) -> Iterable[ProvisioningStep]:
+        """Return the steps that create its objects, after the relay's objects in PostgreSQL."""
+
+    def check_definition(self) -> None:
+        """Raise Refused if the relay cannot produce what the definition asks for. Contacts no server."""
+        return
+
+    @abstractmethod
+    def admit(self, stripes: int, *, transactions: bool) -> None:
+        """Raise OutboxError unless a relay that starts now can publish."""
+
+    def last_published(self, stripes: int, seconds: float, *, transactions: bool) -> dict[int, int]:
+        """Return the last batch number of each stripe that has one. Raises Unreachable after `seconds`."""
+        return {}
+
+    def count_published(self, conn: Connection) -> int | None:
+        """Count the outbox's rows that it has received already; None if it cannot be searched."""
+        return None
+
+    @abstractmethod
+    def producers(self, say: Say, *, transactions: bool) -> AbstractContextManager[NewProducer]:
+        """Open what the stripes of a worker share, and give the function that creates a stripe's producer."""
+
+
+NewProducer = Callable[[int, "RowFormat"], Producer]
+
+
+def destination_of(definition: Definition) -> Destination:
+    """Return the destination of a definition."""
+    module = import_module(f"outbox_pipeline.destinations.{definition.destination.name}")
+    kind: type[Destination] = module.DESTINATION
+    return kind(definition)

@@ -1,0 +1,386 @@
+"""Kafka producers that publish the batches of one stripe.
+
+StripeProducer writes each batch in one Kafka transaction. PlainProducer works without transactions.
+
+StripeProducer learns the outcome from `commit_transaction` rather than from delivery callbacks, because
+confluent-kafka raises SystemError when it runs a callback after a fatal error.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from threading import Lock
+from typing import Any, Final
+
+from confluent_kafka import KafkaError, KafkaException, Producer
+
+from outbox_connectors.connector.connect_json import NoRecord
+from outbox_connectors.definition import Definition, Kafka, TopicSpec
+from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES, MAX_TOPIC, Record, Row
+from outbox_pipeline import destination
+from outbox_pipeline.destination import Abandoned, Fault, Fenced, RefusedBatch
+from outbox_pipeline.destinations.kafka.progress import (
+    CALL_SECONDS,
+    RECONNECT_MS,
+    check_rights,
+    progress_config,
+    read_number,
+)
+from outbox_pipeline.errors import AccessDenied, Failed
+from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.kafka import client_settings, new_client
+from outbox_pipeline.servers.relay_names import RelayNames, relay_names
+from outbox_pipeline.servers.row_format import RowFormat
+
+# A call that has not returned after this time is abandoned. Each call has a time-out of CALL_SECONDS, so
+# this is for calls that never return; it is long enough for a machine that is merely busy.
+STUCK_SECONDS: Final = 30.0
+_QUEUE_FULL: Final = "the producer's queue is full"
+_BY_KEY: Final = -1  # RD_KAFKA_PARTITION_UA: the partitioner decides
+TRANSACTION_TIMEOUT_MS: Final = 10_000
+# An upper bound for the bytes that a record batch of one record adds to key, value and headers: 61 for the
+# batch, 21 for the record, and the lengths of each header.
+_FRAME_BYTES: Final = 96
+_FRAME_BYTES_PER_HEADER: Final = 6
+
+ROW_AT_FAULT: Final = frozenset(
+    {
+        KafkaError.MSG_SIZE_TOO_LARGE,
+        KafkaError.RECORD_LIST_TOO_LARGE,
+        KafkaError.INVALID_RECORD,
+        KafkaError.INVALID_MSG,
+        KafkaError.INVALID_MSG_SIZE,
+        KafkaError.INVALID_TIMESTAMP,
+        KafkaError.TOPIC_EXCEPTION,
+        KafkaError.POLICY_VIOLATION,
+    }
+)
+TOPIC_AT_FAULT: Final = frozenset(
+    {
+        KafkaError.TOPIC_AUTHORIZATION_FAILED,
+        KafkaError.UNKNOWN_TOPIC_OR_PART,
+        KafkaError._UNKNOWN_TOPIC,
+    }
+)
+
+
+def fault_of(code: int) -> Fault:
+    """Classify a Kafka error code as a problem with a row, a topic or something else."""
+    if code in ROW_AT_FAULT:
+        return Fault.ROW
+    return Fault.TOPIC if code in TOPIC_AT_FAULT else Fault.OTHER
+
+
+def size_of(made: Record) -> int:
+    """Return an upper bound for the bytes of a produce request that contains only this record."""
+    headers = sum(len(name) + len(value or b"") + _FRAME_BYTES_PER_HEADER for name, value in made.headers)
+    return len(made.key or b"") + len(made.value or b"") + headers + _FRAME_BYTES
+
+
+def producer_config(
+    definition: Definition, names: RelayNames, stripe: int, *, transactions: bool
+) -> dict[str, Any]:
+    """Return librdkafka's properties for the producer of a stripe.
+
+    The definition's `kafka.client` can override the defaults, except those that affect ordering or
+    partitioning.
+    """
+    config: dict[str, Any] = {
+        "log_level": 2,
+        # At this level the client logs only fatal errors, which the relay reports itself. They go to a queue
+        # that nobody reads instead of stderr, unless the definition asks for the client's log.
+        "log.queue": definition.kafka.client.keys().isdisjoint({"debug", "log_level"}),
+        "linger.ms": 5,
+        # Right after a commit the coordinator often answers CONCURRENT_TRANSACTIONS, and the client waits
+        # this long before it asks again: 10 instead of 100 ms more than doubled the rate.
+        "retry.backoff.ms": 10,
+        "reconnect.backoff.max.ms": RECONNECT_MS,
+        "message.max.bytes": DEFAULT_TOPIC_LIMIT_BYTES,
+        "batch.size": _batch_size(definition),
+        **client_settings(definition.kafka),
+        "enable.idempotence": True,
+        # Kafka's own hash: the partition that Kafka Connect's producer would choose.
+        "partitioner": "murmur2_random",
+    }
+    if transactions:
+        # The open transaction of a crashed relay blocks read_committed readers for this time.
+        config["transaction.timeout.ms"] = TRANSACTION_TIMEOUT_MS
+        config["transactional.id"] = names.transactional_id(stripe)
+    else:
+        # Without a time-out no record can fail while later ones are delivered, which would break the order.
+        config["message.timeout.ms"] = 0
+        config["enable.gapless.guarantee"] = True
+    return config
+
+
+def _batch_size(definition: Definition) -> int:
+    """Return a producer `batch.size` below the smallest `max.message.bytes` of the pipeline's topics.
+
+    Kafka applies that limit to a whole record batch.
+    """
+    kafka = definition.kafka
+    specs = (kafka.defaults, *kafka.aggregates.values())
+    limits = [int(spec.config.get("max.message.bytes", DEFAULT_TOPIC_LIMIT_BYTES)) for spec in specs]
+    return max(1, min(1_000_000, *(limit * 9 // 10 for limit in limits)))
+
+
+@dataclass(slots=True)
+class TopicLimits:
+    """Creates topics on first use and remembers their size limits. Shared by a worker's threads."""
+
+    kafka: Kafka
+    _limits: dict[str, int | None] = field(default_factory=dict)
+    _lock: Lock = field(default_factory=Lock)
+
+    def of(self, records: Sequence[Record]) -> dict[str, int | None]:
+        """Return the maximum record size in bytes for each topic. Raises RefusedBatch or Unreachable.
+
+        The limit is None if compression is enabled, because the size of a record is then unknown until it is
+        sent.
+        """
+        names = _topics_of(records)
+        with self._lock:
+            for name in names - self._limits.keys():
+                first = next(at for at, made in enumerate(records) if made.topic == name)
+                self._limits[name] = self._read_limit(name, first)
+            return {name: self._limits[name] for name in names}
+
+    def _read_limit(self, name: str, at: int) -> int | None:
+        kafka = self.kafka
+        try:
+            found = topics.inspect(kafka, [name])[name]
+            if found is None:
+                topics.create(kafka, [self._spec(name)])
+                found = topics.inspect(kafka, [name])[name]
+        except AccessDenied as error:
+            raise RefusedBatch(Fault.TOPIC, f"{error.problem}; {error.remedy}", at) from error
+        except Failed as error:
+            raise RefusedBatch(Fault.TOPIC, error.problem, at) from error
+        if found is None:
+            raise RefusedBatch(Fault.TOPIC, "was created but does not exist any more", at)
+        compressed = {kafka.client.get(key) for key in ("compression.type", "compression.codec")} - {
+            None,
+            "none",
+        }
+        return None if compressed else int(found.config.get("max.message.bytes", DEFAULT_TOPIC_LIMIT_BYTES))
+
+    def _spec(self, name: str) -> TopicSpec:
+        kafka = self.kafka
+        known = {spec.name: spec for spec in kafka.aggregates.values()}
+        return known.get(name) or replace(kafka.defaults, name=name)
+
+
+def _records(rows: Sequence[Row], row_format: RowFormat, limits: TopicLimits) -> list[Record]:
+    records: list[Record] = []
+    try:
+        for row in rows:
+            records.append(row_format.record(row))
+    except NoRecord as error:
+        raise RefusedBatch(Fault.ROW, str(error), len(records)) from error
+    allowed = limits.of(records)
+    for at, made in enumerate(records):
+        _check_size(at, made, allowed[made.topic])
+    return records
+
+
+def _topics_of(records: Sequence[Record]) -> set[str]:
+    """Return the topics of a batch. Raises RefusedBatch for the first row whose topic name is too long."""
+    names = {made.topic for made in records}
+    if any(len(topic) > MAX_TOPIC for topic in names):
+        at = next(at for at, made in enumerate(records) if len(made.topic) > MAX_TOPIC)
+        cause = f"the name of its topic has {len(records[at].topic):,} characters; Kafka allows {MAX_TOPIC}"
+        raise RefusedBatch(Fault.ROW, cause, at)
+    return names
+
+
+def _check_size(at: int, made: Record, limit: int | None) -> None:
+    # The exact size is computed only for records near the limit, because it costs more than this comparison.
+    if limit is None or len(made.value or b"") + 20_000 < limit:
+        return
+    size = size_of(made)
+    if size > limit:
+        cause = f"the record has {size:,} bytes, topic {made.topic} allows {limit:,} (max.message.bytes)"
+        raise RefusedBatch(Fault.ROW, cause, at)
+
+
+class StripeProducer(destination.Producer):
+    """The transactional Kafka producer of one stripe.
+
+    With each batch, it writes the batch's number to the relay's progress topic.
+    """
+
+    def __init__(self, stripe: int, row_format: RowFormat, limits: TopicLimits) -> None:
+        super().__init__()
+        definition, names = row_format.definition, relay_names(row_format.definition)
+        self._producer = new_client(Producer, producer_config(definition, names, stripe, transactions=True))
+        self._progress, self._topic = progress_config(definition, names), names.progress_topic
+        self._stripe, self._row_format, self._limits = stripe, row_format, limits
+        self._calling_since: float | None = None
+
+    def stuck(self, now: float) -> bool:
+        since = self._calling_since
+        return since is not None and now - since > STUCK_SECONDS
+
+    def take_over(self) -> int | None:
+        """Fence the stripe's previous Kafka producer, and return the last committed batch number.
+
+        Returns None if Kafka holds no batch number for the stripe. If the previous producer left a
+        transaction open, Kafka completes or aborts it first. Blocks while the broker is unavailable.
+
+        Raises Fenced if another producer takes over, Abandoned if the worker cancels the wait, and
+        Unreachable if Kafka denies access.
+        """
+        self._call(self._producer.init_transactions)
+        return read_number(self._progress, self._topic, self._stripe, self.abandoned)
+
+    def send(self, rows: Sequence[Row], n: int) -> None:
+        """Publish the records in order, together with their batch number `n`, in one Kafka transaction.
+
+        Blocks while the broker is unavailable.
+        """
+        records = _records(rows, self._row_format, self._limits)
+        try:
+            self._producer.begin_transaction()
+        except KafkaException as error:
+            raise Fenced(error.args[0].str()) from error
+        for at, made in enumerate(records):
+            self._produce(at, made)
+        self._produce_number(n)
+        self._call(self._producer.commit_transaction)
+
+    def _produce_number(self, n: int) -> None:
+        number = Record(self._topic, str(self._stripe).encode(), str(n).encode(), ())
+        try:
+            self._produce(None, number, self._stripe)
+        except RefusedBatch as error:  # not caused by a row
+            if isinstance(error.__cause__, BufferError):
+                raise
+            where = f"topic {self._topic}, partition {self._stripe}"
+            raise Fenced(
+                f"the batch's sequence number cannot be written: {error.problem}", where=where
+            ) from error
+
+    def _produce(self, at: int | None, made: Record, partition: int = _BY_KEY) -> None:
+        try:
+            self._producer.produce(
+                made.topic,
+                made.value,
+                made.key,
+                partition,
+                timestamp=made.timestamp_ms,
+                headers=list(made.headers),
+            )
+        except KafkaException as error:
+            reason = error.args[0]
+            if reason.fatal() or reason.code() == KafkaError._FATAL:
+                raise Fenced(reason.str()) from error
+            self._abort()
+            raise RefusedBatch(fault_of(reason.code()), reason.str(), at) from error
+        except BufferError as error:
+            self._abort()
+            raise RefusedBatch(Fault.OTHER, _QUEUE_FULL) from error
+
+    def _abort(self) -> None:
+        self._call(self._producer.abort_transaction)
+
+    def _aborted(self) -> bool:
+        """Abort the transaction of a rejected batch, and return whether the abort succeeded.
+
+        The abort fails if the broker does not know the transaction.
+        """
+        try:
+            self._abort()
+        except Fenced:
+            return False
+        return True
+
+    def _call(self, call: Callable[[float], Any]) -> None:
+        """Call a transactional producer method, retrying after timeouts and retriable errors."""
+        while not self.abandoned.is_set():
+            self._calling_since = time.monotonic()
+            try:
+                call(CALL_SECONDS)
+            except KafkaException as error:
+                self._calling_since = None
+                reason = error.args[0]
+                check_rights(reason, self._topic, about_topic=f'"{self._topic}"' in reason.str())
+                if reason.fatal():
+                    raise Fenced(reason.str()) from error
+                if reason.txn_requires_abort():
+                    raise RefusedBatch(
+                        fault_of(reason.code()), reason.str(), spent=not self._aborted()
+                    ) from error
+                if not reason.retriable() and reason.code() != KafkaError._TIMED_OUT:
+                    raise Fenced(reason.str()) from error
+                time.sleep(0.01)
+            else:
+                self._calling_since = None
+                return
+        raise Abandoned("the worker has stopped waiting")
+
+
+class PlainProducer(destination.Producer):
+    """The at-least-once Kafka producer that is used with `--transactions off`."""
+
+    survives_refusal = False
+
+    def __init__(self, stripe: int, row_format: RowFormat, limits: TopicLimits) -> None:
+        super().__init__()
+        definition, names = row_format.definition, relay_names(row_format.definition)
+        self._producer = new_client(Producer, producer_config(definition, names, stripe, transactions=False))
+        self._row_format, self._limits = row_format, limits
+        self._failed: list[tuple[int, KafkaError]] = []
+
+    def send(self, rows: Sequence[Row], n: int) -> None:
+        """Publish a batch and wait until every record is acknowledged.
+
+        Raises RefusedBatch if a record was not acknowledged. Earlier records of the batch may already be in
+        Kafka, and the retry duplicates them. The caller must then replace this producer, so that no later
+        record can overtake the refused one.
+        """
+        records = _records(rows, self._row_format, self._limits)
+        self._failed.clear()
+        for at, made in enumerate(records):
+            self._produce(at, made)
+        try:
+            self._flush()
+        except (SystemError, KafkaException) as error:  # a fatal error, see the module's docstring
+            self._raise_failed()
+            raise Fenced(str(error)) from error
+        self._raise_failed()
+
+    def _produce(self, at: int, made: Record) -> None:
+        def delivered(error: KafkaError | None, _: object) -> None:
+            if error is not None:
+                self._failed.append((at, error))
+
+        try:
+            self._producer.produce(
+                made.topic,
+                made.value,
+                made.key,
+                timestamp=made.timestamp_ms,
+                headers=list(made.headers),
+                on_delivery=delivered,
+            )
+        except KafkaException as error:
+            reason = error.args[0]
+            if reason.code() == KafkaError.MSG_SIZE_TOO_LARGE:
+                self._flush()
+                raise RefusedBatch(fault_of(reason.code()), reason.str(), at) from error
+            raise Fenced(reason.str()) from error
+        except BufferError as error:
+            raise RefusedBatch(Fault.OTHER, _QUEUE_FULL) from error
+
+    def _flush(self) -> None:
+        while self._producer.flush(CALL_SECONDS):
+            if self.abandoned.is_set():
+                raise Abandoned("the worker has stopped waiting")
+
+    def _raise_failed(self) -> None:
+        causes = [found for found in self._failed if found[1].code() != KafkaError._PURGE_QUEUE]
+        if self._failed:
+            error = (causes or self._failed)[0][1]
+            raise RefusedBatch(fault_of(error.code()), error.str())
