@@ -12,7 +12,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import errors
 from psycopg.rows import tuple_row
-from psycopg.sql import Composable, Identifier, Literal
+from psycopg.sql import Composable, Identifier
 
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable
@@ -61,15 +61,14 @@ def steps(
         Step("table", f"{table}_dead_letter", _filled("create_dead_letter", parts)),
         *_job_steps(table),
         Step("table", f"{table}_journal", _filled("create_journal", parts)),
-        Step("column", f"{table}_journal.consumer", _filled("add_journal_consumer", parts)),
         Step("table", f"{table}_member", _filled("create_member", parts)),
         Step("table", f"{table}_attempt", _filled("create_attempt", parts)),
         Step("table", f"{table}_group", _filled("create_group", parts)),
         *(
-            Step("rights", f"of {role} on {table}", _filled("grant_inbox", parts | {"role": sql.role(role)}))
+            Step("rights", f"of {role} on {name}", _filled(grant, parts | {"role": sql.role(role)}))
+            for name, grant in ((table, "grant_inbox"), (f"{table}_journal", "grant_journal"))
             for role in roles
         ),
-        *(Step("rights", f"of {role} on {table}_journal", _journal_rights(table, role)) for role in roles),
     )
 
 
@@ -79,17 +78,10 @@ def without_days(todo: Iterable[Step]) -> tuple[Step, ...]:
 
 
 def _job_steps(table: str) -> Iterator[Step]:
-    job, parked = sql.job(table), sql.table(f"{table}_parked")
+    job = sql.job(table)
     yield Step("table", f"{table}_job", _filled("durable_create_job", {"job": job}))
     for statement, name in zip(INDEXES.values(), index_names(table), strict=True):
         yield Step("index", name, _filled(statement, {"job": job, "index": Identifier(name)}))
-    texts = {
-        "job_name": job.as_string(None),
-        "parked_name": parked.as_string(None),
-        "suffix": sql.PARKED_SUFFIX,
-    }
-    parts = {"job": job, "parked": parked, **{name: Literal(text) for name, text in texts.items()}}
-    yield Step("rows", f"{table}_parked", _filled("move_parked", parts))
 
 
 def index_names(table: str) -> tuple[str, ...]:
@@ -111,11 +103,6 @@ def index_name(table: str, suffix: str) -> str:
 
 def _filled(name: str, parts: Mapping[str, Composable]) -> str:
     return sql.compose(name, **parts).decode()
-
-
-def _journal_rights(table: str, role: str) -> str:
-    parts = {"journal": sql.journal(table), "role": sql.role(role)}
-    return f"{_filled('revoke_journal_changes', parts).rstrip()};\n{_filled('grant_journal', parts)}"
 
 
 def _default(table: str) -> str:
@@ -174,7 +161,7 @@ def build_indexes(
 def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
     """Run the steps in one transaction and commit it.
 
-    Raises InboxUnusable if an unpartitioned inbox table from an earlier version exists.
+    Raises InboxUnusable if an unpartitioned table has the inbox's name.
     """
     try:
         with conn.transaction():

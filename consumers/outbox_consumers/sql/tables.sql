@@ -6,10 +6,6 @@ INSERT INTO {group} AS known VALUES (%(consumer)s, %(cluster)s, %(group)s, %(sta
 ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE SET starts = EXCLUDED.starts || known.starts
 RETURNING starts
 
--- name: add_journal_consumer
--- Add the column that says whose ids were deleted, unless the journal has it. The role must own the journal.
-ALTER TABLE {journal} ADD COLUMN IF NOT EXISTS consumer text COLLATE "C"
-
 -- name: create_consumer_policy
 -- Restrict a role to the rows of its consumers, for reading and writing.
 CREATE POLICY {policy} ON {table} AS RESTRICTIVE TO {role} USING (consumer IN ({consumers}))
@@ -46,7 +42,8 @@ CREATE TABLE IF NOT EXISTS {journal} (
     by text NOT NULL DEFAULT session_user,
     action text NOT NULL CHECK (action IN ('dropped', 'forgotten')),
     before_id uuid,
-    detail text NOT NULL
+    detail text NOT NULL,
+    consumer text COLLATE "C"
 )
 
 -- name: create_journal_policy
@@ -107,7 +104,3 @@ SELECT starts FROM {group} WHERE consumer = %(consumer)s AND cluster_id = %(clus
 -- name: read_index_validity
 -- Read whether an index is valid; no row if it does not exist.
 SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(index)s)
-
--- name: revoke_journal_changes
--- Take away the rights to change the journal, which earlier versions granted.
-REVOKE UPDATE, DELETE ON {journal} FROM {role}

@@ -51,7 +51,7 @@ def connect(dsn: str, command: str, table: str) -> psycopg.Connection[TupleRow]:
     """
     conn = postgres.connect(Secret(dsn), application_name=f"outboxctl {command}", pooler=True)
     try:
-        names = [*sql.tables(table).values(), jobs.worker(table), sql.table(f"{table}_parked")]
+        names = [*sql.tables(table).values(), jobs.worker(table)]
         names += map(sql.table, webhook_tables.names(table).values())
         trust.refuse_first(trust.find_untrusted(conn, [name.as_string(None) for name in names]))
     except BaseException:

@@ -81,8 +81,6 @@ def init(
         lines = [line for one in statements for line in f"{one.rstrip()};".split("\n")]
         return Result({"statements": statements}, lines)
     with _session(dsn, "init", table) as conn:
-        if schema.missing_tables(conn, [f"{table}_parked"]):
-            todo = tuple(step for step in todo if step.kind != "rows")
         existing = schema.existing(conn, table, todo)
         todo += row_security.steps(
             table, roles, consumers, jobs=with_jobs or not durable.missing(conn, table)
@@ -328,6 +326,6 @@ def _initialized(todo: tuple[schema.Step, ...], existing: set[schema.Step], dry_
     for step in todo:
         state = "present" if step in existing else "missing"
         objects.append({"kind": step.kind, "name": step.name, "state": state, "statement": step.statement})
-        done = "created" if step.kind in schema.RELATIONS else "moved" if step.kind == "rows" else "set"
+        done = "created" if step.kind in schema.RELATIONS else "set"
         lines.append(f"{step.kind} {step.name}: {state if step in existing else would + done}")
     return Result({"objects": objects, "applied": not dry_run}, lines)

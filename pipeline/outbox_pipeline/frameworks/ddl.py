@@ -79,11 +79,6 @@ def _inbox_steps(table: str, *, webhooks: bool) -> tuple[schema.Step, ...]:
 def _guarded(table: str, step: schema.Step) -> str:
     """IF NOT EXISTS is not enough: PostgreSQL takes its locks before it looks."""
     statement = f"{step.statement.strip()};"
-    if step.kind == "column":
-        owner, _, column = step.name.rpartition(".")
-        relation, name = _literal(inbox_statements.table(owner)), sql.quote(column)
-        columns = f"SELECT FROM pg_attribute WHERE attrelid = to_regclass({relation}) AND attname = {name}"
-        return _when(f"NOT EXISTS ({columns})", statement)
     if step.kind in schema.RELATIONS:
         return _when(_missing(schema.relation(table, step)), statement)
     return statement

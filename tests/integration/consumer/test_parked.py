@@ -9,7 +9,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from psycopg.conninfo import make_conninfo
 from psycopg.errors import QueryCanceled
 
 from fixtures.consumer import Bench, running, write_effect
@@ -29,24 +28,6 @@ from support.secret_files import from_file
 from support.waiting import until
 
 PARKED = Parked("billing", "inbox", USUAL, None)
-OLD_TABLE = """
-DROP TABLE inbox_job;
-CREATE TABLE inbox_parked (
-    position bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, consumer text COLLATE "C", event_id uuid,
-    event_type text, topic text, partition integer, "offset" bigint, key bytea, payload bytea, headers jsonb,
-    attempts integer, first_failed_at timestamptz, last_failed_at timestamptz, error text, queue bytea,
-    due_at timestamptz
-);
-INSERT INTO inbox_parked OVERRIDING SYSTEM VALUE
-SELECT 10 - n, consumer, gen_random_uuid(), 'Placed', 'test', 0, n, key, '{}', '[]', n, now(), now(), 'no',
-       COALESCE('test\\000' || key, 'its id'), now()
-FROM (VALUES (1, 'billing', 'k'::bytea), (2, 'billing', 'k'), (3, 'billing', repeat('k', 300)::bytea),
-             (4, 'billing', NULL), (5, 'mail', 'k')) AS old(n, consumer, key);
-ALTER TABLE inbox_parked ENABLE ROW LEVEL SECURITY;
-CREATE POLICY outbox_all_roles ON inbox_parked USING (true);
-CREATE POLICY outbox_of_the_role ON inbox_parked AS RESTRICTIVE TO the_role
-USING (consumer IN ('billing', 'x'))
-"""
 
 
 def outboxctl(dsn: str, command: str) -> None:
@@ -252,38 +233,3 @@ def test_the_work_for_one_event_does_not_grow_with_a_queue(
                 conn.execute("UPDATE inbox_job SET due_at = now() WHERE position = 1")
             [(after,)] = conn.execute(rows_read)
     assert after - before < 100
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("as_sql", [False, True])
-def test_init_moves_the_rows_and_policies_of_the_old_table(
-    own_roles: Callable[[Stack, str], None],
-    new_database: Callable[[Stack], Database],
-    server: Stack,
-    pipeline_name: str,
-    capsys: pytest.CaptureFixture[str],
-    as_sql: bool,
-) -> None:
-    database = new_database(server)
-    own_roles(server, pipeline_name)
-    with database.connect() as owner:
-        owner.execute(f"CREATE ROLE {pipeline_name} LOGIN PASSWORD 'test'".encode())
-        schema.apply(owner, schema.steps())
-        owner.execute(OLD_TABLE.replace(" the_role", f" {pipeline_name}").encode())
-        for _ in range(2):
-            capsys.readouterr()
-            outboxctl(database.conninfo, f"inbox init --grant {pipeline_name}" + " --sql" * as_sql)
-            if as_sql:
-                owner.execute(capsys.readouterr().out.encode())
-        assert schema.missing_tables(owner, ["inbox_parked"])
-        moved = dead_letter.find(owner, DeadLetterFilter(), "inbox", dead_letter.PARKED)
-        assert [one["attempts"] for one in moved] == [5, 4, 3, 2, 1]
-    login = make_conninfo(database.conninfo, user=pipeline_name, password="test")
-    with psycopg.connect(login, autocommit=True) as conn:
-        assert conn.execute("TABLE inbox_job").rowcount == 4
-        assert PARKED.split(OwnStatements(conn), [routed("k"), routed("k" * 300)])[0] == []
-        order = []
-        while taken := PARKED.take(conn):
-            assert PARKED.remove(OwnStatements(conn), taken)
-            order.append(taken.history.attempts)
-    assert order == [4, 3, 2, 1]
