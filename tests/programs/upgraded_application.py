@@ -1,4 +1,4 @@
-"""A writer, a consumer and a durable inbox that use only the interface of 0.1.0.
+"""A writer, a consumer and a durable inbox that use only the interface of the previous release.
 
 As a program it writes events: `upgraded_application.py COUNT [transient]`; transient rows are not kept.
 """

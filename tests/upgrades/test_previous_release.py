@@ -13,18 +13,15 @@ from local_stack.layout import REPOSITORY
 from support.waiting import until
 from upgrades.deployment import MISSING, Deployment
 
-PREVIOUS = "0.1.0"
+PREVIOUS = "98c6c53f"  # until there is a tag: the last commit before the names in the database were settled
 
 
 @pytest.fixture(scope="module")
 def previous_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the packages of the last commit that had the previous version."""
+    """A folder with the packages of the previous release. Needs the repository's whole history."""
     folder = tmp_path_factory.mktemp("previous")
-    search = ["git", "log", "-1", "--format=%P", f'-Sversion = "{PREVIOUS}"', "--", "pyproject.toml"]
-    commit = subprocess.check_output(search, cwd=REPOSITORY, text=True).strip()
-    assert commit, "the history is incomplete: run git fetch --unshallow"
     archive = folder / "source.tar"
-    subprocess.run(["git", "archive", f"--output={archive}", commit], cwd=REPOSITORY, check=True)
+    subprocess.run(["git", "archive", f"--output={archive}", PREVIOUS], cwd=REPOSITORY, check=True)
     options = ["--quiet", "--no-deps", "--no-build-isolation", f"--target={folder / 'packages'}"]
     subprocess.run([sys.executable, "-m", "pip", "install", *options, archive], check=True)
     return folder / "packages"
@@ -38,7 +35,6 @@ def new(own_pipeline: Pipeline) -> Deployment:
 @pytest.fixture
 def old(new: Deployment, previous_release: Path) -> Deployment:
     old = new.with_variables(PYTHONPATH=str(previous_release))
-    assert PREVIOUS in old.shell("outboxctl --version")
     assert str(previous_release) in old.shell("python -c 'import outbox_consumers as c; print(c.__file__)'")
     return old
 
@@ -49,10 +45,10 @@ def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
     with old.with_variables(UPGRADE_FAULTY="1").consuming():
         # The 19 events of one aggregate are parked and wait as jobs; one more is a dead letter.
         until(lambda: old.count(MISSING) == 19 + 19 + 1, "the rest is handled", pause_seconds=0.5)
-    assert old.count("SELECT count(*) FROM inbox_parked") > 0
+    assert old.count("SELECT count(*) FROM inbox_job") > 0
     old.check_health()
 
-    new.shell("outboxctl apply")  # adds the heartbeat table
+    new.shell("outboxctl apply")
     new.check_health()
     new.shell("outboxctl inbox init --durable")
     new.shell("outboxctl replay --since 2020-01-01T00:00:00Z --reason 'the inbox must know these ids'")
@@ -65,11 +61,19 @@ def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
         new.check_ledger(replayed=200)
 
 
-def test_relay(old: Deployment, new: Deployment) -> None:
+@pytest.mark.parametrize("upgrade", ["outboxctl relay --init", "outboxctl apply || [ $? = 7 ]"])
+def test_relay(old: Deployment, new: Deployment, upgrade: str) -> None:
     old.set_up(relay=True)
-    for writer, relay in ((old, old), (old, new), (new, old), (new, new)):
+    old.write(200)
+    old.shell("outboxctl relay --mode archive --until-empty")
+    old.write(200)
+    new.shell("outboxctl relay --until-empty", codes=(7,))
+    new.shell("outboxctl status", codes=(4, 5, 6))
+    new.shell(upgrade)
+    old.shell("outboxctl relay --until-empty", codes=(1, 7))
+    for writer in old, new:
         writer.write(200)
-        relay.shell("outboxctl relay --mode archive --until-empty")
+        new.shell("outboxctl relay --until-empty")
     new.shell("outboxctl inbox init --durable")
     with new.consuming():
         new.check_ledger()

@@ -24,6 +24,7 @@ from outbox_pipeline.provision import (
     dedup_table,
     dotted_types,
     event_topics,
+    former_names,
     heartbeat_table,
     indexes,
     message_rights,
@@ -102,6 +103,7 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     if definition.postgres.shards > 1:
         yield step(shard_layout.KIND, definition.pipeline, sharding.plan)
     yield step(roles.KIND, user, roles.read_and_plan_role)
+    yield from upgrade_steps(pipeline)
     table, *others = table_steps(pipeline)
     yield table
     yield step(roles.GRANTS, user, roles.plan_connector_grants)
@@ -115,6 +117,12 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
         yield step(heartbeat_table.KIND, definition.heartbeat_table, heartbeat_table.plan)
     for shard in pipeline.shards:
         yield ProvisioningStep(slots.KIND, shard.slot, partial(_plan_slot, shard), partial(_make_slot, shard))
+
+
+def upgrade_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
+    """Yield the step that brings the database of an earlier version up to date, if it is one."""
+    if publisher.is_outdated(pipeline.conn, pipeline.definition):
+        yield _sql_step(pipeline, former_names.KIND, pipeline.definition.outbox.table, former_names.plan)
 
 
 def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
@@ -248,6 +256,8 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """
     definition = pipeline.definition
     with pipeline.locked():
+        for step in upgrade_steps(pipeline):
+            _apply_step(step, pipeline.say)
         publisher.refuse_connector_while_relayed(pipeline.conn, definition)
         check(pipeline, add_partitions=add_partitions)
         for shard in pipeline.shards:

@@ -29,6 +29,7 @@ from outbox_pipeline.provision.pipeline import (
     index_step,
     monitoring_steps,
     table_steps,
+    upgrade_steps,
 )
 from outbox_pipeline.relay.names import DEFAULT_STRIPES, RelayNames, identifiers, index_key, relay_names
 from outbox_pipeline.relay.worker_session import read_settings
@@ -131,6 +132,7 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))
         return indexes.plan(indexes.read(conn, outbox.table, names.index), index_key(rows, options.stripes))
 
+    yield from upgrade_steps(pipeline)
     yield from table_steps(pipeline)
     yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", objects, create_objects)
     build = partial(build_index, pipeline)

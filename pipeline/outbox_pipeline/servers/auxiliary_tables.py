@@ -24,6 +24,7 @@ CREATED: Final[Mapping[str, tuple[str, ...]]] = {
 # The tables that a command creates when it needs them.
 _ON_DEMAND: Final = (
     "publisher",
+    "road",  # the former name of "publisher"
     "relay",
     "relay_batch",
     "dead_letter",

@@ -70,9 +70,28 @@ def read_current(conn: Connection, definition: Definition) -> Publisher | None:
     return read_stored(conn, definition)
 
 
+def is_outdated(conn: Connection, definition: Definition) -> bool:
+    """Return whether the publisher is stored under the table's former name, which `apply` changes."""
+    return _find_table(conn, definition)[1]
+
+
+def _find_table(conn: Connection, definition: Definition) -> tuple[bool, bool]:
+    names = relay_names(definition)
+    tables = {"name": names.publisher, "former": names.former_publisher}
+    wanted = {key: names.qualified(name).as_string(conn) for key, name in tables.items()}
+    [(there, outdated)] = conn.execute(statements.get("publisher_find_table"), wanted)
+    return there, outdated
+
+
 def _table_exists(conn: Connection, definition: Definition) -> bool:
-    name = {"name": _table(definition).as_string(conn)}
-    return conn.execute(statements.get("publisher_find_table"), name).fetchone() == (True,)
+    there, outdated = _find_table(conn, definition)
+    if outdated:  # taken for "no publisher is stored", it would let connector and relay both publish
+        raise Refused(
+            "the tables beside the outbox have the names of an earlier version",
+            where=f"table {definition.outbox.table}",
+            remedy="stop that version, then run outboxctl apply, or for a relay outboxctl relay --init",
+        )
+    return there
 
 
 def create_table(conn: Connection, definition: Definition) -> None:
@@ -120,6 +139,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
 
     A relay must not run in that case, because the connector has published or will publish the same rows.
     """
+    _table_exists(conn, definition)  # refuses tables of an earlier version
     found = slots.find_any(conn, definition)
     if found is None:
         return

@@ -30,8 +30,13 @@ CREATE TABLE IF NOT EXISTS {publisher} (
 )
 
 -- name: publisher_find_table
--- Read whether the table that stores the publisher of an outbox exists.
-SELECT to_regclass(%(name)s) IS NOT NULL AS there
+-- Read whether the table that stores the publisher of an outbox exists, and whether it does under its former name.
+SELECT
+    to_regclass(%(name)s) IS NOT NULL AS there,
+    (
+        SELECT count(*) = 2 FROM pg_attribute
+        WHERE attrelid = to_regclass(%(former)s) AND attname IN ('only_row', 'road')
+    ) AS outdated
 
 -- name: publisher_outbox_is_empty
 -- Read whether an outbox has no rows.
