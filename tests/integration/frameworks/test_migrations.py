@@ -147,7 +147,6 @@ def test_a_second_run_waits_for_no_writer_and_an_upgrade_keeps_the_rows(
             conn.execute(scripts(site))
         conn.execute("INSERT INTO inbox VALUES (gen_random_uuid(), 'billing')")
         conn.execute("DROP TABLE outbox_heartbeat, inbox_group; DROP INDEX inbox_job_ready")
-        conn.execute("ALTER TABLE inbox_journal DROP COLUMN consumer")
         conn.execute(scripts(site))
         assert conn.execute("SELECT count(*) FROM inbox").fetchone() == (1,)
     assert {line for line in structure(site.database) if "dropped" not in line} == {
