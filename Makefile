@@ -2,7 +2,7 @@
 .DEFAULT_GOAL := help
 STACK ?= local
 
-.PHONY: help install demo docs check test test-slow test-matrix lint bench compose-test soak lock pin-images dist image sbom clean
+.PHONY: help install demo docs check test test-slow test-matrix lint bench compose-test soak alerts lock pin-images dist image sbom clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -43,6 +43,10 @@ compose-test: install ## Docker Compose: up, send, check the effects, down (skip
 
 soak: install ## the long form of tests: kills for ten minutes, a queue of 24 hours, a million jobs
 	@scripts/soak
+
+alerts: install ## render the example pipeline's alert rules into pipeline/observability
+	@.venv/bin/outboxctl -f connectors/outbox.yaml alerts > pipeline/observability/alerts.yml
+	@.venv/bin/outboxctl -f connectors/outbox.yaml alerts --postgres-exporter > pipeline/observability/alerts_postgres_exporter.yml
 
 lock: ## complete constraints.txt after a change of dependencies, and write their hashes
 	@scripts/lock

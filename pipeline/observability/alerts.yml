@@ -4,7 +4,7 @@ groups:
   - name: outbox-shop
     rules:
       - alert: OutboxEventsAtRisk
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"slot_lost|slot_missing|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|offset_behind_slot|offset_unreadable|slot_foreign|history_diverged|events_missing|configuration_drift|records_expired|two_publishers"}) == 2
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"slot_lost|two_publishers|slot_missing|slot_foreign|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|history_diverged|offset_behind_slot|offset_unreadable|configuration_drift|events_missing|records_expired"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.key }}: events of pipeline {{ $labels.pipeline }} are being lost or were lost"
@@ -26,7 +26,7 @@ groups:
           runbook: outboxctl runbook OutboxRescueWindow
 
       - alert: OutboxEndIsNear
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"time_running_out|wal_kept_by_other_slot|pinned_by_transaction"}) == 2
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"pinned_by_transaction|wal_kept_by_other_slot|time_running_out"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.key }}: pipeline {{ $labels.pipeline }} is about to lose its slot or to fill the disk; outboxctl status names what keeps the WAL"
@@ -49,7 +49,7 @@ groups:
           runbook: outboxctl runbook OutboxTimeRunsOutSoon
 
       - alert: OutboxDeliveryStopped
-        expr: max by (pipeline, shard) (outbox_verdict{pipeline="shop", key=~"task_failed|message_too_large|connector_down|connector_frozen|sink_not_acking|kafka_unreachable|connect_unreachable|slot_taken|decode_loop|connector_flapping|postgres_unreachable"}) == 1
+        expr: max by (pipeline, shard) (outbox_verdict{pipeline="shop", key=~"slot_taken|postgres_unreachable|message_too_large|task_failed|connector_frozen|decode_loop|connector_flapping|sink_not_acking|kafka_unreachable|connect_unreachable|connector_down"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -65,7 +65,7 @@ groups:
           runbook: outboxctl runbook OutboxMessageTooLarge
 
       - alert: OutboxConnectorLeftStopped
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"connector_paused|connector_stopped"}) >= 1
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"connector_stopped|connector_paused"}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -73,7 +73,7 @@ groups:
           runbook: outboxctl runbook OutboxConnectorLeftStopped
 
       - alert: OutboxShardsDiffer
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"shards_differ|reshard_unfinished"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"reshard_unfinished|shards_differ"}) >= 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -113,7 +113,7 @@ groups:
           runbook: outboxctl runbook OutboxWebhookBehind
 
       - alert: OutboxRelayStopped
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"relay_not_running|relay_behind|relay_stripe_unowned|switch_unfinished|two_publishers|rabbitmq_unreachable|rabbitmq_blocked|exchange_unwritable"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"switch_unfinished|two_publishers|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|relay_not_running|relay_behind|relay_stripe_unowned"}) >= 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -121,7 +121,7 @@ groups:
           runbook: outboxctl runbook OutboxRelayStopped
 
       - alert: OutboxRelayDeadLetters
-        expr: max by (pipeline) (outbox_finding{pipeline="shop", key=~"relay_dead_letters|events_unroutable"}) >= 1
+        expr: max by (pipeline) (outbox_finding{pipeline="shop", key=~"events_unroutable|relay_dead_letters"}) >= 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -137,7 +137,7 @@ groups:
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"outbox_not_vacuumable|catalog_xmin_old|unexplained_wal|wal_unbounded|wal_kept_by_other_slot|slots_nearly_full|failover_not_ready|configuration_drift"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"reshard_unfinished|shards_differ|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|rescue_window|publication_missing|table_missing|table_not_published|slot_taken|offset_ahead_of_slot|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|message_too_large|task_failed|connector_stopped|connector_paused|connector_frozen|decode_loop|connector_flapping|sink_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|time_running_out|relay_dead_letters|webhook_failing|webhook_lagging|proof_stale|snapshot_running|catching_up|unproven|healthy|idle"}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:

@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from outbox_pipeline.watch.output import runbook
-from outbox_pipeline.watch.verdict import VerdictKey
+from outbox_pipeline.watch.rules import declared
 
 OBSERVABILITY = Path(__file__).parents[2] / "pipeline" / "observability"
 NOT_IN_SIDEBAR = "---\norphan: true\n---\n"  # they are too many; the tables lead to them
@@ -40,7 +40,7 @@ def write(folder: Path) -> None:
 
 def verdict_table() -> str:
     """Return a table of all verdicts."""
-    rows = [f"| {_link(key)} | {runbook.summary(key)} |" for key in VerdictKey]
+    rows = [f"| {_link(key)} | {runbook.summary(key)} |" for key in declared()]
     return "\n".join(["| verdict | meaning |", "|---|---|", *rows])
 
 

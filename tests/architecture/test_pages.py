@@ -10,7 +10,7 @@ import pytest
 
 from docs_site import command_help, metric_tables, runbook_pages
 from outbox_pipeline.watch.output import runbook
-from outbox_pipeline.watch.verdict import VerdictKey
+from outbox_pipeline.watch.rules import declared
 from support import pages
 from support.pages import ROOT
 
@@ -105,7 +105,7 @@ def test_the_reference_has_every_metric_of_the_watch() -> None:
 
 
 def test_every_verdict_and_alert_has_a_runbook() -> None:
-    assert set(runbook.names()) == {*VerdictKey, *runbook_pages.alert_rules()}
+    assert set(runbook.names()) == {*declared(), *runbook_pages.alert_rules()}
 
 
 @pytest.mark.parametrize("path", pages.RUNBOOKS, ids=lambda path: path.stem)

@@ -31,9 +31,9 @@ from outbox_pipeline.watch.assessment.long_running import WatchCounts
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import document
 from outbox_pipeline.watch.output.metrics import exposition
+from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.watch_samples import HEALTHY, MIB, history_of, later, relayed
 
 ROOT = Path(__file__).parents[2]
@@ -378,7 +378,7 @@ def test_exit_codes() -> None:
 
 
 def test_verdict_keys() -> None:
-    assert {key.value for key in VerdictKey} == VERDICT_KEYS
+    assert set(declared()) == VERDICT_KEYS
 
 
 def test_metrics_of_the_watch() -> None:

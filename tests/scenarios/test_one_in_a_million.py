@@ -21,7 +21,6 @@ from confluent_kafka import Producer
 
 from fixtures.stack import Stack
 from outbox_pipeline.reconciliation import Reconciler, Standing
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.operated_pipeline import Mode, OperatedPipeline
 from support.run_length import LONG, sized
 from support.waiting import PATIENCE_SECONDS, until
@@ -108,9 +107,9 @@ def test_one_lost_event_is_named_and_published(pipeline: OperatedPipeline) -> No
             assert pipeline.status()["severity"] == "ok"
         await_written(pipeline, min(EVENTS // 2, len(pipeline.written) + 60 * RATE))
         first = lose_one(pipeline)
-        found = pipeline.status() if LONG else pipeline.await_verdict(VerdictKey.EVENTS_MISSING)
+        found = pipeline.status() if LONG else pipeline.await_verdict("events_missing")
         assert (found["verdict"], found["reconciliation"]["missing_ids"]) == (
-            VerdictKey.EVENTS_MISSING,
+            "events_missing",
             [first],
         )
         assert first in found["cause"]

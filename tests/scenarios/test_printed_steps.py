@@ -12,42 +12,40 @@ from contextlib import closing
 import pytest
 
 from fixtures.stack import Stack
-from outbox_pipeline.watch.assessment.assess import RELAY_RULES, RULES
-from outbox_pipeline.watch.verdict import VerdictKey as Key
+from outbox_pipeline.watch.rules import Setup, declared, rules_in
 from support.fault_causes import TESTS
 from support.operated_pipeline import Mode, OperatedPipeline
 from support.printed_step_cases import ALL, CAPTURED, CASES, RELAYED, StepCase
 from support.run_length import LONG
 from support.waiting import until
 
-WITHOUT_A_STEP = {Key.SNAPSHOT_RUNNING, Key.CATCHING_UP, Key.UNPROVEN, Key.HEALTHY, Key.IDLE}
+WITHOUT_A_STEP = {"snapshot_running", "catching_up", "unproven", "healthy", "idle"}
 # These need other servers or programs, and their steps are the same in every mode.
 FOLLOWED_ELSEWHERE = {
-    Key.RABBITMQ_UNREACHABLE: "test_messages_without_a_confirm_are_sent_again",
-    Key.RABBITMQ_BLOCKED: "test_rows_wait_while_an_alarm_blocks_publishers",
-    Key.EXCHANGE_UNWRITABLE: "test_rows_wait_for_a_permission_and_for_the_exchange",
-    Key.EVENTS_UNROUTABLE: "test_returned_events_are_dead_letters_until_a_queue_is_bound",
-    Key.WEBHOOK_FAILING: "test_status_names_the_endpoint_and_its_next_steps_work",
-    Key.WEBHOOK_LAGGING: "test_status_names_the_endpoint_and_its_next_steps_work",
+    "rabbitmq_unreachable": "test_messages_without_a_confirm_are_sent_again",
+    "rabbitmq_blocked": "test_rows_wait_while_an_alarm_blocks_publishers",
+    "exchange_unwritable": "test_rows_wait_for_a_permission_and_for_the_exchange",
+    "events_unroutable": "test_returned_events_are_dead_letters_until_a_queue_is_bound",
+    "webhook_failing": "test_status_names_the_endpoint_and_its_next_steps_work",
+    "webhook_lagging": "test_status_names_the_endpoint_and_its_next_steps_work",
 }
 
 
-def modes_of(verdict: Key) -> set[Mode]:
+def modes_of(verdict: str) -> set[Mode]:
     """Return the modes in which a rule can give this verdict."""
-    captured = verdict in {rule.__name__ for rule in RULES}
-    relayed = verdict in {rule.__name__ for rule in RELAY_RULES}
-    assert captured or relayed, "a rule is named after its verdict"
+    captured, relayed = (verdict in dict(rules_in(setup)) for setup in (Setup.OUTBOX, Setup.RELAY))
+    assert captured or relayed
     return {*(CAPTURED if captured else ()), *(RELAYED if relayed else ())}
 
 
-@pytest.mark.parametrize("verdict", sorted(set(Key) - WITHOUT_A_STEP))
-def test_a_verdict_has_a_case_in_every_mode(verdict: Key) -> None:
+@pytest.mark.parametrize("verdict", sorted(set(declared()) - WITHOUT_A_STEP))
+def test_a_verdict_has_a_case_in_every_mode(verdict: str) -> None:
     if verdict in FOLLOWED_ELSEWHERE:
         file = "webhooks/test_command.py" if verdict.startswith("webhook") else "rabbitmq/test_confirms.py"
         source, test = (TESTS / "integration" / file).read_text(), FOLLOWED_ELSEWHERE[verdict]
-        assert verdict.value in source.partition(f"def {test}(")[2].partition("\ndef ")[0]
+        assert verdict in source.partition(f"def {test}(")[2].partition("\ndef ")[0]
         return
-    played = {mode for case in CASES if case.verdict is verdict for mode in case.modes}
+    played = {mode for case in CASES if case.verdict == verdict for mode in case.modes}
     assert modes_of(verdict) - played == set()
 
 

@@ -18,7 +18,6 @@ from outbox_pipeline.servers import gap_table
 from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.watch.actions.restarts import ATTEMPTS, FailedTaskRestarts
 from outbox_pipeline.watch.estimates.facts import facts_of
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -32,11 +31,11 @@ def test_a_task_that_fails_once_is_restarted_by_the_watch(scene: Scene) -> None:
             log.open("w") as file,
             watching(scene, file, "--restart-failed", "--on-change", f"cat >> {notified}"),
         ):
-            scene.expect(VerdictKey.TASK_FAILED)
+            scene.expect("task_failed")
             until(lambda: "restarted (attempt 1 of 6)" in log.read_text(), "the first restart")
-            scene.expect(VerdictKey.TASK_FAILED)
+            scene.expect("task_failed")
             repair()
-            scene.expect(VerdictKey.HEALTHY)
+            scene.expect("healthy")
         assert '"event": "restart"' in notified.read_text()
 
 
@@ -44,17 +43,17 @@ def test_a_dry_run_restarts_nothing_and_makes_every_check(scene: Scene) -> None:
     with scene.load(), failing(scene) as repair:
         log = scene.file.parent / "restarts.log"
         with log.open("w") as file, watching(scene, file, "--restart-failed", "--dry-run"):
-            scene.expect(VerdictKey.TASK_FAILED)
+            scene.expect("task_failed")
             repair()
             until(lambda: "would be restarted (attempt 2 of 6)" in log.read_text(), "the second attempt")
-            scene.expect(VerdictKey.TASK_FAILED)
+            scene.expect("task_failed")
         with offset_from_before_a_restore(scene):
             with log.open("w") as file, watching(scene, file, "--restart-failed", "--dry-run"):
                 until(lambda: "failed task of connector" in log.read_text(), "the first attempt")
             assert "not restarted: restart refused" in log.read_text()
             assert "from before the server was restored" in log.read_text()
         scene.client.restart(scene.definition.connect.connector, only_failed=True)
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
 
 
 def test_a_task_that_fails_for_ever_is_given_up_and_left_to_a_person(scene: Scene) -> None:
@@ -71,7 +70,7 @@ def test_a_task_that_fails_for_ever_is_given_up_and_left_to_a_person(scene: Scen
 
     restarts = FailedTaskRestarts(name, restart, said.append, lambda: time.monotonic() * 40)
     with scene.load(), failing(scene) as repair:
-        scene.expect(VerdictKey.TASK_FAILED)
+        scene.expect("task_failed")
 
         def gave_up() -> bool:
             scene.look()
@@ -84,7 +83,7 @@ def test_a_task_that_fails_for_ever_is_given_up_and_left_to_a_person(scene: Scen
         assert sum("restarted (attempt" in line for line in said) == ATTEMPTS
         repair()
         scene.client.restart(name, only_failed=True)
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
 
 
 @contextmanager
@@ -92,7 +91,7 @@ def failing(scene: Scene) -> Iterator[Callable[[], None]]:
     """Give the connector a wrong password while the block runs, or until `repair` is called."""
     user = scene.definition.postgres.connector.user
     password = scene.stack.environ["OUTBOX_CDC_PASSWORD"]
-    scene.expect(VerdictKey.HEALTHY)
+    scene.expect("healthy")
     with scene.connect() as conn:
 
         def repair() -> None:

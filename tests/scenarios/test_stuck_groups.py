@@ -13,7 +13,6 @@ from confluent_kafka import Consumer, KafkaException
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import VerdictKey
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -54,9 +53,9 @@ def test_a_record_that_a_group_does_not_get_past(watched: Scene) -> None:
     thread.start()
     try:
         with watched.load():
-            watched.expect(VerdictKey.HEALTHY)
+            watched.expect("healthy")
             began = time.monotonic()
-            verdict = watched.expect(VerdictKey.GROUP_LAGGING)
+            verdict = watched.expect("group_lagging")
     finally:
         stop.set()
         thread.join()

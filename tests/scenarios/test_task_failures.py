@@ -29,7 +29,6 @@ from outbox_pipeline import outbox
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.servers import topics
 from outbox_pipeline.watch.rules.task_failures import FailureCause
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.kafka_admin import administrator
 from support.kafka_tools import kafka_tools
 from support.waiting import until
@@ -145,7 +144,7 @@ class Break:
     do: Callable[[Scene], None]
     failure: FailureCause
     says: str
-    verdict: VerdictKey = VerdictKey.TASK_FAILED
+    verdict: str = "task_failed"
     write: Callable[[Scene], None] | None = None  # writes an event that makes it fail
 
 
@@ -167,13 +166,13 @@ BREAKS = {
         write=write_small,
     ),
     "topic's limit": Break(
-        narrow_topic, FailureCause.RECORD_TOO_LARGE, "max.message.bytes", VerdictKey.MESSAGE_TOO_LARGE
+        narrow_topic, FailureCause.RECORD_TOO_LARGE, "max.message.bytes", "message_too_large"
     ),
     "producer's limit": Break(
         narrow_producer,
         FailureCause.REQUEST_TOO_LARGE,
         "producer.override.max.request.size",
-        VerdictKey.MESSAGE_TOO_LARGE,
+        "message_too_large",
         write=write_large,
     ),
     "converter": Break(
@@ -206,7 +205,7 @@ def test_the_printed_step_makes_the_task_run(scene: Scene, name: str) -> None:
     broken.do(scene)
     found = failed(scene, broken.write)
     print(name, found["verdict"], "|", found["cause"], "|", NextStep(**found["next_step"]).command_line)
-    assert found["verdict"] == broken.verdict.value
+    assert found["verdict"] == broken.verdict
     assert found["evidence"]["failure"] == broken.failure.value
     assert broken.says in found["cause"]
     follow(scene, NextStep(**found["next_step"]).command_line)
@@ -239,7 +238,7 @@ def failed(scene: Scene, write: Callable[[Scene], None] | None = None) -> dict[s
         return status(scene).failed
 
     assert until(seen, "a failed task", pause_seconds=1.0)
-    return scene.await_status(VerdictKey.TASK_FAILED, VerdictKey.MESSAGE_TOO_LARGE)
+    return scene.await_status("task_failed", "message_too_large")
 
 
 def follow(
@@ -272,6 +271,6 @@ def follow(
 def runs_and_delivers(scene: Scene) -> None:
     until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
     with scene.load():  # all causes restart one connector, and after three restarts that is said for a minute
-        scene.expect(VerdictKey.HEALTHY, VerdictKey.CONNECTOR_FLAPPING)
+        scene.expect("healthy", "connector_flapping")
     done = scene.outboxctl("audit")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -20,7 +20,7 @@ from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.findings import Severity
 from outbox_pipeline import outbox
 from outbox_pipeline.reconciliation import Standing
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import Verdict
 from support.run_length import sized
 from support.waiting import until
 
@@ -87,16 +87,16 @@ def nothing_missing(scene: Scene) -> bool:
 )
 def test_a_connector_changed_by_hand(scene: Scene, key: str, value: str) -> None:
     with scene.load():
-        scene.expect(VerdictKey.HEALTHY, steady=3)
+        scene.expect("healthy", steady=3)
         change(scene, **{key: value.format(heartbeat_topic=scene.definition.heartbeat_topic)})
-        verdict = scene.expect(VerdictKey.CONFIGURATION_DRIFT)
+        verdict = scene.expect("configuration_drift")
         assert verdict.severity is Severity.CRITICAL
         assert key in verdict.cause
-        assert scene.await_status(VerdictKey.CONFIGURATION_DRIFT)["exit"] == 5
+        assert scene.await_status("configuration_drift")["exit"] == 5
         if key != "table.include.list":  # which leaves out the heartbeats too, so that nothing is confirmed
             until(lambda: standing(scene).missing, "missing events", pause_seconds=0.5)
         follow(scene, verdict)
-        scene.expect(VerdictKey.HEALTHY, steady=5)
+        scene.expect("healthy", steady=5)
     until(lambda: nothing_missing(scene), "an audit without missing events", pause_seconds=2)
 
 
@@ -123,18 +123,18 @@ def test_a_slot_that_was_moved_forward_by_hand(scene: Scene) -> None:
     name, slot = scene.definition.connect.connector, scene.definition.postgres.slot
     with scene.load():
         with restart_lsn_behind_stored_offset(scene):
-            scene.expect(VerdictKey.HEALTHY, steady=3)
+            scene.expect("healthy", steady=3)
             scene.client.stop(name)
-            scene.expect(VerdictKey.CONNECTOR_STOPPED, VerdictKey.CONNECTOR_DOWN, steady=10)
+            scene.expect("connector_stopped", "connector_down", steady=10)
             with scene.connect() as conn:
                 # This record lets the slot's restart_lsn advance. The server writes one every 15 s by itself.
                 conn.execute("SELECT pg_log_standby_snapshot()")
                 conn.execute("SELECT pg_replication_slot_advance(%s, pg_current_wal_lsn())", (slot,))
             scene.client.resume(name)
-            verdict = scene.expect(VerdictKey.EVENTS_MISSING, seconds=ALARM_SECONDS)
+            verdict = scene.expect("events_missing", seconds=ALARM_SECONDS)
         assert "order" in verdict.cause
         follow(scene, verdict)
-        scene.expect(VerdictKey.HEALTHY, steady=5)
+        scene.expect("healthy", steady=5)
     until(lambda: nothing_missing(scene), "an audit without missing events", pause_seconds=2)
 
 
@@ -146,7 +146,7 @@ def test_rows_that_reach_kafka_before_they_are_visible(scene: Scene) -> None:
         return scene.history.points[-1].produced or 0
 
     with scene.load(events=False), ThreadPoolExecutor(32) as pool:
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
         before = records()
         with scene.setting(synchronous_standby_names="absent"):
             until(lambda: commits_wait(scene, pool), "a commit that waits for the standby", pause_seconds=1)
@@ -156,11 +156,11 @@ def test_rows_that_reach_kafka_before_they_are_visible(scene: Scene) -> None:
                 scene.look()
         visible = time.time()
         until(lambda: (standing(scene).proven_at or 0) > visible + 1, "a conclusion", pause_seconds=0.5)
-        assert scene.look().key is VerdictKey.HEALTHY
+        assert scene.look().key == "healthy"
         assert not scene.critical
 
 
-def quietly(scene: Scene, seconds: float, *allowed: VerdictKey) -> list[VerdictKey]:
+def quietly(scene: Scene, seconds: float, *allowed: str) -> list[str]:
     """Look for a while; nothing may be said but `allowed`, nor anything above ok."""
     until_when, said = time.monotonic() + seconds, []
     while time.monotonic() < until_when:
@@ -183,8 +183,8 @@ def test_a_writer_that_mostly_rolls_back(scene: Scene) -> None:
             conn.rollback()
 
     with scene.load(), repeated(write):
-        scene.expect(VerdictKey.HEALTHY)
-        quietly(scene, QUIET_SECONDS, VerdictKey.HEALTHY)
+        scene.expect("healthy")
+        quietly(scene, QUIET_SECONDS, "healthy")
 
 
 def test_prune_under_load(scene: Scene) -> None:
@@ -193,23 +193,23 @@ def test_prune_under_load(scene: Scene) -> None:
     scene.file.write_text(keep.replace("writers: []", "writers: []\n  keep: 5s"))
     try:
         with scene.load(), repeated(lambda: scene.outboxctl("prune"), pause_seconds=5):
-            scene.expect(VerdictKey.HEALTHY)
-            quietly(scene, QUIET_SECONDS, VerdictKey.HEALTHY)
+            scene.expect("healthy")
+            quietly(scene, QUIET_SECONDS, "healthy")
     finally:
         scene.file.write_text(keep)
 
 
 def test_a_large_backlog_is_catching_up(scene: Scene) -> None:
     with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
         scene.client.stop(scene.definition.connect.connector)
-        scene.expect(VerdictKey.CONNECTOR_STOPPED)
+        scene.expect("connector_stopped")
         for _ in range(sized(4, 20)):
             scene.write(5000)
         scene.client.resume(scene.definition.connect.connector)
-        scene.expect(VerdictKey.CATCHING_UP)
+        scene.expect("catching_up")
         scene.critical.clear()
-        scene.expect(VerdictKey.HEALTHY, steady=5)
+        scene.expect("healthy", steady=5)
     assert not scene.critical
 
 

@@ -17,7 +17,7 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import MIB
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import Verdict
 from support import wal_forecasts
 from support.wal_forecasts import Foretold
 
@@ -38,13 +38,13 @@ def test_pinned_by_a_writer_in_another_database(
         stage.execute("CHECKPOINT")
         writer.execute("BEGIN")
         writer.execute("INSERT INTO t VALUES (1)")
-        verdict = stage.expect(VerdictKey.PINNED_BY_TRANSACTION, lambda: _advance(stage))
+        verdict = stage.expect("pinned_by_transaction", lambda: _advance(stage))
         assert str(writer.info.backend_pid) in verdict.cause
         assert other.name in verdict.cause
         assert writer.info.backend_pid in _follow(stage, verdict.next_step.command_line)[0]
         assert writer.info.transaction_status is psycopg.pq.TransactionStatus.INTRANS
         writer.execute("ROLLBACK")
-        stage.expect(VerdictKey.HEALTHY, lambda: _advance(stage))
+        stage.expect("healthy", lambda: _advance(stage))
 
 
 def test_pinned_by_a_prepared_transaction(stage: Stage) -> None:
@@ -52,7 +52,7 @@ def test_pinned_by_a_prepared_transaction(stage: Stage) -> None:
         with psycopg.connect(stage.database.conninfo) as conn:
             conn.execute("INSERT INTO other VALUES ('x')")
             conn.execute("PREPARE TRANSACTION 'order''s 17'")
-        verdict = stage.expect(VerdictKey.PINNED_BY_TRANSACTION, lambda: _advance(stage))
+        verdict = stage.expect("pinned_by_transaction", lambda: _advance(stage))
     found = _follow(stage, verdict.next_step.command_line)
     assert len(found) == 1
     assert "order's 17" in found[0]
@@ -94,7 +94,7 @@ def test_a_reader_pins_nothing(stage: Stage) -> None:
     with stage.database.connect() as reader, stage.consumer():
         reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         reader.execute("SELECT count(*) FROM other")
-        stage.expect(VerdictKey.HEALTHY, lambda: _advance(stage), steady=8)
+        stage.expect("healthy", lambda: _advance(stage), steady=8)
 
 
 def test_outbox_that_vacuum_cannot_clean(stage: Stage) -> None:
@@ -106,7 +106,7 @@ def test_outbox_that_vacuum_cannot_clean(stage: Stage) -> None:
             conn.execute("INSERT INTO outbox (payload) SELECT '{}' FROM generate_series(1, 3000)")
             conn.execute("DELETE FROM outbox")
         stage.execute("VACUUM outbox")
-        verdict = stage.expect(VerdictKey.OUTBOX_NOT_VACUUMABLE)
+        verdict = stage.expect("outbox_not_vacuumable")
         assert str(holder.info.backend_pid) in verdict.cause
         assert holder.info.backend_pid in _follow(stage, verdict.next_step.command_line)[0]
 
@@ -122,7 +122,7 @@ def test_catalogs_held_by_the_slot(stage: Stage) -> None:
                 stage.execute("INSERT INTO other VALUES ('y')")
             stage.insert()
 
-        stage.expect(VerdictKey.CATALOG_XMIN_OLD, burn_xids)
+        stage.expect("catalog_xmin_old", burn_xids)
 
 
 # --- time that runs out ------------------------------------------------------------------------
@@ -143,7 +143,7 @@ def _drive(stage: Stage, seconds: float, rate: float = 4.0) -> tuple[Verdict, fl
         whole = whole or (ours.safe_wal_bytes or 0) / (rate * 1e6)
         if verdict.severity is Severity.CRITICAL:
             return verdict, time.monotonic() - began, whole
-    pytest.fail(f"no alarm within {seconds:.0f} s; it said {verdict.key.value}: {verdict.cause}")
+    pytest.fail(f"no alarm within {seconds:.0f} s; it said {verdict.key}: {verdict.cause}")
 
 
 @pytest.mark.slow
@@ -162,13 +162,13 @@ def test_a_young_transaction_is_named_with_half_of_the_time_left(stage: Stage) -
         writer.execute("INSERT INTO other VALUES ('x')")
         verdict, after, whole = _drive(stage, 120)
         print(f"named after {after:.1f} of {whole:.0f} s: {verdict.cause}")
-        stage.act(VerdictKey.PINNED_BY_TRANSACTION.value, verdict.key.value)
-        assert verdict.key is VerdictKey.PINNED_BY_TRANSACTION, verdict.cause
+        stage.act("pinned_by_transaction", verdict.key)
+        assert verdict.key == "pinned_by_transaction", verdict.cause
         assert after <= whole / 2
         assert str(writer.info.backend_pid) in verdict.cause
         assert writer.info.backend_pid in _follow(stage, verdict.next_step.command_line)[0]
         writer.execute("ROLLBACK")
-        stage.expect(VerdictKey.HEALTHY, lambda: _advance(stage))
+        stage.expect("healthy", lambda: _advance(stage))
 
 
 def test_a_foreign_slot_that_fills_the_disk(stage: Stage) -> None:
@@ -185,12 +185,12 @@ def test_a_foreign_slot_that_fills_the_disk(stage: Stage) -> None:
             written += 4
             stage.disk_free = (300 - written) * MIB
 
-        verdict = stage.expect(VerdictKey.WAL_KEPT_BY_OTHER_SLOT, write)
+        verdict = stage.expect("wal_kept_by_other_slot", write)
         assert verdict.severity is Severity.CRITICAL
         assert "nobodys" in verdict.cause
         assert "nobodys" in _follow(stage, verdict.next_step.command_line)[0]
         stage.admin.execute("SELECT pg_drop_replication_slot('nobodys')")  # as its owner would
-        stage.expect(VerdictKey.WAL_UNBOUNDED, lambda: _advance(stage))
+        stage.expect("wal_unbounded", lambda: _advance(stage))
 
 
 def test_wal_without_bound_names_the_slot_that_keeps_it(stage: Stage) -> None:
@@ -199,7 +199,7 @@ def test_wal_without_bound_names_the_slot_that_keeps_it(stage: Stage) -> None:
     with stage.consumer():
         stage.burn(8)
         _advance(stage)
-        verdict = stage.expect(VerdictKey.WAL_UNBOUNDED, lambda: _advance(stage))
+        verdict = stage.expect("wal_unbounded", lambda: _advance(stage))
     assert "nobodys" in verdict.cause
 
 
@@ -214,14 +214,14 @@ def test_wal_that_nobody_explains(stage: Stage) -> None:
             stage.burn(16)
             stage.insert()
 
-        verdict = stage.expect(VerdictKey.UNEXPLAINED_WAL, write, steady=1)
+        verdict = stage.expect("unexplained_wal", write, steady=1)
     assert "archive_command fails" in verdict.cause
 
 
 def test_made_without_failover(stage: Stage) -> None:
     renamed(stage, failover=True)
     with stage.consumer():
-        stage.expect(VerdictKey.FAILOVER_NOT_READY if stage.major >= 17 else VerdictKey.HEALTHY, stage.insert)
+        stage.expect("failover_not_ready" if stage.major >= 17 else "healthy", stage.insert)
 
 
 def test_waiting_for_a_standby_that_is_gone(stage: Stage) -> None:
@@ -234,13 +234,13 @@ def test_waiting_for_a_standby_that_is_gone(stage: Stage) -> None:
     stage.admin.execute("SELECT pg_create_physical_replication_slot('standby_1', true)")
     stage.set(synchronized_standby_slots="standby_1")
     with stage.consumer():
-        verdict = stage.expect(VerdictKey.FAILOVER_NOT_READY, stage.insert)
+        verdict = stage.expect("failover_not_ready", stage.insert)
     assert "standby_1" in verdict.cause
 
 
 def test_server_gone(stage: Stage) -> None:
     with stage.consumer():
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
+        stage.expect("healthy", stage.insert)
         source = stage.sampler
         assert source is not None
 
@@ -252,9 +252,9 @@ def test_server_gone(stage: Stage) -> None:
                 )
 
         stage.login = {"port": "1"}
-        stage.expect(VerdictKey.POSTGRES_UNREACHABLE, cut)
+        stage.expect("postgres_unreachable", cut)
         stage.login = {}
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
+        stage.expect("healthy", stage.insert)
 
 
 @pytest.mark.slow
@@ -266,7 +266,7 @@ def test_time_that_is_left_comes_true(stage: Stage) -> None:
     while True:
         written = wal_forecasts.write(stage.admin, 2)
         _, verdict = stage.look()
-        if verdict.key is VerdictKey.SLOT_LOST:
+        if verdict.key == "slot_lost":
             break
         assert written - began < 512 * MIB, "the slot was never lost"
         if found := Foretold.of(stage.history, verdict.seconds_left):

@@ -15,7 +15,7 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.servers import heartbeats, lsn
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample
 from outbox_pipeline.watch.sources.sampling import TICKER_NAME
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import Verdict
 from support.run_length import LONG
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -88,7 +88,7 @@ def written(scene: Scene) -> tuple[threading.Thread, list[float]]:
 
 def test_a_large_transaction_that_is_delivered_is_no_alarm(scene: Scene) -> None:
     with ticking(scene):
-        scene.expect(VerdictKey.HEALTHY, VerdictKey.IDLE, VerdictKey.UNPROVEN)  # the outbox is empty at first
+        scene.expect("healthy", "idle", "unproven")  # the outbox is empty at first
         before, began, said = produced(scene), time.monotonic(), []
         thread, _ = written(scene)
         while produced(scene) < before + ROWS:
@@ -98,17 +98,17 @@ def test_a_large_transaction_that_is_delivered_is_no_alarm(scene: Scene) -> None
             said.append(verdict)
             time.sleep(0.2)
         thread.join()
-        said.append(scene.expect(VerdictKey.HEALTHY))
+        said.append(scene.expect("healthy"))
     loud = [f"{v.key} {v.severity}: {v.cause}" for v in said if v.severity is not Severity.OK]
     assert loud == []
-    assert VerdictKey.OFFSET_BEHIND_SLOT not in {finding.code for v in said for finding in v.findings}
+    assert "offset_behind_slot" not in {finding.code for v in said for finding in v.findings}
 
 
 @pytest.mark.parametrize("delivered", DELIVERED)
 def test_a_crash_inside_a_large_transaction_loses_nothing(scene: Scene, delivered: int) -> None:
     """Ticks are confirmed beyond rows of a transaction that is still open; the server sends it again."""
     with ticking(scene):
-        scene.expect(VerdictKey.HEALTHY, VerdictKey.IDLE, VerdictKey.UNPROVEN)  # the outbox is empty at first
+        scene.expect("healthy", "idle", "unproven")  # the outbox is empty at first
         before, began = produced(scene), time.monotonic()
         thread, _ = written(scene)
         if delivered == 0:

@@ -26,7 +26,6 @@ from outbox_pipeline.watch.past.history import History
 from outbox_pipeline.watch.sources.sample import KafkaSample, Sample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
-from outbox_pipeline.watch.verdict import VerdictKey
 from support import wal_forecasts
 from support.waiting import until
 from support.wal_forecasts import Foretold
@@ -39,12 +38,12 @@ UNHURRIED = replace(Thresholds(), stuck=3600.0, stalled_critical=3600.0)
 
 def test_healthy_load(scene: Scene) -> None:
     with scene.load():
-        scene.expect(VerdictKey.HEALTHY, steady=10)
+        scene.expect("healthy", steady=10)
 
 
 def test_status_as_a_user_runs_it(scene: Scene) -> None:
     with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
         done = scene.outboxctl("status", "--json")
         assert done.returncode == 0, done.stdout
         assert '"verdict": "healthy"' in done.stdout
@@ -53,27 +52,27 @@ def test_status_as_a_user_runs_it(scene: Scene) -> None:
 
 def test_worker_frozen(scene: Scene) -> None:
     with scene.setting(wal_sender_timeout="0"), scene.load():  # or the server soon ends the session
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
         with scene.stack.frozen("connect"):
-            verdict = scene.expect(VerdictKey.CONNECTOR_FROZEN, steady=0)
+            verdict = scene.expect("connector_frozen", steady=0)
         assert "Debezium" in verdict.cause
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
 
 
 def test_broker_killed_as_status_tells_it(scene: Scene) -> None:
     """The worker keeps its state in Kafka: it soon lets go of the slot and answers nothing any more."""
     with scene.load():
-        assert scene.await_status(VerdictKey.HEALTHY)["exit"] == 0
+        assert scene.await_status("healthy")["exit"] == 0
         scene.stack.kill("kafka")
         try:
-            told = scene.await_status(VerdictKey.KAFKA_UNREACHABLE, VerdictKey.SINK_NOT_ACKING)
+            told = scene.await_status("kafka_unreachable", "sink_not_acking")
             assert told["exit"] in (4, 5)
             assert told["next_step"]["advice"]
         finally:
             scene.stack.start("kafka")
-        assert scene.await_status(VerdictKey.CATCHING_UP, VerdictKey.HEALTHY)["exit"] == 0
-        assert scene.await_status(VerdictKey.HEALTHY)["exit"] == 0
-        scene.expect(VerdictKey.HEALTHY)
+        assert scene.await_status("catching_up", "healthy")["exit"] == 0
+        assert scene.await_status("healthy")["exit"] == 0
+        scene.expect("healthy")
 
 
 def test_group_that_stopped_or_lags(scene: Scene) -> None:
@@ -88,7 +87,7 @@ def test_group_that_stopped_or_lags(scene: Scene) -> None:
     }
     consumer = Consumer(settings)
     with scene.load():
-        scene.expect(VerdictKey.GROUP_STOPPED)  # it never ran
+        scene.expect("group_stopped")  # it never ran
         consumer.subscribe([topic])
         stop = threading.Event()
 
@@ -103,13 +102,13 @@ def test_group_that_stopped_or_lags(scene: Scene) -> None:
         thread = threading.Thread(target=crawl)
         thread.start()
         try:
-            verdict = scene.expect(VerdictKey.GROUP_LAGGING)
+            verdict = scene.expect("group_lagging")
             assert "readers" in verdict.cause
         finally:
             stop.set()
             thread.join()
             consumer.close()
-        scene.expect(VerdictKey.GROUP_STOPPED)
+        scene.expect("group_stopped")
 
 
 @pytest.mark.parametrize("service", ["connect", "postgres", "kafka"])
@@ -118,7 +117,7 @@ def test_a_restart_is_no_critical_verdict(scene: Scene, service: str) -> None:
     scene.thresholds = UNHURRIED
     scene.history = History()  # the scenes before wrote WAL in bursts, which the forecast rightly remembers
     with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
         scene.critical.clear()
         with ThreadPoolExecutor(1) as aside:
             restart = aside.submit(_restart, scene, service)
@@ -126,7 +125,7 @@ def test_a_restart_is_no_critical_verdict(scene: Scene, service: str) -> None:
                 scene.look()
                 time.sleep(0.5)
             restart.result()
-        scene.expect(VerdictKey.HEALTHY, steady=10)
+        scene.expect("healthy", steady=10)
     assert not scene.critical
 
 
@@ -145,13 +144,13 @@ def test_a_rebalance_is_no_critical_verdict(scene: Scene) -> None:
         return lambda: bool(scene.look()) and _members(scene.sample) == count
 
     with scene.load(), scene.reading("balanced"):
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
         scene.critical.clear()
         for _ in range(2):
             with scene.reading("balanced"):
                 until(members(2), "the second member", pause_seconds=0.5)
             until(members(1), "the first one alone", pause_seconds=0.5)
-        scene.expect(VerdictKey.HEALTHY, steady=5)
+        scene.expect("healthy", steady=5)
     assert not scene.critical
 
 
@@ -172,7 +171,7 @@ def test_restored_from_an_older_copy(scene: Scene) -> None:
     with scene.load():
         # Else the log of the copy passes the offset within seconds: it is only some kilobytes older.
         _write_log(scene, _log_end(scene) + 20 * MIB)
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
         until(lambda: (_stored(scene) or 0) > _log_end(scene) - 5 * MIB, "the offset is stored behind that")
     scene.client.stop(scene.definition.connect.connector)
 
@@ -181,9 +180,9 @@ def test_restored_from_an_older_copy(scene: Scene) -> None:
         copy.rename(data)
 
     _stopped(scene, restore)
-    verdict = scene.expect(VerdictKey.OFFSET_AHEAD_OF_SLOT)
+    verdict = scene.expect("offset_ahead_of_slot")
     assert "restored" in verdict.cause
-    assert scene.await_status(VerdictKey.OFFSET_AHEAD_OF_SLOT)["exit"] == 5  # which remembers it
+    assert scene.await_status("offset_ahead_of_slot")["exit"] == 5  # which remembers it
     _let_the_log_pass_the_stored_offset(scene)
 
 
@@ -213,12 +212,12 @@ def _let_the_log_pass_the_stored_offset(scene: Scene) -> None:
     assert offset is not None
     scene.write(20)
     _write_log(scene, offset + MIB)
-    verdict = scene.expect(VerdictKey.HISTORY_DIVERGED)
+    verdict = scene.expect("history_diverged")
     assert str(verdict.next_step).startswith("outboxctl recover")
     scene.history = History()  # a watch that has seen nothing of it reads the table of gaps
     scene.forget()
-    scene.expect(VerdictKey.HISTORY_DIVERGED)
-    assert scene.await_status(VerdictKey.HISTORY_DIVERGED)["exit"] == 5
+    scene.expect("history_diverged")
+    assert scene.await_status("history_diverged")["exit"] == 5
     shown = json.loads(scene.outboxctl("--json", "connectors", "offsets", "show").stdout)
     assert shown["findings"][0]["code"] == "history_diverged"
     refused = scene.outboxctl("connectors", "resume", "--wait", "0")
@@ -228,7 +227,7 @@ def _let_the_log_pass_the_stored_offset(scene: Scene) -> None:
     assert recovered.returncode == 0, recovered.stderr
     scene.history = History()
     with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
     audited = json.loads(scene.outboxctl("--json", "audit").stdout)
     assert (audited["missing_count"], audited["gaps"]) == (0, [])
 
@@ -254,7 +253,7 @@ def test_slot_made_anew_behind_a_stored_offset(scene: Scene) -> None:
     scene.client.stop(name)
     with scene.connect() as conn:
         conn.execute("SELECT pg_drop_replication_slot(%s)", (postgres.slot,))
-        verdict = scene.expect(VerdictKey.SLOT_MISSING)
+        verdict = scene.expect("slot_missing")
         assert "outboxctl recover" in str(verdict.next_step)
         # Back in the present: write beyond the stored offset, and make the slot there.
         offset = scene.client.offsets(name)
@@ -269,14 +268,14 @@ def test_slot_made_anew_behind_a_stored_offset(scene: Scene) -> None:
             conn.execute("SELECT pg_switch_wal()")
             conn.execute("INSERT INTO elsewhere VALUES ('x')")
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (postgres.slot,))
-        scene.expect(VerdictKey.OFFSET_BEHIND_SLOT)
+        scene.expect("offset_behind_slot")
 
 
 def test_the_time_that_is_left_comes_true(scene: Scene) -> None:
     """Connect stopped under load, a cap set: the end comes where `status` said, `earliest` not later."""
     with applied(scene.stack, scene.file.parent) as ahead, ahead.load():
         ahead.act = scene.act
-        ahead.expect(VerdictKey.HEALTHY)
+        ahead.expect("healthy")
         scene.stack.stop("connect")
         with ahead.connect() as conn, ahead.setting(**wal_forecasts.SETTINGS):
             ahead.history = History()
@@ -290,7 +289,7 @@ def test_the_time_that_is_left_comes_true(scene: Scene) -> None:
             while True:
                 written = wal_forecasts.write(conn, 2)
                 verdict = ahead.look()
-                if verdict.key is VerdictKey.SLOT_LOST:
+                if verdict.key == "slot_lost":
                     break
                 assert written - began < 512 * MIB, "the slot was never lost"
                 wal_forecasts.pause(verdict)

@@ -12,7 +12,7 @@ from psycopg import sql
 from fixtures.stack import Database, Stack
 from fixtures.verdicts import Stage, renamed
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import End, VerdictKey
+from outbox_pipeline.watch.verdict import End
 from support.replication_client import Manner
 
 pytestmark = pytest.mark.matrix
@@ -21,12 +21,12 @@ pytestmark = pytest.mark.matrix
 @pytest.mark.slow
 def test_healthy_load(stage: Stage) -> None:
     with stage.consumer(Manner.CONFIRMS_COMMITS):
-        stage.expect(VerdictKey.HEALTHY, stage.insert, steady=10)
+        stage.expect("healthy", stage.insert, steady=10)
 
 
 def test_nothing_to_do(stage: Stage) -> None:
     with stage.consumer():
-        stage.expect(VerdictKey.IDLE)
+        stage.expect("idle")
 
 
 def test_names_that_need_quotes(stage: Stage) -> None:
@@ -43,7 +43,7 @@ def test_names_that_need_quotes(stage: Stage) -> None:
     )
     renamed(stage, table=f"{odd}.{odd}", publication=odd)
     with stage.consumer():
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
+        stage.expect("healthy", stage.insert)
 
 
 def test_a_role_without_rights_sees_enough(stage: Stage) -> None:
@@ -51,22 +51,22 @@ def test_a_role_without_rights_sees_enough(stage: Stage) -> None:
     stage.admin.execute(sql.SQL("CREATE ROLE {} LOGIN PASSWORD 'x'").format(sql.Identifier(role)))
     stage.login = {"user": role, "password": "x"}
     with stage.consumer():
-        verdict = stage.expect(VerdictKey.HEALTHY, stage.insert)
+        verdict = stage.expect("healthy", stage.insert)
     assert "GRANT pg_monitor" in verdict.notes[0]
-    stage.expect(VerdictKey.CONNECTOR_DOWN)
+    stage.expect("connector_down")
     assert stage.sampler is not None
     stage.sampler.close()
     stage.admin.execute(sql.SQL("DROP ROLE {}").format(sql.Identifier(role)))
 
 
 def test_nobody_consumes(stage: Stage) -> None:
-    verdict = stage.expect(VerdictKey.CONNECTOR_DOWN, stage.insert)
+    verdict = stage.expect("connector_down", stage.insert)
     assert stage.names.slot in verdict.cause
 
 
 def test_somebody_else_consumes(stage: Stage) -> None:
     with stage.consumer(application="pg_recvlogical"):
-        verdict = stage.expect(VerdictKey.SLOT_TAKEN, stage.insert)
+        verdict = stage.expect("slot_taken", stage.insert)
     assert "pg_recvlogical" in verdict.cause
 
 
@@ -77,24 +77,24 @@ def test_cap_passed_then_saved_then_lost(stage: Stage) -> None:
     """The window between passing the cap and the next checkpoint, how to get out of it, and its end."""
     stage.set(max_slot_wal_keep_size="4MB")
     stage.burn(60)
-    verdict = stage.expect(VerdictKey.RESCUE_WINDOW)
+    verdict = stage.expect("rescue_window")
     assert "pg_reload_conf" in str(verdict.next_step)
     stage.set(max_slot_wal_keep_size="2GB")
-    stage.expect(VerdictKey.CONNECTOR_DOWN)
+    stage.expect("connector_down")
     stage.set(max_slot_wal_keep_size="4MB")
-    stage.expect(VerdictKey.RESCUE_WINDOW)
-    verdict = stage.expect(VerdictKey.SLOT_LOST, stage.checkpoint)
+    stage.expect("rescue_window")
+    verdict = stage.expect("slot_lost", stage.checkpoint)
     assert "wal_removed" in verdict.cause
     assert verdict.seconds_left is None
     stage.set(max_slot_wal_keep_size="2GB")
-    stage.expect(VerdictKey.SLOT_LOST)  # raising the cap comes too late
+    stage.expect("slot_lost")  # raising the cap comes too late
 
 
 def test_lost_without_ever_being_unreserved(stage: Stage) -> None:
-    stage.expect(VerdictKey.CONNECTOR_DOWN)
+    stage.expect("connector_down")
     stage.set(max_slot_wal_keep_size="4MB")
     stage.burn(60)
-    stage.expect(VerdictKey.SLOT_LOST, stage.checkpoint)
+    stage.expect("slot_lost", stage.checkpoint)
 
 
 def test_lost_while_in_use(stage: Stage) -> None:
@@ -102,50 +102,50 @@ def test_lost_while_in_use(stage: Stage) -> None:
     with stage.consumer(Manner.NEVER_CONFIRMS):
         stage.insert()
         stage.burn(60)
-        stage.expect(VerdictKey.SLOT_LOST, stage.checkpoint)
+        stage.expect("slot_lost", stage.checkpoint)
 
 
 def test_lost_by_idle_timeout(stage: Stage) -> None:
     if stage.major < 18:
         pytest.skip("idle_replication_slot_timeout comes with PostgreSQL 18")
     stage.set(idle_replication_slot_timeout="1h")
-    verdict = stage.expect(VerdictKey.CONNECTOR_DOWN)
+    verdict = stage.expect("connector_down")
     assert verdict.seconds_left is not None
     assert verdict.seconds_left.end is End.INVALIDATION
     stage.set(idle_replication_slot_timeout="1s")
-    verdict = stage.expect(VerdictKey.SLOT_LOST, stage.checkpoint)  # once a second has passed
+    verdict = stage.expect("slot_lost", stage.checkpoint)  # once a second has passed
     assert "idle_timeout" in verdict.cause
 
 
 def test_slot_dropped(stage: Stage) -> None:
-    stage.expect(VerdictKey.CONNECTOR_DOWN)
+    stage.expect("connector_down")
     stage.admin.execute("SELECT pg_drop_replication_slot(%s)", (stage.names.slot,))
-    verdict = stage.expect(VerdictKey.SLOT_MISSING)
+    verdict = stage.expect("slot_missing")
     assert "a moment ago" in verdict.cause
 
 
 def test_slot_of_the_same_name_made_anew(stage: Stage) -> None:
     with stage.consumer():
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
+        stage.expect("healthy", stage.insert)
     stage.admin.execute("SELECT pg_drop_replication_slot(%s)", (stage.names.slot,))
-    stage.expect(VerdictKey.SLOT_MISSING)
+    stage.expect("slot_missing")
     stage.slot()
     with stage.consumer():
-        verdict = stage.expect(VerdictKey.HEALTHY, stage.insert)
+        verdict = stage.expect("healthy", stage.insert)
     assert any("slot appeared" in note or "recreated" in note for note in verdict.notes)
 
 
 def test_no_cap(stage: Stage) -> None:
     stage.set(max_slot_wal_keep_size="-1")
     with stage.consumer():
-        stage.expect(VerdictKey.WAL_UNBOUNDED, stage.insert)
+        stage.expect("wal_unbounded", stage.insert)
 
 
 def test_few_slots_left(stage: Stage) -> None:
     for number in range(8):
         stage.slot(f"{stage.names.slot}_{number}", "test_decoding" if number % 2 else "pgoutput")
     with stage.consumer():
-        verdict = stage.expect(VerdictKey.SLOTS_NEARLY_FULL, stage.insert)
+        verdict = stage.expect("slots_nearly_full", stage.insert)
     assert "9 of 10" in verdict.cause
 
 
@@ -154,27 +154,27 @@ def test_few_slots_left(stage: Stage) -> None:
 
 def test_publication_dropped(stage: Stage) -> None:
     with stage.consumer():
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
+        stage.expect("healthy", stage.insert)
         stage.admin.execute(sql.SQL("DROP PUBLICATION {}").format(sql.Identifier(stage.names.publication)))
-        stage.expect(VerdictKey.PUBLICATION_MISSING, stage.insert)
+        stage.expect("publication_missing", stage.insert)
 
 
 def test_table_taken_out_of_the_publication(stage: Stage) -> None:
     name = sql.Identifier(stage.names.publication)
     with stage.consumer():
         stage.admin.execute(sql.SQL("ALTER PUBLICATION {} DROP TABLE outbox").format(name))
-        stage.expect(VerdictKey.TABLE_NOT_PUBLISHED, stage.insert)
+        stage.expect("table_not_published", stage.insert)
         stage.admin.execute(sql.SQL("ALTER PUBLICATION {} ADD TABLE outbox").format(name))
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
+        stage.expect("healthy", stage.insert)
         stage.admin.execute(sql.SQL("ALTER PUBLICATION {} SET (publish = 'update')").format(name))
-        verdict = stage.expect(VerdictKey.TABLE_NOT_PUBLISHED, stage.insert)
+        verdict = stage.expect("table_not_published", stage.insert)
     assert "inserts" in verdict.cause
 
 
 def test_table_renamed(stage: Stage) -> None:
     with stage.consumer():
         stage.execute("ALTER TABLE outbox RENAME TO outbox_old")
-        stage.expect(VerdictKey.TABLE_MISSING)
+        stage.expect("table_missing")
 
 
 # --- the consumer ------------------------------------------------------------------------------
@@ -182,24 +182,24 @@ def test_table_renamed(stage: Stage) -> None:
 
 def test_sink_down(stage: Stage) -> None:
     with stage.consumer(Manner.NEVER_CONFIRMS):
-        stage.expect(VerdictKey.SINK_NOT_ACKING, stage.insert)
+        stage.expect("sink_not_acking", stage.insert)
 
 
 def test_connector_frozen(stage: Stage) -> None:
     stage.set(wal_sender_timeout="0")  # or the server ends the session, on a slow machine unseen
     with stage.consumer() as client:
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
+        stage.expect("healthy", stage.insert)
         client.manner = Manner.FROZEN
-        verdict = stage.expect(VerdictKey.CONNECTOR_FROZEN, stage.insert, steady=0)
+        verdict = stage.expect("connector_frozen", stage.insert, steady=0)
     assert "has not answered" in verdict.cause
 
 
 def test_wal_from_another_database(stage: Stage, new_database: Callable[[Stack], Database]) -> None:
     """Nothing is sent at all, on any version: no lag, no transaction counted."""
     with new_database(stage.server).connect() as elsewhere, stage.consumer(Manner.CONFIRMS_COMMITS):
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
-        stage.expect(VerdictKey.HEARTBEAT_MISSING, lambda: stage.burn(1, elsewhere))
-        stage.expect(VerdictKey.HEALTHY, stage.insert)  # the next event frees it
+        stage.expect("healthy", stage.insert)
+        stage.expect("heartbeat_missing", lambda: stage.burn(1, elsewhere))
+        stage.expect("healthy", stage.insert)  # the next event frees it
 
 
 @pytest.mark.slow
@@ -213,22 +213,22 @@ def test_wal_from_other_tables(stage: Stage) -> None:
         )
 
     with stage.consumer(Manner.CONFIRMS_COMMITS):
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
+        stage.expect("healthy", stage.insert)
         if stage.major >= 15:
-            stage.expect(VerdictKey.HEARTBEAT_MISSING, write)
+            stage.expect("heartbeat_missing", write)
         else:
-            stage.expect(VerdictKey.HEALTHY, write, steady=15)
+            stage.expect("healthy", write, steady=15)
 
 
 def test_backlog_that_shrinks(stage: Stage) -> None:
     stage.thresholds = replace(stage.thresholds, quiet_bytes=256 * 1024, stuck=1000.0)
     with stage.consumer(Manner.NEVER_CONFIRMS) as client:
-        stage.expect(VerdictKey.HEALTHY, stage.insert, steady=1)
+        stage.expect("healthy", stage.insert, steady=1)
         stage.insert(20_000)
-        verdict = stage.expect(VerdictKey.CATCHING_UP, steady=0)
+        verdict = stage.expect("catching_up", steady=0)
         client.manner = Manner.CONFIRMS
         stage.insert()
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
+        stage.expect("healthy", stage.insert)
     assert "backlog" in verdict.cause
 
 
@@ -243,8 +243,8 @@ def test_a_nightly_batch_is_no_alarm(stage: Stage) -> None:
                 _, verdict = stage.look()
                 said.add(verdict.key)
                 time.sleep(0.2)
-        stage.expect(VerdictKey.HEALTHY, stage.insert)
-    assert said <= {VerdictKey.HEALTHY, VerdictKey.CATCHING_UP}
+        stage.expect("healthy", stage.insert)
+    assert said <= {"healthy", "catching_up"}
 
 
 def test_decoding_in_a_loop(stage: Stage) -> None:
@@ -259,5 +259,5 @@ def test_decoding_in_a_loop(stage: Stage) -> None:
                 (stage.names.slot, stage.names.publication),
             )
 
-    verdict = stage.expect(VerdictKey.DECODE_LOOP, session)
+    verdict = stage.expect("decode_loop", session)
     assert "again and again" in verdict.cause

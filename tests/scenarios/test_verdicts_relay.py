@@ -17,7 +17,6 @@ import pytest
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import document
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.waiting import until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -64,7 +63,7 @@ def oldest_event(scene: Scene) -> float | None:
 def test_the_oldest_event_is_the_oldest_that_is_not_on_kafka(scene: Scene) -> None:
     """Rows are kept, so the table's oldest row grows old; an outage counts from its first row."""
     with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
         until(lambda: (oldest_event(scene) or 99.0) < 5.0, "delivered", pause_seconds=0.5)
         scene.client.stop(scene.definition.connect.connector)
         began = time.monotonic()
@@ -89,29 +88,29 @@ def publisher_of(scene: Scene) -> str:
 def test_to_the_relay_and_back(scene: Scene) -> None:
     """No verdict is critical but those of real faults, and each fault's step ends it."""
     with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
+        scene.expect("healthy")
         ran(scene, "relay", "--init", "--archive")
         ran(scene, "switch", "--to", "relay")
         scene.forget()
-        verdict = scene.expect(VerdictKey.RELAY_NOT_RUNNING)
+        verdict = scene.expect("relay_not_running")
         assert not scene.critical
         with started(scene, verdict.next_step.command_line) as relay:
-            verdict = scene.expect(VerdictKey.HEALTHY, steady=3)
+            verdict = scene.expect("healthy", steady=3)
             assert "the relay publishes" in verdict.cause
             assert not verdict.findings
             assert publisher_of(scene) == "relay"
             killed(relay)
-            verdict = scene.expect(VerdictKey.RELAY_NOT_RUNNING)
+            verdict = scene.expect("relay_not_running")
         with started(scene, verdict.next_step.command_line):
-            scene.expect(VerdictKey.HEALTHY, steady=3)
-            status = scene.await_status(VerdictKey.HEALTHY)
+            scene.expect("healthy", steady=3)
+            status = scene.await_status("healthy")
             assert status["publisher"] == "relay"
             assert status["relay"]["workers"] == 1
             assert status["relay"]["unowned_stripes"] == 0
             assert not scene.critical
             ran(scene, "switch", "--to", "cdc")
-        scene.expect(VerdictKey.HEALTHY, steady=3)
+        scene.expect("healthy", steady=3)
         assert publisher_of(scene) == "connector"
     assert not scene.critical
-    scene.await_status(VerdictKey.HEALTHY)
+    scene.await_status("healthy")
     until(lambda: scene.outboxctl("audit").returncode == 0, "no event is missing")

@@ -28,7 +28,7 @@ from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.postgres import PostgresSource
 from outbox_pipeline.watch.sources.sample import WatchedNames
 from outbox_pipeline.watch.sources.sampling import Sampler
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import Verdict
 from support.free_port import free_port
 from support.pages import code
 from support.waiting import PATIENCE_SECONDS, until
@@ -55,7 +55,7 @@ class Standby:
     def conninfo(self) -> str:
         return make_conninfo(self.primary.conninfo("shop"), port=self.port)
 
-    def expect(self, names: WatchedNames, key: VerdictKey, act: Acted) -> Verdict:
+    def expect(self, names: WatchedNames, key: str, act: Acted) -> Verdict:
         """Look at the standby until it says `key`."""
         source = PostgresSource(self.connect, names, TableName("public", "outbox"))
         sampler = Sampler(names, source, None, None)
@@ -65,9 +65,9 @@ class Standby:
                 sample = sampler.take()
                 verdict = assess(self.history, sample, QUICK)
                 self.history = remember(self.history, sample)
-                if verdict.key is key or time.monotonic() > deadline:
-                    act(key.value, verdict.key.value)
-                    assert verdict.key is key, verdict.cause
+                if verdict.key == key or time.monotonic() > deadline:
+                    act(key, verdict.key)
+                    assert verdict.key == key, verdict.cause
                     return verdict
                 time.sleep(0.5)
         finally:
@@ -157,14 +157,14 @@ def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: 
         connector_user="postgres",
         failover=True,
     )
-    verdict = standby.expect(names, VerdictKey.FAILOVER_NOT_READY, acted)
+    verdict = standby.expect(names, "failover_not_ready", acted)
     assert "no copy" in verdict.cause
     with standby.connect() as conn:
         conn.execute("ALTER SYSTEM SET sync_replication_slots = on")
         conn.execute("SELECT pg_reload_conf()")
     with psycopg.connect(standby.primary.conninfo("shop"), autocommit=True) as conn:
         _await_copy(conn, standby)
-        standby.expect(names, VerdictKey.HEALTHY, acted)
+        standby.expect(names, "healthy", acted)
     # A slot of the standby's own is judged like any other.
     own = replace(names, slot="own", failover=False)
     with (
@@ -176,7 +176,7 @@ def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: 
         _with_snapshots(
             primary, lambda: conn.execute("SELECT pg_create_logical_replication_slot('own', 'pgoutput')")
         )
-        standby.expect(own, VerdictKey.CONNECTOR_DOWN, acted)
+        standby.expect(own, "connector_down", acted)
         conn.execute("SELECT pg_drop_replication_slot('own')")
 
 

@@ -36,7 +36,6 @@ from outbox_pipeline.operations.adopt.access import server_access
 from outbox_pipeline.servers.topic_reader import Reader
 from outbox_pipeline.watch.run import one_shot
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.crash_pipelines import DEFINITION
 from support.kafka_tools import kafka_tools
 from support.waiting import PATIENCE_SECONDS, until
@@ -249,7 +248,7 @@ class OperatedPipeline:
             if file.is_file():
                 file.unlink()
 
-    def await_verdict(self, key: VerdictKey, during: Callable[[], object] = lambda: None) -> dict[str, Any]:
+    def await_verdict(self, key: str, during: Callable[[], object] = lambda: None) -> dict[str, Any]:
         """Ask for the status until it has this verdict; `during` goes on between two questions."""
         self._pasted = []  # a new fault may need an old step
         said: list[str] = []
@@ -323,7 +322,7 @@ class OperatedPipeline:
             good = good + 1 if found["severity"] == "ok" else 0
             if said[-2:-1] != said[-1:]:
                 since = time.monotonic()
-            elif found["verdict"] == VerdictKey.CONNECTOR_FLAPPING:  # about the restarts of the repair
+            elif found["verdict"] == "connector_flapping":  # about the restarts of the repair
                 self.forget()
             elif not good and commands not in self._pasted and time.monotonic() - since > STEADY_SECONDS:
                 self.paste(commands)

@@ -19,7 +19,6 @@ from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import topics
 from outbox_pipeline.watch.thresholds import MIB
-from outbox_pipeline.watch.verdict import VerdictKey as Key
 from support import group_offsets
 from support.fault_causes import (
     consumer_group,
@@ -60,7 +59,7 @@ Play = Callable[[OperatedPipeline, Follow], None]
 class StepCase:
     """One way to a verdict and out of it."""
 
-    verdict: Key
+    verdict: str
     modes: tuple[Mode, ...]
     play: Play
     always: Mode | None  # the mode of every test run; the others run with OUTBOX_LONG=1
@@ -72,7 +71,7 @@ CASES: list[StepCase] = []
 
 
 def case(
-    verdict: Key, modes: tuple[Mode, ...], always: Mode | None = None, *, person: str = "", last: bool = False
+    verdict: str, modes: tuple[Mode, ...], always: Mode | None = None, *, person: str = "", last: bool = False
 ) -> Callable[[Play], Play]:
     def register(play: Play) -> Play:
         CASES.append(StepCase(verdict, modes, play, always, person, last))
@@ -84,7 +83,7 @@ def case(
 # -- slot and offset
 
 
-@case(Key.SLOT_LOST, CAPTURED, Mode.SHARDS)
+@case("slot_lost", CAPTURED, Mode.SHARDS)
 def a_checkpoint_after_the_cap(p: OperatedPipeline, follow: Follow) -> None:
     pass_the_cap(p)
     p.sql("CHECKPOINT")
@@ -92,23 +91,23 @@ def a_checkpoint_after_the_cap(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case(Key.RESCUE_WINDOW, CAPTURED)
+@case("rescue_window", CAPTURED)
 def no_checkpoint_yet_after_the_cap(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("CHECKPOINT")
     pass_the_cap(p)
     follow()
     p.sql("CHECKPOINT")
-    assert p.status()["verdict"] != Key.SLOT_LOST
+    assert p.status()["verdict"] != "slot_lost"
 
 
-@case(Key.SLOT_MISSING, CAPTURED, Mode.ADOPTED)
+@case("slot_missing", CAPTURED, Mode.ADOPTED)
 def slot_dropped(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     p.sql("SELECT pg_drop_replication_slot('{slot}')")
     follow()
 
 
-@case(Key.SLOT_MISSING, (Mode.CONNECTOR,))
+@case("slot_missing", (Mode.CONNECTOR,))
 def slot_dropped_and_connector_deleted(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     delete_connector(p)
@@ -117,7 +116,7 @@ def slot_dropped_and_connector_deleted(p: OperatedPipeline, follow: Follow) -> N
     follow()
 
 
-@case(Key.SLOT_FOREIGN, CAPTURED, person="learns that nobody needs the slot, and drops it")
+@case("slot_foreign", CAPTURED, person="learns that nobody needs the slot, and drops it")
 def slot_of_another_plugin(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     p.sql("SELECT pg_drop_replication_slot('{slot}')")
@@ -126,7 +125,7 @@ def slot_of_another_plugin(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("SELECT pg_drop_replication_slot('{slot}')")
 
 
-@case(Key.OFFSET_BEHIND_SLOT, CAPTURED)
+@case("offset_behind_slot", CAPTURED)
 def slot_created_again(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     p.sql("SELECT pg_drop_replication_slot('{slot}')")
@@ -134,24 +133,24 @@ def slot_created_again(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case(Key.OFFSET_AHEAD_OF_SLOT, CAPTURED)
+@case("offset_ahead_of_slot", CAPTURED)
 def offset_beyond_the_wal(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     p.client.set_offset(p.connector, wal_end(p) + 1024 * MIB)
     follow()
 
 
-@case(Key.HISTORY_DIVERGED, CAPTURED)
+@case("history_diverged", CAPTURED)
 def wal_passes_such_an_offset(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     p.client.set_offset(p.connector, offset := wal_end(p) + 8 * MIB)
-    p.await_verdict(Key.OFFSET_AHEAD_OF_SLOT)
+    p.await_verdict("offset_ahead_of_slot")
     while wal_end(p) <= offset:
         next_segment(p)
     follow()
 
 
-@case(Key.OFFSET_UNREADABLE, CAPTURED)
+@case("offset_unreadable", CAPTURED)
 def text_as_offset(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     body = {"offsets": [{"partition": {"server": p.shard.topic_prefix}, "offset": {"lsn": "nonsense"}}]}
@@ -163,28 +162,28 @@ def text_as_offset(p: OperatedPipeline, follow: Follow) -> None:
 # -- table and publication
 
 
-@case(Key.PUBLICATION_MISSING, CAPTURED)
+@case("publication_missing", CAPTURED)
 def publication_dropped(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("DROP PUBLICATION {publication}")
     p.write()
     follow()
 
 
-@case(Key.TABLE_NOT_PUBLISHED, CAPTURED, Mode.SHARDS)
+@case("table_not_published", CAPTURED, Mode.SHARDS)
 def table_left_out(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("ALTER PUBLICATION {publication} DROP TABLE {table}")
     p.write()
     follow()
 
 
-@case(Key.TABLE_NOT_PUBLISHED, (Mode.CONNECTOR,))
+@case("table_not_published", (Mode.CONNECTOR,))
 def table_made_unlogged(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("ALTER PUBLICATION {publication} DROP TABLE {table}; ALTER TABLE {table} SET UNLOGGED")
     p.write()
     follow()
 
 
-@case(Key.TABLE_MISSING, ALL, Mode.CONNECTOR, person="finds the table in the list, and renames it back")
+@case("table_missing", ALL, Mode.CONNECTOR, person="finds the table in the list, and renames it back")
 def table_renamed(p: OperatedPipeline, follow: Follow) -> None:
     name = p.table
     p.sql("ALTER TABLE {table} RENAME TO outbox_v2")
@@ -192,7 +191,7 @@ def table_renamed(p: OperatedPipeline, follow: Follow) -> None:
     p.write()
     assert "outbox_v2" in follow()
     assert p.run(*(("relay", "--init") if p.mode is Mode.RELAY else ("apply",)), exits=None).code
-    assert p.status()["verdict"] == Key.TABLE_MISSING, "no empty table has silenced the alarm"
+    assert p.status()["verdict"] == "table_missing", "no empty table has silenced the alarm"
     p.sql(f"ALTER TABLE outbox_v2 RENAME TO {name}")
     p.table = name
 
@@ -200,61 +199,61 @@ def table_renamed(p: OperatedPipeline, follow: Follow) -> None:
 # -- the connector
 
 
-@case(Key.CONNECTOR_STOPPED, CAPTURED, Mode.SHARDS)
+@case("connector_stopped", CAPTURED, Mode.SHARDS)
 def stopped(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     follow()
 
 
-@case(Key.CONNECTOR_PAUSED, CAPTURED, Mode.ADOPTED)
+@case("connector_paused", CAPTURED, Mode.ADOPTED)
 def paused(p: OperatedPipeline, follow: Follow) -> None:
     p.client.pause(p.connector)
     follow()
 
 
-@case(Key.CONNECTOR_DOWN, CAPTURED, Mode.CONNECTOR)
+@case("connector_down", CAPTURED, Mode.CONNECTOR)
 def deleted(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     delete_connector(p)
     follow()
 
 
-@case(Key.SLOT_TAKEN, CAPTURED, Mode.CONNECTOR)
+@case("slot_taken", CAPTURED, Mode.CONNECTOR)
 def another_client_reads(p: OperatedPipeline, follow: Follow) -> None:
     read_slot(p, p.stack.environ["PGUSER"], "pg_recvlogical")
     follow()
 
 
-@case(Key.TASK_FAILED, CAPTURED)  # every cause, without shards: tests/scenarios/test_task_failures.py
+@case("task_failed", CAPTURED)  # every cause, without shards: tests/scenarios/test_task_failures.py
 def wrong_converter(p: OperatedPipeline, follow: Follow) -> None:
     reconfigure(p, {"value.converter": "org.apache.kafka.connect.converters.ByteArrayConverter"})
     follow()
 
 
-@case(Key.MESSAGE_TOO_LARGE, CAPTURED)
+@case("message_too_large", CAPTURED)
 def topic_limit_lowered(p: OperatedPipeline, follow: Follow) -> None:
     limit_topic(p, 10_000)
     write_large(p)
     follow()
 
 
-@case(Key.MESSAGE_TOO_LARGE, (Mode.CONNECTOR,), person="first adds the named type to kafka.aggregates")
+@case("message_too_large", (Mode.CONNECTOR,), person="first adds the named type to kafka.aggregates")
 def small_limit_of_an_unlisted_topic(p: OperatedPipeline, follow: Follow) -> None:
     kafka, name = p.definition.kafka, f"{p.name}.event.invoice"
     topics.create(kafka, [replace(kafka.defaults, name=name, config={"max.message.bytes": "10000"})])
     write_large(p, "invoice")
-    assert name in p.await_verdict(Key.MESSAGE_TOO_LARGE)["next_step"]["advice"]
+    assert name in p.await_verdict("message_too_large")["next_step"]["advice"]
     p.edit(kafka={"aggregates": {"order": {}, "invoice": {}}})
     follow()
 
 
-@case(Key.CONFIGURATION_DRIFT, CAPTURED)
+@case("configuration_drift", CAPTURED)
 def errors_tolerated(p: OperatedPipeline, follow: Follow) -> None:
     reconfigure(p, {"errors.tolerance": "all"})
     follow()
 
 
-@case(Key.EVENTS_MISSING, CAPTURED, Mode.SHARDS)
+@case("events_missing", CAPTURED, Mode.SHARDS)
 def inserts_left_out_between_two_looks(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("ALTER PUBLICATION {publication} SET (publish = 'truncate')")
     p.write()
@@ -262,7 +261,7 @@ def inserts_left_out_between_two_looks(p: OperatedPipeline, follow: Follow) -> N
     follow()
 
 
-@case(Key.EVENTS_MISSING, RELAYED, Mode.RELAY)
+@case("events_missing", RELAYED, Mode.RELAY)
 def topic_recreated(p: OperatedPipeline, follow: Follow) -> None:
     admin = administrator(p.definition.kafka.client)
     admin.delete_topics([p.topic], operation_timeout=10)[p.topic].result()
@@ -270,25 +269,25 @@ def topic_recreated(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case(Key.EVENTS_MISSING, (Mode.CONNECTOR,), Mode.CONNECTOR)
+@case("events_missing", (Mode.CONNECTOR,), Mode.CONNECTOR)
 def route_changed_and_changed_back(p: OperatedPipeline, follow: Follow) -> None:
     elsewhere = f"{p.name}.elsewhere"
     topics.create(p.definition.kafka, [replace(p.definition.kafka.defaults, name=elsewhere)])
     reconfigure(p, {"transforms.outbox.route.topic.replacement": elsewhere})
     until(lambda: p.status()["reconciliation"]["missing"], "missing events")
-    repair, _ = p.await_verdict(Key.CONFIGURATION_DRIFT)["next_step"]["commands"]
+    repair, _ = p.await_verdict("configuration_drift")["next_step"]["commands"]
     p.paste([repair])
     follow()
 
 
-@case(Key.PROOF_STALE, ALL)
+@case("proof_stale", ALL)
 def proof_older_than_the_limit(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(proof_stale=0.0)  # any proof is too old
     follow()
     p.lower(proof_stale=300.0)
 
 
-@case(Key.SINK_NOT_ACKING, CAPTURED, Mode.CONNECTOR)
+@case("sink_not_acking", CAPTURED, Mode.CONNECTOR)
 def empty_topic_deleted(p: OperatedPipeline, follow: Follow) -> None:
     edit_for_now(p, kafka={"aggregates": {"refund": {}}})
     p.run("apply")
@@ -298,14 +297,14 @@ def empty_topic_deleted(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case(Key.EVENTS_MISSING, CAPTURED)
+@case("events_missing", CAPTURED)
 def topic_deleted(p: OperatedPipeline, follow: Follow) -> None:
     admin = administrator(p.definition.kafka.client)
     admin.delete_topics([p.topic], operation_timeout=10)[p.topic].result()
     follow()
 
 
-@case(Key.HEARTBEAT_MISSING, CAPTURED, Mode.CONNECTOR)
+@case("heartbeat_missing", CAPTURED, Mode.CONNECTOR)
 def quiet_outbox_without_ticker(p: OperatedPipeline, follow: Follow) -> None:
     p.kill("watch")
     p.writing.clear()
@@ -319,7 +318,7 @@ def quiet_outbox_without_ticker(p: OperatedPipeline, follow: Follow) -> None:
     until(lambda: p.sql(moved, end), "a tick")
 
 
-@case(Key.HEARTBEAT_MISSING, (Mode.CONNECTOR,))
+@case("heartbeat_missing", (Mode.CONNECTOR,))
 def heartbeat_table_left_out(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("ALTER PUBLICATION {publication} DROP TABLE {table}_heartbeat")
     p.writing.clear()
@@ -329,7 +328,7 @@ def heartbeat_table_left_out(p: OperatedPipeline, follow: Follow) -> None:
     assert p.status()["tick"]["allowed"]
 
 
-@case(Key.CONNECTOR_FROZEN, CAPTURED, person="gets no answer from Connect, and restarts the worker")
+@case("connector_frozen", CAPTURED, person="gets no answer from Connect, and restarts the worker")
 def worker_frozen(p: OperatedPipeline, follow: Follow) -> None:
     p.set(wal_sender_timeout="0")  # or the server soon ends the session
     p.lower(frozen=15.0)
@@ -337,7 +336,7 @@ def worker_frozen(p: OperatedPipeline, follow: Follow) -> None:
         follow()
 
 
-@case(Key.CONNECTOR_FLAPPING, CAPTURED, person="finds in the log who ends the sessions, and stops that")
+@case("connector_flapping", CAPTURED, person="finds in the log who ends the sessions, and stops that")
 def sessions_ended_again_and_again(p: OperatedPipeline, follow: Follow) -> None:
     def end_once_seen() -> None:
         if p.status()["slot"]["active"]:
@@ -346,7 +345,7 @@ def sessions_ended_again_and_again(p: OperatedPipeline, follow: Follow) -> None:
     follow(end_once_seen)
 
 
-@case(Key.DECODE_LOOP, CAPTURED, person="starts the connector, which now has the time that it needs")
+@case("decode_loop", CAPTURED, person="starts the connector, which now has the time that it needs")
 def decoding_interrupted(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     delete_connector(p)
@@ -361,7 +360,7 @@ def decoding_interrupted(p: OperatedPipeline, follow: Follow) -> None:
     p.run("connectors", "register")
 
 
-@case(Key.TIME_RUNNING_OUT, CAPTURED, person="finds the consumer that confirms nothing, and restarts it")
+@case("time_running_out", CAPTURED, person="finds the consumer that confirms nothing, and restarts it")
 def nothing_confirmed_under_a_small_cap(p: OperatedPipeline, follow: Follow) -> None:
     give_back = read_slot(p, p.shard.postgres.connector.user, "Debezium Streaming")
     follow(lambda: next_segment(p))
@@ -371,14 +370,14 @@ def nothing_confirmed_under_a_small_cap(p: OperatedPipeline, follow: Follow) -> 
 # -- the servers
 
 
-@case(Key.CONNECT_UNREACHABLE, CAPTURED, Mode.CONNECTOR, person="starts the worker")
+@case("connect_unreachable", CAPTURED, Mode.CONNECTOR, person="starts the worker")
 def worker_killed(p: OperatedPipeline, follow: Follow) -> None:
     p.stack.kill("connect")
     follow()
     p.stack.start("connect")
 
 
-@case(Key.KAFKA_UNREACHABLE, ALL, person="starts the broker")
+@case("kafka_unreachable", ALL, person="starts the broker")
 def broker_killed(p: OperatedPipeline, follow: Follow) -> None:
     if p.mode is not Mode.RELAY:
         stop_connector(p)  # or the verdict is sink_not_acking, for as long as it holds the slot
@@ -387,14 +386,14 @@ def broker_killed(p: OperatedPipeline, follow: Follow) -> None:
     p.stack.start("kafka")
 
 
-@case(Key.POSTGRES_UNREACHABLE, ALL, person="starts the server")
+@case("postgres_unreachable", ALL, person="starts the server")
 def postgres_stopped(p: OperatedPipeline, follow: Follow) -> None:
     p.stack.stop("postgres")
     follow()
     p.stack.start("postgres")
 
 
-@case(Key.FAILOVER_NOT_READY, CAPTURED, person="takes the standby out of synchronized_standby_slots")
+@case("failover_not_ready", CAPTURED, person="takes the standby out of synchronized_standby_slots")
 def standby_gone(p: OperatedPipeline, follow: Follow) -> None:
     if p.mode is Mode.ADOPTED:  # its slot was created without failover
         edit_for_now(p, postgres={"failover": True})
@@ -408,7 +407,7 @@ def standby_gone(p: OperatedPipeline, follow: Follow) -> None:
     p.set(synchronized_standby_slots="")
 
 
-@case(Key.PINNED_BY_TRANSACTION, CAPTURED, person="has the program end its transaction")
+@case("pinned_by_transaction", CAPTURED, person="has the program end its transaction")
 def transaction_left_open(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(pinned=1.0, pinned_bytes=4 * MIB, quiet_bytes=64 * MIB)
     conn = open_transaction(p)
@@ -416,7 +415,7 @@ def transaction_left_open(p: OperatedPipeline, follow: Follow) -> None:
     end_if_shown(p, conn, follow(lambda: let_slots_advance(p)))
 
 
-@case(Key.OUTBOX_NOT_VACUUMABLE, ALL, person="has the program end its transaction")
+@case("outbox_not_vacuumable", ALL, person="has the program end its transaction")
 def dead_rows_behind_a_transaction(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(dead_rows=1, dead_ratio=0.0, vacuum_holder=3.0)
     conn = open_transaction(p)
@@ -426,7 +425,7 @@ def dead_rows_behind_a_transaction(p: OperatedPipeline, follow: Follow) -> None:
     end_if_shown(p, conn, follow())
 
 
-@case(Key.CATALOG_XMIN_OLD, CAPTURED, person="has the program end its transaction")
+@case("catalog_xmin_old", CAPTURED, person="has the program end its transaction")
 def many_transactions_behind_an_open_one(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(catalog_xmin_warn=2000)
     conn = open_transaction(p)
@@ -434,7 +433,7 @@ def many_transactions_behind_an_open_one(p: OperatedPipeline, follow: Follow) ->
     end_if_shown(p, conn, follow())
 
 
-@case(Key.UNEXPLAINED_WAL, ALL)
+@case("unexplained_wal", ALL)
 def wal_kept_until_the_next_checkpoint(p: OperatedPipeline, follow: Follow) -> None:
     p.set(wal_keep_size="4GB", min_wal_size="32MB", max_wal_size="32MB")
     for _ in range(p.sql("SELECT count(*) FROM pg_ls_waldir()")[0][0] + 12):  # beyond the recycled segments
@@ -446,13 +445,13 @@ def wal_kept_until_the_next_checkpoint(p: OperatedPipeline, follow: Follow) -> N
     follow()
 
 
-@case(Key.WAL_UNBOUNDED, CAPTURED, Mode.ADOPTED)
+@case("wal_unbounded", CAPTURED, Mode.ADOPTED)
 def no_cap(p: OperatedPipeline, follow: Follow) -> None:
     p.set(max_slot_wal_keep_size="-1")
     follow()
 
 
-@case(Key.WAL_KEPT_BY_OTHER_SLOT, CAPTURED, person="asks the slot's owner, who drops it")
+@case("wal_kept_by_other_slot", CAPTURED, person="asks the slot's owner, who drops it")
 def forgotten_slot_on_a_small_disk(p: OperatedPipeline, follow: Follow) -> None:
     p.set(max_slot_wal_keep_size="-1")
     edit_for_now(p, watch={"disk": {"free_from": "300MB"}})
@@ -466,7 +465,7 @@ def forgotten_slot_on_a_small_disk(p: OperatedPipeline, follow: Follow) -> None:
     drop()
 
 
-@case(Key.SLOTS_NEARLY_FULL, ALL, Mode.RELAY, person="asks the owners of unused slots, who drop them")
+@case("slots_nearly_full", ALL, Mode.RELAY, person="asks the owners of unused slots, who drop them")
 def many_unused_slots(p: OperatedPipeline, follow: Follow) -> None:
     free = "SELECT current_setting('max_replication_slots')::int - count(*) FROM pg_replication_slots"
     drops = [other_slot(p, f"unused_{number}") for number in range(p.sql(free)[0][0] - 1)]
@@ -478,7 +477,7 @@ def many_unused_slots(p: OperatedPipeline, follow: Follow) -> None:
 # -- consumer groups
 
 
-@case(Key.RECORDS_EXPIRED, ALL, Mode.CONNECTOR, person="starts the consumer", last=True)
+@case("records_expired", ALL, Mode.CONNECTOR, person="starts the consumer", last=True)
 def retention_passes_a_stopped_group(p: OperatedPipeline, follow: Follow) -> None:
     edit_for_now(p, watch={"groups": [group := f"{p.name}-late"]})
     kafka = p.definition.kafka
@@ -491,7 +490,7 @@ def retention_passes_a_stopped_group(p: OperatedPipeline, follow: Follow) -> Non
     p.afterwards.enter_context(consumer_group(p, group, working))
 
 
-@case(Key.GROUP_STOPPED, ALL, person="starts the consumer")
+@case("group_stopped", ALL, person="starts the consumer")
 def consumer_not_started(p: OperatedPipeline, follow: Follow) -> None:
     edit_for_now(p, watch={"groups": [group := f"{p.name}-stopped"]})
     follow()
@@ -499,7 +498,7 @@ def consumer_not_started(p: OperatedPipeline, follow: Follow) -> None:
     p.afterwards.enter_context(consumer_group(p, group, working))
 
 
-@case(Key.GROUP_LAGGING, ALL, person="looks at the record, and corrects the handler")
+@case("group_lagging", ALL, person="looks at the record, and corrects the handler")
 def handler_blocks(p: OperatedPipeline, follow: Follow) -> None:
     edit_for_now(p, watch={"groups": [group := f"{p.name}-stuck"]})
     p.lower(group_stuck=5.0)
@@ -512,13 +511,13 @@ def handler_blocks(p: OperatedPipeline, follow: Follow) -> None:
 # -- the relay
 
 
-@case(Key.RELAY_NOT_RUNNING, RELAYED, Mode.RELAY)
+@case("relay_not_running", RELAYED, Mode.RELAY)
 def relay_killed(p: OperatedPipeline, follow: Follow) -> None:
     p.kill("relay")
     follow()
 
 
-@case(Key.RELAY_STRIPE_UNOWNED, RELAYED, Mode.RELAY, person="stops the old worker")
+@case("relay_stripe_unowned", RELAYED, Mode.RELAY, person="stops the old worker")
 def worker_takes_no_stripe(p: OperatedPipeline, follow: Follow) -> None:
     p.kill("relay")
     p.lower(relay_unowned=2.0)
@@ -528,7 +527,7 @@ def worker_takes_no_stripe(p: OperatedPipeline, follow: Follow) -> None:
         follow()
 
 
-@case(Key.RELAY_BEHIND, RELAYED, person="finds in the relay's log what Kafka refuses, and allows it")
+@case("relay_behind", RELAYED, person="finds in the relay's log what Kafka refuses, and allows it")
 def kafka_takes_nothing(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(relay_behind=5.0)
     acl = f"--bootstrap-server {p.stack.kafka} --topic {p.topic}"
@@ -539,17 +538,17 @@ def kafka_takes_nothing(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(relay_behind=60.0)
 
 
-@case(Key.RELAY_DEAD_LETTERS, CAPTURED, person="discards the event")
+@case("relay_dead_letters", CAPTURED, person="discards the event")
 def topic_name_collides(p: OperatedPipeline, follow: Follow) -> None:
     topics.create(p.definition.kafka, [replace(p.definition.kafka.defaults, name=f"{p.topic}_line")])
     p.sql("ALTER TABLE {table} DROP CONSTRAINT IF EXISTS dotted_type_is_in_kafka_aggregates")
     undeliverable = p.write(aggregate_type="order.line")
-    p.paste(p.await_verdict(Key.TASK_FAILED)["next_step"]["commands"])
+    p.paste(p.await_verdict("task_failed")["next_step"]["commands"])
     assert undeliverable[0] in follow()
     p.run("dead-letters", "outbox", "discard", "--all", "--yes")
 
 
-@case(Key.RELAY_DEAD_LETTERS, RELAYED, Mode.RELAY, person="raises the topic's limit, and requeues the events")
+@case("relay_dead_letters", RELAYED, Mode.RELAY, person="raises the topic's limit, and requeues the events")
 def rows_above_the_topics_limit(p: OperatedPipeline, follow: Follow) -> None:
     limit_topic(p, 10_000)
     write_large(p)
@@ -562,7 +561,7 @@ def rows_above_the_topics_limit(p: OperatedPipeline, follow: Follow) -> None:
 # -- another publisher, another number of shards
 
 
-@case(Key.SHARDS_DIFFER, CAPTURED, Mode.SHARDS, person="writes the live number into the definition")
+@case("shards_differ", CAPTURED, Mode.SHARDS, person="writes the live number into the definition")
 def definition_changed_alone(p: OperatedPipeline, follow: Follow) -> None:
     live = p.definition.postgres.shards
     p.edit(postgres={"shards": live + 1})
@@ -570,7 +569,7 @@ def definition_changed_alone(p: OperatedPipeline, follow: Follow) -> None:
     p.edit(postgres={"shards": live})
 
 
-@case(Key.RESHARD_UNFINISHED, CAPTURED, person="writes the new number into the definition", last=True)
+@case("reshard_unfinished", CAPTURED, person="writes the new number into the definition", last=True)
 def reshard_killed(p: OperatedPipeline, follow: Follow) -> None:
     count = p.definition.postgres.shards + 1
     killed_at(p, "reshard", str(count), "cut over")
@@ -578,14 +577,14 @@ def reshard_killed(p: OperatedPipeline, follow: Follow) -> None:
     p.edit(postgres={"shards": count})
 
 
-@case(Key.SWITCH_UNFINISHED, ALL, last=True)
+@case("switch_unfinished", ALL, last=True)
 def switch_killed(p: OperatedPipeline, follow: Follow) -> None:
     p.run("relay", "--init", "--archive")
     killed_at(p, "switch", *(("cdc", "fence set") if p.mode is Mode.RELAY else ("relay", "slot dropped")))
     follow()
 
 
-@case(Key.TWO_PUBLISHERS, ALL, Mode.CONNECTOR, last=True)
+@case("two_publishers", ALL, Mode.CONNECTOR, last=True)
 def slot_created_beside_the_relay(p: OperatedPipeline, follow: Follow) -> None:
     if p.mode is Mode.RELAY:
         p.sql("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")

@@ -188,7 +188,7 @@ def _rows(answer: Assessment) -> dict[str, Any]:
 
 def _print(answer: Assessment, evidence: bool) -> None:
     verdict = answer.verdict
-    key = f"{verdict.severity.value}: {verdict.key.value}"
+    key = f"{verdict.severity.value}: {verdict.key}"
     first, *rest = wrapped(f"{key}: {excerpt(verdict.cause)}", output.width(), "  ")
     output.labelled(first[: len(key)], first[len(key) :], colour=COLOURS[verdict.severity], bold=True)
     for line in rest:
@@ -253,9 +253,7 @@ def _nagios(answer: Assessment) -> int:
         f"'{name}'={value:.0f}{tail}" for name, value, tail in numbers if value is not None
     )
     cause = verdict.cause.replace("|", "/")
-    output.line(
-        f"OUTBOX {word} - {verdict.key.value}: {cause}" + (f" | {performance}" if performance else "")
-    )
+    output.line(f"OUTBOX {word} - {verdict.key}: {cause}" + (f" | {performance}" if performance else ""))
     return code
 
 

@@ -27,11 +27,10 @@ from outbox_pipeline.servers.positions import (
     PositionCode,
 )
 from outbox_pipeline.servers.slots import LiveSlot
-from outbox_pipeline.watch.assessment.assess import RULES
 from outbox_pipeline.watch.estimates.facts import facts_of
+from outbox_pipeline.watch.rules import Setup, declared, rules_in
 from outbox_pipeline.watch.sources.sample import Sample, Slot
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.watch_samples import (
     HEALTHY,
     MIB,
@@ -177,9 +176,9 @@ def watched(slot: str, offset: str, mode: str) -> Finding | None:
         sample = replace(sample, gaps=(Gap("history_diverged", "", position=at[0] if at else None),))
     present = later(sample, 3)
     facts = facts_of(history_of([sample, present]), present, Thresholds())
-    found = [finding for rule in RULES if (finding := rule(facts)) is not None]
+    found = [finding for _, rule in rules_in(Setup.OUTBOX) if (finding := rule(facts)) is not None]
     found.sort(key=lambda finding: -list(Severity).index(finding.severity))
-    keys = {code.value for code in PositionCode} & {key.value for key in VerdictKey}
+    keys = {code.value for code in PositionCode} & set(declared())
     return next((finding for finding in found if finding.code in keys), None)
 
 

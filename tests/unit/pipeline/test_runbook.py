@@ -9,7 +9,7 @@ import pytest
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import cli
 from outbox_pipeline.interruption import Interruption
-from outbox_pipeline.watch.verdict import VerdictKey
+from outbox_pipeline.watch.rules import declared
 
 
 def runbook(*arguments: str) -> int:
@@ -31,7 +31,7 @@ def test_both_lists_have_every_verdict(capsys: pytest.CaptureFixture[str]) -> No
     names = [line.split()[0] for line in capsys.readouterr().out.splitlines()]
     runbook("--json")
     assert [entry["name"] for entry in json.loads(capsys.readouterr().out)["runbooks"]] == names
-    assert set(names) > set(VerdictKey)
+    assert set(names) > set(declared())
 
 
 @pytest.mark.parametrize(

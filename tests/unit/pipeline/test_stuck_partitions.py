@@ -10,7 +10,7 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.servers.unread_records import Unread
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import Verdict
 from support.watch_samples import HEALTHY, later, verdict, with_connect
 
 TOPIC = "shop.event.order"
@@ -33,9 +33,9 @@ def with_group(seconds: float, committed: tuple[int, int], ends: tuple[int, int]
 
 
 def lagging(answer: Verdict) -> list[str]:
-    told = [(answer.key.value, answer.cause, str(answer.next_step))]
+    told = [(answer.key, answer.cause, str(answer.next_step))]
     told += [(one.code, one.cause, str(one.next_step)) for one in answer.findings]
-    return [f"{cause} | {step}" for code, cause, step in told if code == VerdictKey.GROUP_LAGGING]
+    return [f"{cause} | {step}" for code, cause, step in told if code == "group_lagging"]
 
 
 def test_a_record_that_is_not_passed_is_named_within_a_minute() -> None:
@@ -104,7 +104,7 @@ def test_a_topic_that_was_there_a_moment_ago_is_missed_at_once() -> None:
     kafka = KafkaSample(ends={}, starts={}, groups=(), missing_topics=(TOPIC,))
     gone = replace(later(there, 2), kafka=kafka)
     answer = verdict(there, gone)
-    assert answer.key is VerdictKey.SINK_NOT_ACKING
+    assert answer.key == "sink_not_acking"
     assert f"topic {TOPIC} does not exist" in answer.cause
     assert str(answer.next_step).startswith("outboxctl apply && outboxctl recover")
 
@@ -116,7 +116,7 @@ def test_a_topic_that_connect_creates_with_its_first_event_is_not_missed() -> No
         HEALTHY, config={"plugin.name": "pgoutput", "topic.creation.default.partitions": "3"}
     )
     steps = [replace(later(creating, seconds), names=names, kafka=kafka) for seconds in (0, 2)]
-    assert verdict(*steps).key is VerdictKey.HEALTHY
+    assert verdict(*steps).key == "healthy"
 
 
 def test_the_age_of_a_lag_ignores_topics_that_the_group_does_not_read() -> None:

@@ -207,6 +207,6 @@ def test_status_breaks_its_headline_between_words(
 def test_a_stopped_connector_stays_the_verdict_and_explains_the_unused_slot() -> None:
     verdict = answer_after(stopped_for(600)).verdict
     [unused] = verdict.findings
-    assert (verdict.key.value, verdict.severity) == ("connector_stopped", Severity.CRITICAL)
+    assert (verdict.key, verdict.severity) == ("connector_stopped", Severity.CRITICAL)
     assert unused.cause.endswith(": connector shop is stopped")
     assert unused.next_step == verdict.next_step

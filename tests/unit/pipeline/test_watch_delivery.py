@@ -12,7 +12,6 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.reconciliation import Outcome, Unconfirmed
 from outbox_pipeline.watch.output import document, stages
 from outbox_pipeline.watch.sources.sample import Sample
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.watch_samples import (
     HEALTHY,
     KAFKA,
@@ -41,7 +40,7 @@ SNAPSHOT = Drift("snapshot.mode", "initial", "no_data", False, "the whole table 
 
 def test_a_changed_include_list_is_critical_and_the_way_back_is_named() -> None:
     answer = verdict(replace(HEALTHY, drift=(INCLUDE_LIST, SNAPSHOT), drift_guarded=True))
-    assert answer.key is VerdictKey.CONFIGURATION_DRIFT
+    assert answer.key == "configuration_drift"
     assert answer.severity is Severity.CRITICAL
     assert r"table.include.list is public\.other, but should be public\.outbox" in answer.cause
     assert answer.next_step.command_line == "outboxctl connectors register shop --force && outboxctl recover"
@@ -49,25 +48,25 @@ def test_a_changed_include_list_is_critical_and_the_way_back_is_named() -> None:
 
 def test_a_protection_that_is_gone_is_a_warning() -> None:
     answer = verdict(replace(HEALTHY, drift=(SNAPSHOT,)))
-    assert (answer.key, answer.severity) == (VerdictKey.CONFIGURATION_DRIFT, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("configuration_drift", Severity.WARNING)
     assert answer.next_step.command_line == "outboxctl apply"
 
 
 @pytest.mark.parametrize("sample", [MISSING, relayed(MISSING), replace(MISSING, kafka=KAFKA_GONE)])
 def test_missing_events_are_critical_with_number_topic_and_ids(sample: Sample) -> None:
     answer = verdict(sample)
-    assert (answer.key, answer.severity) == (VerdictKey.EVENTS_MISSING, Severity.CRITICAL)
+    assert (answer.key, answer.severity) == ("events_missing", Severity.CRITICAL)
     assert answer.cause == f"300 events are missing from {TOPIC}, noticed 30 s ago; id a, b, c, ..."
     assert answer.next_step.command_line == "outboxctl recover"
 
 
 def test_missing_events_stay_critical_when_rows_can_no_longer_be_compared() -> None:
-    assert verdict(with_standing(MISSING, unavailable="switched off")).key is VerdictKey.EVENTS_MISSING
+    assert verdict(with_standing(MISSING, unavailable="switched off")).key == "events_missing"
 
 
 def test_what_still_loses_events_is_repaired_first() -> None:
     changed = verdict(replace(MISSING, drift=(INCLUDE_LIST,)))
-    assert (changed.key, outranked(changed)) == (VerdictKey.CONFIGURATION_DRIFT, {"events_missing"})
+    assert (changed.key, outranked(changed)) == ("configuration_drift", {"events_missing"})
     no_topic = verdict(replace(MISSING, kafka=replace(KAFKA, missing_topics=(TOPIC,))))
     for step in (changed.findings[0].next_step, no_topic.next_step):
         assert step.command_line == "outboxctl apply && outboxctl recover"
@@ -85,7 +84,7 @@ def test_what_still_loses_events_is_repaired_first() -> None:
 )
 def test_healthy_says_what_is_known(sample: Sample, changes: dict[str, Any], words: str) -> None:
     answer = verdict(with_standing(sample, proven_at=NOW - 4, **changes))
-    assert answer.key is VerdictKey.HEALTHY
+    assert answer.key == "healthy"
     assert answer.cause.startswith(words)
 
 
@@ -115,7 +114,7 @@ def test_without_a_proof_neither_healthy_nor_idle(
 ) -> None:
     doubted = with_standing(sample, **changes)
     for answer in (verdict(doubted), verdict(sample, later(doubted, 600))):
-        assert (answer.key, answer.severity) == (VerdictKey.UNPROVEN, Severity.OK)
+        assert (answer.key, answer.severity) == ("unproven", Severity.OK)
         assert words in answer.cause
 
 
@@ -126,12 +125,12 @@ def test_a_stale_proof_is_a_warning(sample: Sample) -> None:
         verdict(with_standing(sample, proven_at=NOW - 301)),
         verdict(first_pass, later(first_pass, 301)),
     ):
-        assert (answer.key, answer.severity) == (VerdictKey.PROOF_STALE, Severity.WARNING)
+        assert (answer.key, answer.severity) == ("proof_stale", Severity.WARNING)
 
 
 def test_a_fault_that_stops_delivery_explains_a_stale_proof() -> None:
     answer = verdict(down(with_standing(HEALTHY, proven_at=NOW - 301)))
-    assert (answer.key, answer.findings) == (VerdictKey.CONNECTOR_DOWN, ())
+    assert (answer.key, answer.findings) == ("connector_down", ())
 
 
 @pytest.mark.parametrize(
@@ -151,4 +150,4 @@ def test_the_oldest_event_in_flight(sample: Sample, seconds: float | None, words
 
 
 def test_one_look_without_kafka_keeps_the_proof() -> None:
-    assert verdict(HEALTHY, replace(later(HEALTHY, 5), kafka=KAFKA_GONE)).key is VerdictKey.HEALTHY
+    assert verdict(HEALTHY, replace(later(HEALTHY, 5), kafka=KAFKA_GONE)).key == "healthy"

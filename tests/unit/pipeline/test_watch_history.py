@@ -136,7 +136,7 @@ def test_a_gap_in_which_postgres_was_not_seen_does_not_cut() -> None:
 
 def test_a_clock_set_back_is_survived() -> None:
     answer = verdict(later(HEALTHY, 100), HEALTHY)
-    assert answer.key.value == "healthy"
+    assert answer.key == "healthy"
 
 
 def test_rates_need_two_points_and_use_the_last_half_minute() -> None:

@@ -23,9 +23,10 @@ from outbox_pipeline.watch.assessment.long_running import WatchCounts
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import alerting, stages
 from outbox_pipeline.watch.output.metrics import exposition
+from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import End, SecondsLeft, Unseen, VerdictKey
+from outbox_pipeline.watch.verdict import End, SecondsLeft, Unseen
 from support.watch_samples import (
     HEALTHY,
     MIB,
@@ -96,7 +97,7 @@ def flowing() -> Assessment:
 def test_one_verdict_at_a_time() -> None:
     found = series(seen())
     verdicts = {name: value for name, value in found.items() if name.startswith("outbox_verdict{")}
-    assert len(verdicts) == len(VerdictKey)
+    assert len(verdicts) == len(declared())
     assert sum(verdicts.values()) == 1
     assert found['outbox_verdict{key="catching_up",pipeline="shop"}'] == 1
 
@@ -179,10 +180,13 @@ def test_every_rule_has_a_test_that_fires_keeps_quiet_and_vanishes_and_a_runbook
 
 
 def test_every_key_has_an_alert_or_is_fine() -> None:
-    watched = {word for expr in rules(alerting.OWN).values() for word in re.findall(r"[a-z_]+", expr)}
-    silent = {VerdictKey.HEALTHY, VerdictKey.IDLE, VerdictKey.UNPROVEN, VerdictKey.CATCHING_UP}
-    silent.add(VerdictKey.SNAPSHOT_RUNNING)
-    assert {key.value for key in VerdictKey} - watched == {key.value for key in silent}
+    watched = set()
+    for alert, expr in rules(alerting.OWN).items():
+        for operator, pattern in re.findall(r'key(=~|=|!~)"(.*?)"', expr):
+            keys = [key for key in declared() if (key in pattern.split("|")) != (operator == "!~")]
+            assert keys == alerting.verdicts_of(alert)
+            watched |= set(keys)
+    assert set(declared()) - watched == {"healthy", "idle", "unproven", "catching_up", "snapshot_running"}
 
 
 @needs_promtool

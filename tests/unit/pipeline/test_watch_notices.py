@@ -14,7 +14,7 @@ import pytest
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.watch.output import notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState, decide
-from outbox_pipeline.watch.verdict import End, SecondsLeft, Unseen, Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import End, SecondsLeft, Unseen, Verdict
 from support.watch_samples import HEALTHY, verdict, with_connect, with_postgres, with_slot
 
 FINE = verdict(HEALTHY)
@@ -30,7 +30,7 @@ def told(*steps: tuple[float, Verdict], repeat: float = 3600.0) -> list[tuple[fl
     for at, now in steps:
         telling, notice = decide(telling, at, now, repeat_seconds=repeat)
         if notice is not None:
-            said.append((at, notice.now.key.value, notice.repeated))
+            said.append((at, notice.now.key, notice.repeated))
     return said
 
 
@@ -90,12 +90,12 @@ def test_another_critical_verdict_does_not_wait_where_little_time_is_left() -> N
 
 
 def test_kinds_of_fine_do_not_alternate() -> None:
-    idle = replace(FINE, key=VerdictKey.IDLE)
+    idle = replace(FINE, key="idle")
     assert told(*((20.0 * n, idle if n % 2 else FINE) for n in range(20))) == []
 
 
 def test_the_text_has_cause_and_next_step() -> None:
-    text = notify.text(Notice(STOPPED, VerdictKey.HEALTHY, False), "shop")
+    text = notify.text(Notice(STOPPED, "healthy", False), "shop")
     assert text.startswith("[warning] pipeline shop: connector_stopped: ")
     assert "outboxctl connectors resume" in text
 
@@ -103,7 +103,7 @@ def test_the_text_has_cause_and_next_step() -> None:
 def test_a_command_gets_the_document(tmp_path: Path) -> None:
     file = tmp_path / "got.json"
     notify.run_command(
-        f"cat > {file}", notify.document(Notice(LOST, VerdictKey.HEALTHY, False), {"verdict": "slot_lost"})
+        f"cat > {file}", notify.document(Notice(LOST, "healthy", False), {"verdict": "slot_lost"})
     )
     assert json.loads(file.read_text()) == {"event": "change", "before": "healthy", "verdict": "slot_lost"}
 

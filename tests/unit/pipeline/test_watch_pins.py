@@ -13,7 +13,7 @@ from outbox_pipeline.watch.estimates.pins import standing_limit, usual_step
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.sample import Holder, Sample, Slot
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import End, SecondsLeft, Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import End, SecondsLeft, Verdict
 from support.watch_samples import (
     HEALTHY,
     MIB,
@@ -53,7 +53,7 @@ def looks(rate: float, cap: int, holder: Holder | None, *, confirms: bool = True
         second += STEP
 
 
-def alarm(samples: Iterator[Sample], keys: set[VerdictKey]) -> tuple[float, Verdict, float]:
+def alarm(samples: Iterator[Sample], keys: set[str]) -> tuple[float, Verdict, float]:
     """Look on until a critical verdict: when, which, and how much time had been left at the pin."""
     history, at_pin = History(), 0.0
     for sample in samples:
@@ -76,13 +76,13 @@ def alarm(samples: Iterator[Sample], keys: set[VerdictKey]) -> tuple[float, Verd
     ("rate", "cap"), [(2.0, 300 * MIB), (2.0, 1024 * MIB), (2.0, 64 * MIB), (20.0, 900 * MIB)]
 )
 def test_a_young_pin_is_named_with_half_of_the_time_left(rate: float, cap: int, holder: Holder) -> None:
-    second, answer, safe = alarm(looks(rate, cap, holder), {VerdictKey.PINNED_BY_TRANSACTION})
+    second, answer, safe = alarm(looks(rate, cap, holder), {"pinned_by_transaction"})
     print(f"named after {second:.0f} of {safe / rate / MIB:.0f} s: {answer.cause}")
     assert second <= safe / rate / MIB / 2
     assert str(holder.gid or holder.pid) in answer.cause
     assert str(holder.gid or holder.pid) in str(answer.next_step)
     assert answer.seconds_left is not None
-    assert VerdictKey.TIME_RUNNING_OUT not in outranked(answer)
+    assert "time_running_out" not in outranked(answer)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_a_young_pin_is_named_with_half_of_the_time_left(rate: float, cap: int, 
 )
 def test_time_that_runs_out_is_critical_whatever_is_seen(confirms: bool, words: str, step: str) -> None:
     samples = looks(2.0, 300 * MIB, None, confirms=confirms)
-    second, answer, safe = alarm(samples, {VerdictKey.TIME_RUNNING_OUT})
+    second, answer, safe = alarm(samples, {"time_running_out"})
     assert second <= safe / 2 / MIB / 2
     assert words in answer.cause
     assert str(answer.next_step).startswith(step)
@@ -165,7 +165,7 @@ def filling(slot: Slot = OTHER, free: int = 2000 * MIB) -> Verdict:
 
 def test_a_foreign_slot_that_fills_the_disk_is_ours_to_report() -> None:
     answer = filling()
-    assert (answer.key, answer.severity) == (VerdictKey.WAL_KEPT_BY_OTHER_SLOT, Severity.CRITICAL)
+    assert (answer.key, answer.severity) == ("wal_kept_by_other_slot", Severity.CRITICAL)
     assert "slot reports" in answer.cause
     assert "slot_name = " in str(answer.next_step)
     assert "drop_replication_slot" not in str(answer.next_step)

@@ -26,10 +26,10 @@ from outbox_pipeline.watch.output import document, headlines, page, stages, view
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.points import Point, point_of
-from outbox_pipeline.watch.rules import formatting
+from outbox_pipeline.watch.rules import declared, formatting
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import Unseen, VerdictKey
+from outbox_pipeline.watch.verdict import Unseen
 from support.watch_samples import (
     CONNECT_GONE,
     HEALTHY,
@@ -189,7 +189,7 @@ def test_the_page_fetches_nothing_from_elsewhere(answer: Assessment) -> None:
     checker.feed(text)
     assert all(not link.startswith(("http", "/")) for link in checker.fetched)
     assert "svg" in checker.tags
-    assert text.index(answer.verdict.key.value) < text.index("<svg")
+    assert text.index(answer.verdict.key) < text.index("<svg")
 
 
 def test_names_cannot_break_the_page() -> None:
@@ -201,9 +201,10 @@ def test_names_cannot_break_the_page() -> None:
 
 
 def test_every_verdict_has_its_sentence_and_its_place_in_the_picture() -> None:
-    assert set(headlines.HEADLINES) == set(VerdictKey)
-    placed = set(headlines.STAGE_KINDS)
-    assert placed == set(VerdictKey) - {VerdictKey.HEALTHY, VerdictKey.IDLE, VerdictKey.UNPROVEN}
+    assert all(kind.headline for kind in declared().values())
+    assert {key for key, kind in declared().items() if not kind.stage} == {"healthy", "idle", "unproven"}
+    stages = {"", "table", "slot", "relay", "exchange", "connector", "topic", "group", "webhooks"}
+    assert {kind.stage for kind in declared().values()} <= stages
 
 
 def fetch(url: str) -> tuple[int, str]:
@@ -315,7 +316,7 @@ def without_kafka(kafka: Unseen = KAFKA_GONE) -> list[Sample]:
 
 def test_the_effects_of_the_verdict_take_one_line_and_the_forecast_is_given_once() -> None:
     verdict = answer_of(*without_kafka()).verdict
-    assert verdict.key is VerdictKey.KAFKA_UNREACHABLE
+    assert verdict.key == "kafka_unreachable"
     assert headlines.remarks(verdict) == headlines.Remarks(
         "Kafka Connect cannot be reached. Nothing is reading the slot", (), ()
     )

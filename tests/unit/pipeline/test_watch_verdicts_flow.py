@@ -8,7 +8,6 @@ import pytest
 
 from outbox_connectors.findings import Severity
 from outbox_pipeline.watch.sources.sample import ConnectSample, Sample, TaskSample
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.watch_samples import (
     CONNECT_GONE,
     HEALTHY,
@@ -43,9 +42,9 @@ def test_a_task_that_fails_over_something_too_large_is_named(trace: str) -> None
     assert isinstance(HEALTHY.connect, ConnectSample)
     failed = replace(HEALTHY.connect, tasks=(TaskSample(0, "FAILED", trace),))
     answer = verdict(replace(HEALTHY, connect=failed))
-    assert (answer.key, answer.severity) == (VerdictKey.MESSAGE_TOO_LARGE, Severity.CRITICAL)
+    assert (answer.key, answer.severity) == ("message_too_large", Severity.CRITICAL)
     assert str(answer.next_step).startswith("outboxctl recover")
-    assert VerdictKey.TASK_FAILED in outranked(answer)
+    assert "task_failed" in outranked(answer)
 
 
 # --- frozen, looping, not acking ---------------------------------------------------------------
@@ -56,29 +55,29 @@ def test_a_silent_consumer_is_frozen_and_not_a_dead_sink() -> None:
         with_outbox(later(HEALTHY, s, wal=s * MIB, reply=False), inserted=5000 + s) for s in range(0, 45, 5)
     ]
     answer = verdict(*(with_connect(s, offset_lsn=WAL - 1000) for s in frozen))
-    assert (answer.key, answer.severity) == (VerdictKey.CONNECTOR_FROZEN, Severity.WARNING)
-    assert VerdictKey.SINK_NOT_ACKING not in outranked(answer)
+    assert (answer.key, answer.severity) == ("connector_frozen", Severity.WARNING)
+    assert "sink_not_acking" not in outranked(answer)
 
 
 def test_a_frozen_consumer_explains_that_connect_does_not_answer() -> None:
     answer = verdict(with_sender(replace(HEALTHY, connect=CONNECT_GONE), reply_at=NOW - 45))
-    assert answer.key is VerdictKey.CONNECTOR_FROZEN
-    assert VerdictKey.CONNECT_UNREACHABLE in outranked(answer)
+    assert answer.key == "connector_frozen"
+    assert "connect_unreachable" in outranked(answer)
 
 
 def test_a_client_whose_clock_is_wrong_is_not_frozen() -> None:
     # It answers every 5 s, but its clock is 50 s behind the server's.
     skewed = [with_sender(later(HEALTHY, s), reply_at=NOW - 50 + s) for s in range(0, 30, 5)]
-    assert verdict(*skewed).key is VerdictKey.HEALTHY
+    assert verdict(*skewed).key == "healthy"
     # An age that wal_sender_timeout would not have allowed can only be the clocks.
-    assert verdict(with_sender(HEALTHY, reply_at=NOW - 500)).key is VerdictKey.HEALTHY
-    assert verdict(with_sender(HEALTHY, reply_at=NOW + 500)).key is VerdictKey.HEALTHY
+    assert verdict(with_sender(HEALTHY, reply_at=NOW - 500)).key == "healthy"
+    assert verdict(with_sender(HEALTHY, reply_at=NOW + 500)).key == "healthy"
 
 
 def test_a_long_wal_sender_timeout_makes_silence_normal() -> None:
     slow = with_settings(HEALTHY, wal_sender_timeout=300.0)
-    assert verdict(with_sender(slow, reply_at=NOW - 100)).key is VerdictKey.HEALTHY
-    assert verdict(with_sender(slow, reply_at=NOW - 200)).key is VerdictKey.CONNECTOR_FROZEN
+    assert verdict(with_sender(slow, reply_at=NOW - 100)).key == "healthy"
+    assert verdict(with_sender(slow, reply_at=NOW - 200)).key == "connector_frozen"
 
 
 def test_spilling_again_and_again_is_a_decode_loop() -> None:
@@ -89,20 +88,20 @@ def test_spilling_again_and_again_is_a_decode_loop() -> None:
         for n in range(4)
     ]
     answer = verdict(*rounds)
-    assert answer.key is VerdictKey.DECODE_LOOP
+    assert answer.key == "decode_loop"
     assert "150 MB" in answer.cause
 
 
 def test_a_loop_outranks_the_gap_between_two_rounds() -> None:
     rounds = [with_slot(down(later(HEALTHY, 20 * n)), spill_bytes=n * 50 * MIB) for n in range(4)]
     answer = verdict(*rounds)
-    assert answer.key is VerdictKey.DECODE_LOOP
-    assert VerdictKey.CONNECTOR_DOWN in outranked(answer)
+    assert answer.key == "decode_loop"
+    assert "connector_down" in outranked(answer)
 
 
 def test_one_large_transaction_spills_in_one_session_and_is_no_loop() -> None:
     spills = [with_slot(later(HEALTHY, 20 * n), spill_bytes=n * 50 * MIB) for n in range(4)]
-    assert verdict(*spills).key is VerdictKey.HEALTHY
+    assert verdict(*spills).key == "healthy"
 
 
 def killed(every: int, times: int, lasts: int, until: int) -> list[Sample]:
@@ -121,24 +120,24 @@ def killed(every: int, times: int, lasts: int, until: int) -> list[Sample]:
 @pytest.mark.parametrize("last", [145, 150, 155, 160, 165, 170])
 def test_a_consumer_that_is_killed_again_and_again_is_one_verdict(last: int) -> None:
     answer = verdict(*killed(30, 100, 15, last))
-    assert (answer.key, answer.severity) == (VerdictKey.CONNECTOR_FLAPPING, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("connector_flapping", Severity.WARNING)
     assert "4 times" in answer.cause or "5 times" in answer.cause
 
 
 def test_sessions_of_an_earlier_incident_do_not_count() -> None:
-    assert verdict(*killed(30, 5, 15, 600)).key is VerdictKey.HEALTHY
-    assert verdict(*killed(30, 5, 15, 1500), down(later(HEALTHY, 1505, wal=1500 * 1000))).key is (
-        VerdictKey.CONNECTOR_DOWN
+    assert verdict(*killed(30, 5, 15, 600)).key == "healthy"
+    assert verdict(*killed(30, 5, 15, 1500), down(later(HEALTHY, 1505, wal=1500 * 1000))).key == (
+        "connector_down"
     )
 
 
 def test_one_restart_is_no_flapping() -> None:
-    assert verdict(*killed(60, 2, 30, 130)).key is VerdictKey.HEALTHY
+    assert verdict(*killed(60, 2, 30, 130)).key == "healthy"
 
 
 def test_rows_without_acknowledgement_are_a_dead_sink() -> None:
     answer = verdict(*growing(100, flush_lag=100.0, reply_at=None))
-    assert (answer.key, answer.severity) == (VerdictKey.SINK_NOT_ACKING, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("sink_not_acking", Severity.WARNING)
     assert "rows written since" in answer.cause
 
 
@@ -147,87 +146,87 @@ def test_a_dead_sink_becomes_critical_with_time() -> None:
 
 
 def test_a_short_pause_is_no_dead_sink() -> None:
-    assert verdict(*growing(60)).key is not VerdictKey.SINK_NOT_ACKING
+    assert verdict(*growing(60)).key != "sink_not_acking"
 
 
 def test_kafka_gone_makes_a_dead_sink_certain_at_once() -> None:
     answer = verdict(*(replace(s, kafka=KAFKA_GONE) for s in growing(20)))
-    assert (answer.key, answer.severity) == (VerdictKey.SINK_NOT_ACKING, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("sink_not_acking", Severity.WARNING)
     assert "connection refused" in answer.cause
-    assert VerdictKey.KAFKA_UNREACHABLE in outranked(answer)
+    assert "kafka_unreachable" in outranked(answer)
 
 
 def test_kafka_gone_only_for_us_is_not_a_dead_sink() -> None:
     flowing = [with_slot(s, confirmed_lsn=WAL + n * MIB * 10 - 1000) for n, s in enumerate(growing(40))]
     answer = verdict(*(replace(with_connect(s, offset_lsn=None), kafka=KAFKA_GONE) for s in flowing))
-    assert answer.key is VerdictKey.KAFKA_UNREACHABLE
+    assert answer.key == "kafka_unreachable"
 
 
 def test_kafka_gone_on_a_quiet_pipeline_is_kafka_unreachable() -> None:
     answer = verdict(replace(HEALTHY, kafka=KAFKA_GONE))
-    assert (answer.key, answer.severity) == (VerdictKey.KAFKA_UNREACHABLE, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("kafka_unreachable", Severity.WARNING)
 
 
 def test_ticks_without_acknowledgement_are_a_dead_sink_even_without_events() -> None:
     answer = verdict(*(with_postgres(s, tickers=1) for s in growing(100, rows=0)))
-    assert answer.key is VerdictKey.SINK_NOT_ACKING
+    assert answer.key == "sink_not_acking"
 
 
 def test_an_offset_that_moves_is_a_sink_that_takes_events() -> None:
     # Debezium confirms to the slot with the next record only; the stored offset is the better witness.
     steps = growing(200)
     moved = [with_connect(s, offset_lsn=WAL - 1000 + 20_000 * n) for n, s in enumerate(steps)]
-    assert verdict(*moved).key is not VerdictKey.SINK_NOT_ACKING
+    assert verdict(*moved).key != "sink_not_acking"
 
 
 def test_an_offset_that_moved_once_and_stands_since_is_a_dead_sink() -> None:
     steps = growing(200)
     once = [with_connect(s, offset_lsn=WAL - 1000 + (20_000 if n > 1 else 0)) for n, s in enumerate(steps)]
-    assert verdict(*once).key is VerdictKey.SINK_NOT_ACKING
+    assert verdict(*once).key == "sink_not_acking"
 
 
 def test_a_row_after_a_long_quiet_time_has_not_waited_for_that_time() -> None:
     quiet = [later(HEALTHY, second) for second in range(0, 700, 10)]
     row = with_outbox(later(HEALTHY, 705, wal=400), inserted=5001)
-    assert verdict(*quiet, row).key is VerdictKey.HEALTHY
+    assert verdict(*quiet, row).key == "healthy"
 
 
 def test_a_row_that_is_counted_after_it_was_confirmed_is_not_waiting() -> None:
     """Statistics come up to a second late: the position has already moved past the row."""
     before = with_slot(HEALTHY, confirmed_lsn=WAL - 5000, restart_lsn=WAL - 6000)
     counted = [with_outbox(later(HEALTHY, s, wal=s), inserted=5001) for s in range(6, 200, 5)]
-    assert verdict(before, later(HEALTHY, 5), *counted).key is VerdictKey.HEALTHY
+    assert verdict(before, later(HEALTHY, 5), *counted).key == "healthy"
 
 
 def test_one_look_is_enough_where_the_server_knows_how_long_it_stands() -> None:
     first, second = growing(10, flush_lag=150.0)
-    assert verdict(first, second).key is VerdictKey.SINK_NOT_ACKING
+    assert verdict(first, second).key == "sink_not_acking"
 
 
 def test_a_flush_lag_from_before_a_silence_says_nothing_once_the_position_has_moved() -> None:
     """PostgreSQL interpolates the lag of the first position after a silence from before it."""
     before = with_slot(later(HEALTHY, -5), confirmed_lsn=WAL - 5000, restart_lsn=WAL - 6000)
     first, second = growing(10, flush_lag=150.0)
-    assert verdict(before, first, second).key is not VerdictKey.SINK_NOT_ACKING
+    assert verdict(before, first, second).key != "sink_not_acking"
 
 
 def test_a_consumer_that_just_came_back_has_not_waited_since_it_went() -> None:
     gone = [with_outbox(down(later(HEALTHY, s, wal=s * 100)), inserted=5000 + s) for s in range(0, 200, 10)]
     back = [with_outbox(later(HEALTHY, s, wal=s * 100), inserted=5000 + s) for s in range(200, 230, 10)]
-    assert verdict(*gone, *back).key is not VerdictKey.SINK_NOT_ACKING
+    assert verdict(*gone, *back).key != "sink_not_acking"
 
 
 def test_kafka_gone_explains_that_connect_and_the_slot_are_gone_too() -> None:
     """A worker keeps its state in Kafka: without it, REST hangs and the task ends (seen on 4.3.1)."""
     answer = verdict(replace(down(), connect=CONNECT_GONE, kafka=KAFKA_GONE))
-    assert answer.key is VerdictKey.KAFKA_UNREACHABLE
-    assert outranked(answer) == {VerdictKey.CONNECT_UNREACHABLE, VerdictKey.CONNECTOR_DOWN}
+    assert answer.key == "kafka_unreachable"
+    assert outranked(answer) == {"connect_unreachable", "connector_down"}
 
 
 def test_a_ticker_that_just_came_has_not_waited_since_the_last_watch() -> None:
     before = [later(HEALTHY, s, wal=s) for s in (0, 5)]
     now = [with_postgres(later(HEALTHY, s, wal=s), tickers=1) for s in (200, 202, 204)]
-    assert verdict(*before, *now).key is VerdictKey.HEALTHY
+    assert verdict(*before, *now).key == "healthy"
 
 
 # --- idle and stuck look alike -----------------------------------------------------------------
@@ -235,21 +234,21 @@ def test_a_ticker_that_just_came_has_not_waited_since_the_last_watch() -> None:
 
 def test_foreign_wal_and_a_quiet_outbox_is_a_missing_heartbeat() -> None:
     answer = verdict(*growing(100, rows=0, flush_lag=100.0))
-    assert (answer.key, answer.severity) == (VerdictKey.HEARTBEAT_MISSING, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("heartbeat_missing", Severity.WARNING)
     assert "outboxctl watch" in answer.cause + str(answer.next_step)
 
 
 def test_wal_of_another_database_is_recognised_sooner() -> None:
     # Nothing is sent, so there is no lag and no transaction is counted.
     answer = verdict(*growing(40, rows=0, flush_lag=None))
-    assert answer.key is VerdictKey.HEARTBEAT_MISSING
+    assert answer.key == "heartbeat_missing"
 
 
 def test_little_wal_of_an_idle_server_is_no_missing_heartbeat() -> None:
     steps = [later(HEALTHY, second, wal=second * 100) for second in range(0, 200, 20)]
-    assert verdict(*steps).key is VerdictKey.HEALTHY
+    assert verdict(*steps).key == "healthy"
 
 
 def test_a_confirmed_position_that_moves_is_no_missing_heartbeat() -> None:
     steps = [with_slot(s, confirmed_lsn=WAL + n * 1000) for n, s in enumerate(growing(100, rows=0))]
-    assert verdict(*(with_connect(s, offset_lsn=None) for s in steps)).key is not VerdictKey.HEARTBEAT_MISSING
+    assert verdict(*(with_connect(s, offset_lsn=None) for s in steps)).key != "heartbeat_missing"

@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.assessment.assess import RELAY_RULES, RULES
+from outbox_pipeline.watch.rules import Setup, declared, rules_in
 from outbox_pipeline.watch.sources.sample import Sample
-from outbox_pipeline.watch.verdict import VerdictKey
 from support.watch_samples import (
     CONNECT_GONE,
     HEALTHY,
@@ -47,7 +46,7 @@ def pinned(**holder: Any) -> Sample:
 
 def test_a_writer_in_another_database_pins_the_slot() -> None:
     answer = verdict(pinned())
-    assert (answer.key, answer.severity) == (VerdictKey.PINNED_BY_TRANSACTION, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("pinned_by_transaction", Severity.WARNING)
     for word in ("555", "billing", "billing_app", "report", "20 min"):
         assert word in answer.cause
     command, _, advice = str(answer.next_step).partition("  # ")
@@ -57,7 +56,7 @@ def test_a_writer_in_another_database_pins_the_slot() -> None:
 
 def test_a_prepared_transaction_pins_the_slot() -> None:
     answer = verdict(pinned(kind="prepared", gid="order-17", pid=None, application=None, state=None))
-    assert answer.key is VerdictKey.PINNED_BY_TRANSACTION
+    assert answer.key == "pinned_by_transaction"
     command, _, advice = str(answer.next_step).partition("  # ")
     assert "pg_prepared_xacts" in command
     assert "order-17" in command
@@ -67,12 +66,12 @@ def test_a_prepared_transaction_pins_the_slot() -> None:
 
 @pytest.mark.parametrize("holder", [{"xid": None, "xmin_age": 500}, {"seconds": 20.0}])
 def test_a_reader_or_a_young_writer_does_not_pin(holder: dict[str, object]) -> None:
-    assert verdict(pinned(**holder)).key is VerdictKey.HEALTHY
+    assert verdict(pinned(**holder)).key == "healthy"
 
 
 def test_a_consumer_that_is_behind_is_not_excused_by_a_transaction() -> None:
     behind = with_slot(pinned(), confirmed_lsn=WAL - 190 * MIB)
-    assert verdict(with_connect(behind, offset_lsn=WAL - 190 * MIB)).key is VerdictKey.CATCHING_UP
+    assert verdict(with_connect(behind, offset_lsn=WAL - 190 * MIB)).key == "catching_up"
 
 
 # --- the servers -------------------------------------------------------------------------------
@@ -80,7 +79,7 @@ def test_a_consumer_that_is_behind_is_not_excused_by_a_transaction() -> None:
 
 def test_postgres_gone_hides_the_slot() -> None:
     answer = verdict(replace(HEALTHY, postgres=POSTGRES_GONE))
-    assert (answer.key, answer.severity) == (VerdictKey.POSTGRES_UNREACHABLE, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("postgres_unreachable", Severity.WARNING)
     gone = [replace(later(HEALTHY, s), postgres=POSTGRES_GONE) for s in range(0, 120, 30)]
     assert verdict(HEALTHY, *gone[1:]).severity is Severity.WARNING
     assert verdict(HEALTHY, *(later(s, 30) for s in gone)).severity is Severity.CRITICAL
@@ -88,20 +87,20 @@ def test_postgres_gone_hides_the_slot() -> None:
 
 def test_no_cap_is_a_warning() -> None:
     answer = verdict(with_slot(with_settings(HEALTHY, slot_cap_bytes=None), safe_wal_bytes=None))
-    assert (answer.key, answer.severity) == (VerdictKey.WAL_UNBOUNDED, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("wal_unbounded", Severity.WARNING)
 
 
 @pytest.mark.parametrize("failing", [True, False])
 def test_wal_that_no_slot_explains(failing: bool) -> None:
     answer = verdict(with_server(HEALTHY, wal_dir_bytes=4096 * MIB, archive_failing=failing))
-    assert (answer.key, answer.severity) == (VerdictKey.UNEXPLAINED_WAL, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("unexplained_wal", Severity.WARNING)
     assert ("archive_command" in answer.cause) is failing
 
 
 def test_wal_that_a_slot_explains() -> None:
     other = replace(SLOT, name="other", restart_lsn=WAL - 4000 * MIB)
     sample = with_postgres(HEALTHY, slots=(SLOT, other))
-    assert verdict(with_server(sample, wal_dir_bytes=4096 * MIB)).key is VerdictKey.HEALTHY
+    assert verdict(with_server(sample, wal_dir_bytes=4096 * MIB)).key == "healthy"
 
 
 def bloated(**holder: Any) -> Sample:
@@ -111,14 +110,14 @@ def bloated(**holder: Any) -> Sample:
 
 def test_dead_rows_and_a_holder_in_the_same_database() -> None:
     answer = verdict(bloated())
-    assert answer.key is VerdictKey.OUTBOX_NOT_VACUUMABLE
+    assert answer.key == "outbox_not_vacuumable"
     assert "555" in answer.cause
     assert "terminate" not in str(answer.next_step).partition("#")[0]
 
 
 def test_a_prepared_transaction_that_keeps_dead_rows_is_not_rolled_back() -> None:
     answer = verdict(bloated(kind="prepared", gid="order's 17", pid=None, application=None, state=None))
-    assert answer.key is VerdictKey.OUTBOX_NOT_VACUUMABLE
+    assert answer.key == "outbox_not_vacuumable"
     assert shlex.split(answer.next_step.command_line, comments=True)[2].endswith("gid = 'order''s 17'")
     assert "ROLLBACK" not in str(answer.next_step)
 
@@ -127,13 +126,13 @@ def test_a_standby_query_holds_the_outbox_too() -> None:
     standby = replace(SLOT, name="standby", kind="physical", xmin_age=9000, catalog_xmin_age=None)
     sample = with_postgres(with_outbox(HEALTHY, dead=200_000, live=10), slots=(SLOT, standby))
     answer = verdict(sample)
-    assert answer.key is VerdictKey.OUTBOX_NOT_VACUUMABLE
+    assert answer.key == "outbox_not_vacuumable"
     assert "standby" in answer.cause
 
 
 def test_a_session_of_another_database_does_not_hold_the_outbox() -> None:
-    assert verdict(bloated(database="billing")).key is VerdictKey.HEALTHY
-    assert verdict(with_outbox(HEALTHY, dead=200_000, live=10)).key is VerdictKey.HEALTHY  # vacuum will come
+    assert verdict(bloated(database="billing")).key == "healthy"
+    assert verdict(with_outbox(HEALTHY, dead=200_000, live=10)).key == "healthy"  # vacuum will come
 
 
 @pytest.mark.parametrize(
@@ -141,17 +140,17 @@ def test_a_session_of_another_database_does_not_hold_the_outbox() -> None:
 )
 def test_an_old_catalog_xmin(age: int, severity: Severity) -> None:
     answer = verdict(with_slot(HEALTHY, catalog_xmin_age=age))
-    assert (answer.key, answer.severity) == (VerdictKey.CATALOG_XMIN_OLD, severity)
+    assert (answer.key, answer.severity) == ("catalog_xmin_old", severity)
     lost = with_slot(down(), catalog_xmin_age=age, wal_status="lost", invalidation_reason="wal_removed")
-    assert VerdictKey.CATALOG_XMIN_OLD not in outranked(verdict(lost))  # a lost slot holds nothing
+    assert "catalog_xmin_old" not in outranked(verdict(lost))  # a lost slot holds nothing
 
 
 def test_slots_nearly_full_names_the_unused() -> None:
     others = tuple(replace(SLOT, name=f"old_{n}", active_pid=None) for n in range(8))
     answer = verdict(with_postgres(HEALTHY, slots=(SLOT, *others)))
-    assert answer.key is VerdictKey.SLOTS_NEARLY_FULL
+    assert answer.key == "slots_nearly_full"
     assert "old_0" in answer.cause
-    assert verdict(with_postgres(HEALTHY, slots=(SLOT, *others[:6]))).key is VerdictKey.HEALTHY
+    assert verdict(with_postgres(HEALTHY, slots=(SLOT, *others[:6]))).key == "healthy"
 
 
 # --- failover ----------------------------------------------------------------------------------
@@ -162,11 +161,11 @@ def standby(**slot: object) -> Sample:
 
 
 def test_a_standby_with_a_synced_copy_is_healthy() -> None:
-    assert verdict(standby(failover=True, synced=True, active_pid=None)).key is VerdictKey.HEALTHY
+    assert verdict(standby(failover=True, synced=True, active_pid=None)).key == "healthy"
     # While it is copied, a worker of the server's own holds it.
     worker = replace(SENDER, pid=77, backend_type="slotsync worker", application="", reply_at=None)
     copied = with_postgres(standby(failover=True, synced=True, active_pid=77), senders=(worker,))
-    assert verdict(copied).key is VerdictKey.HEALTHY
+    assert verdict(copied).key == "healthy"
 
 
 @pytest.mark.parametrize(
@@ -178,25 +177,25 @@ def test_a_standby_with_a_synced_copy_is_healthy() -> None:
 )
 def test_a_standby_whose_copy_is_of_no_use(slot: dict[str, object]) -> None:
     answer = verdict(replace(standby(**slot), connect=None))
-    assert (answer.key, answer.severity) == (VerdictKey.FAILOVER_NOT_READY, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("failover_not_ready", Severity.WARNING)
 
 
 def test_a_standby_without_a_copy() -> None:
     sample = with_postgres(with_server(HEALTHY, in_recovery=True), slots=(), senders=())
-    assert verdict(sample).key is VerdictKey.FAILOVER_NOT_READY
+    assert verdict(sample).key == "failover_not_ready"
 
 
 def test_a_slot_without_failover_although_asked_for() -> None:
     asked = replace(HEALTHY, names=replace(HEALTHY.names, failover=True))
-    assert verdict(asked).key is VerdictKey.FAILOVER_NOT_READY
-    assert verdict(with_slot(asked, failover=True)).key is VerdictKey.HEALTHY
-    assert verdict(with_server(asked, version=160015)).key is VerdictKey.HEALTHY
+    assert verdict(asked).key == "failover_not_ready"
+    assert verdict(with_slot(asked, failover=True)).key == "healthy"
+    assert verdict(with_server(asked, version=160015)).key == "healthy"
 
 
 def test_a_slot_that_waits_for_a_standby_that_is_gone() -> None:
     sample = with_settings(with_slot(HEALTHY, failover=True), synchronized_standby_slots=("standby_1",))
     answer = verdict(sample)
-    assert answer.key is VerdictKey.FAILOVER_NOT_READY
+    assert answer.key == "failover_not_ready"
     assert "standby_1" in answer.cause
 
 
@@ -205,27 +204,27 @@ def test_a_slot_that_waits_for_a_standby_that_is_gone() -> None:
 
 def test_a_group_without_members_and_with_lag_has_stopped() -> None:
     answer = verdict(with_group(HEALTHY, end=5100, state="EMPTY", members=0))
-    assert (answer.key, answer.severity) == (VerdictKey.GROUP_STOPPED, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("group_stopped", Severity.WARNING)
     assert "100 records" in answer.cause
 
 
 def test_a_group_that_commits_nothing_has_stopped() -> None:
     steps = [with_group(later(HEALTHY, s), end=5000 + s) for s in range(0, 140, 10)]
-    assert verdict(*steps).key is VerdictKey.GROUP_STOPPED
-    assert verdict(*steps[:4]).key is VerdictKey.HEALTHY
-    assert verdict(*steps[:6]).key is VerdictKey.GROUP_LAGGING
+    assert verdict(*steps).key == "group_stopped"
+    assert verdict(*steps[:4]).key == "healthy"
+    assert verdict(*steps[:6]).key == "group_lagging"
 
 
 def test_a_group_that_never_ran_is_judged_by_the_age_of_what_waits() -> None:
     quiet = [with_group(later(HEALTHY, s), state="DEAD", members=0) for s in range(0, 600, 30)]
     first = with_group(later(HEALTHY, 600), end=5001, state="DEAD", members=0)
     answer = verdict(*quiet, first)
-    assert (answer.key, answer.severity) == (VerdictKey.GROUP_STOPPED, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("group_stopped", Severity.WARNING)
     waiting = [with_group(later(HEALTHY, s), end=5001, state="DEAD", members=0) for s in range(600, 930, 30)]
     assert verdict(*quiet, *waiting).severity is Severity.CRITICAL
     never = [with_group(later(HEALTHY, s), state="DEAD", members=0, committed={}) for s in range(0, 600, 30)]
     answer = verdict(*never)
-    assert (answer.key, answer.severity) == (VerdictKey.GROUP_STOPPED, Severity.WARNING)
+    assert (answer.key, answer.severity) == ("group_stopped", Severity.WARNING)
     assert "never" in answer.cause
 
 
@@ -233,11 +232,11 @@ def test_a_group_is_not_behind_on_topics_it_does_not_read() -> None:
     other = replace(
         with_group(HEALTHY), kafka=replace(KAFKA, ends={**KAFKA.ends, ("outbox.event.x", 0): 900})
     )
-    assert verdict(other).key is VerdictKey.HEALTHY
+    assert verdict(other).key == "healthy"
 
 
 def test_a_group_without_members_and_without_lag_is_no_news() -> None:
-    assert verdict(with_group(HEALTHY, state="EMPTY", members=0)).key is VerdictKey.HEALTHY
+    assert verdict(with_group(HEALTHY, state="EMPTY", members=0)).key == "healthy"
 
 
 def test_a_group_that_falls_behind_is_lagging() -> None:
@@ -245,7 +244,7 @@ def test_a_group_that_falls_behind_is_lagging() -> None:
         with_group(later(HEALTHY, s), end=7000 + 100 * s, committed={("outbox.event.order", 0): 5000 + s})
         for s in range(0, 60, 10)
     ]
-    assert verdict(*steps).key is VerdictKey.GROUP_LAGGING
+    assert verdict(*steps).key == "group_lagging"
 
 
 @pytest.mark.parametrize("state", ["PREPARING_REBALANCING", "COMPLETING_REBALANCING", "ASSIGNING", "EMPTY"])
@@ -262,7 +261,7 @@ def test_a_group_that_catches_up_is_healthy() -> None:
         with_group(later(HEALTHY, s), end=9000, committed={("outbox.event.order", 0): 5000 + 50 * s})
         for s in range(0, 60, 10)
     ]
-    assert verdict(*steps).key is VerdictKey.HEALTHY
+    assert verdict(*steps).key == "healthy"
 
 
 # --- catching up -------------------------------------------------------------------------------
@@ -277,7 +276,7 @@ def test_a_backlog_that_shrinks_is_catching_up_with_a_time() -> None:
         )
         steps.append(with_connect(step, offset_lsn=position))
     answer = verdict(*steps)
-    assert (answer.key, answer.severity) == (VerdictKey.CATCHING_UP, Severity.OK)
+    assert (answer.key, answer.severity) == ("catching_up", Severity.OK)
     assert answer.catch_up_seconds == pytest.approx(275 / 9, rel=0.05)
     assert answer.seconds_left is None
 
@@ -292,7 +291,7 @@ def test_a_backlog_with_little_time_left_has_a_next_step() -> None:
     answer = verdict(*steps)
     assert answer.severity is Severity.CRITICAL
     assert answer.next_step
-    assert [f.severity for f in answer.findings if f.code == VerdictKey.CATCHING_UP] == [Severity.OK]
+    assert [f.severity for f in answer.findings if f.code == "catching_up"] == [Severity.OK]
 
 
 # --- the table ---------------------------------------------------------------------------------
@@ -301,34 +300,47 @@ def test_a_backlog_with_little_time_left_has_a_next_step() -> None:
 def test_the_more_urgent_speaks_first_and_then_the_more_exact() -> None:
     tired = with_slot(with_connect(down(), state="STOPPED", tasks=()), catalog_xmin_age=250_000_000)
     answer = verdict(tired)
-    assert answer.key is VerdictKey.CATALOG_XMIN_OLD  # critical
+    assert answer.key == "catalog_xmin_old"  # critical
     assert [finding.code for finding in answer.findings] == [
-        VerdictKey.CONNECTOR_STOPPED,
-        VerdictKey.CONNECTOR_DOWN,
+        "connector_stopped",
+        "connector_down",
     ]
 
 
 def test_every_key_has_a_rule_or_is_the_absence_of_one() -> None:
-    by_rule = {rule.__name__ for rule in (*RULES, *RELAY_RULES)}
-    assert {key.value for key in VerdictKey} - by_rule == {"healthy", "idle", "unproven"}
-    assert len({rule.__name__ for rule in RULES}) == len(RULES)
-    assert len({rule.__name__ for rule in RELAY_RULES}) == len(RELAY_RULES)
+    by_rule = {key for setup in Setup for key, _ in rules_in(setup)}
+    assert set(declared()) - by_rule == {"healthy", "idle", "unproven"}
+
+
+@pytest.mark.parametrize("setup", Setup)
+def test_no_two_verdicts_have_one_precedence(setup: Setup) -> None:
+    places = [kind.precedence_in.get(setup, kind.precedence) for kind in declared().values()]
+    assert len(set(places)) == len(places)
+
+
+def test_a_declaration_names_only_verdicts_that_exist() -> None:
+    assert {key for kind in declared().values() for key in kind.explains | kind.hides} <= set(declared())
+
+
+def test_a_key_cannot_be_declared_twice() -> None:
+    with pytest.raises(ValueError, match="declared twice"):
+        replace(declared()["slot_lost"], headline="Another")
 
 
 def test_what_was_not_asked_is_not_missed() -> None:
     answer = verdict(replace(HEALTHY, connect=None, kafka=None))
-    assert (answer.key, answer.unseen) == (VerdictKey.HEALTHY, ())
+    assert (answer.key, answer.unseen) == ("healthy", ())
 
 
 def test_missing_rights_are_named_and_do_not_spoil_the_answer() -> None:
     answer = verdict(with_server(HEALTHY, monitor=False, wal_dir_bytes=None))
-    assert answer.key is VerdictKey.HEALTHY
+    assert answer.key == "healthy"
     assert "GRANT pg_monitor" in answer.notes[0]
 
 
 def test_everything_missing_still_gives_an_answer() -> None:
     answer = verdict(replace(HEALTHY, postgres=POSTGRES_GONE, connect=CONNECT_GONE, kafka=KAFKA_GONE))
-    assert answer.key is VerdictKey.POSTGRES_UNREACHABLE
+    assert answer.key == "postgres_unreachable"
     assert len(answer.unseen) == 3
     assert KAFKA.groups
     assert postgres_of(HEALTHY).slots

@@ -7,12 +7,9 @@ from dataclasses import replace
 
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.shared.service import background_thread
-from outbox_pipeline.watch.assessment.assess import RULES, Assessment
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey, rank
-
-# Within a severity, causes come before their effects. One unproven shard makes the pipeline unproven.
-_ORDER = (*(rule.__name__ for rule in RULES), VerdictKey.UNPROVEN, VerdictKey.HEALTHY, VerdictKey.IDLE)
-_PRECEDENCE = {key: place for place, key in enumerate(_ORDER)}
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.rules import Setup, declared
+from outbox_pipeline.watch.verdict import Verdict, rank
 
 
 def assess_all(shards: Sequence[Callable[[], Assessment]]) -> Assessment:
@@ -51,7 +48,8 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
 
 
 def _urgency(found: Finding) -> tuple[int, int]:
-    return -rank(found.severity), _PRECEDENCE.get(found.code, -1)
+    kind = declared()[found.code]
+    return -rank(found.severity), -1 if kind.setups is Setup.RELAY else kind.precedence  # a relay serves all
 
 
 def _findings(verdict: Verdict) -> tuple[Finding, ...]:

@@ -7,127 +7,30 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint
 from outbox_pipeline.watch.rules import (
-    Rule,
+    Effect,
+    Setup,
     connector,
+    declared,
     delivery,
     groups,
     live_shards,
     pins,
-    rabbitmq,
     relay,
-    server,
-    slot,
+    rules_in,
     tables,
     time_left,
     waiting,
-    webhooks,
 )
 from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import Unseen, Verdict, VerdictKey, rank
-
-SHARD_RULES: tuple[Rule, ...] = (live_shards.reshard_unfinished, live_shards.shards_differ)
-
-# Among findings of equal severity the earlier rule wins, so causes are listed before their effects.
-RULES: tuple[Rule, ...] = (
-    *SHARD_RULES,
-    slot.slot_lost,
-    relay.switch_unfinished,
-    relay.two_publishers,
-    slot.slot_missing,
-    slot.slot_foreign,
-    slot.rescue_window,
-    slot.publication_missing,
-    slot.table_missing,
-    slot.table_not_published,
-    connector.slot_taken,  # before the offset: nothing can be recovered while another process holds the slot
-    slot.offset_ahead_of_slot,
-    slot.history_diverged,
-    slot.offset_behind_slot,
-    slot.offset_unreadable,
-    server.postgres_unreachable,
-    connector.message_too_large,
-    connector.task_failed,
-    connector.connector_stopped,
-    connector.connector_paused,
-    connector.connector_frozen,
-    connector.decode_loop,
-    connector.connector_flapping,
-    connector.sink_not_acking,
-    server.kafka_unreachable,  # before Connect, which keeps its state in Kafka and does not answer without it
-    connector.connect_unreachable,
-    connector.connector_down,
-    delivery.configuration_drift,
-    delivery.events_missing,  # after the faults that exist now
-    server.failover_not_ready,
-    pins.pinned_by_transaction,
-    connector.heartbeat_missing,
-    groups.records_expired,
-    groups.group_stopped,
-    groups.group_lagging,
-    server.outbox_not_vacuumable,
-    server.catalog_xmin_old,
-    server.unexplained_wal,
-    pins.wal_kept_by_other_slot,
-    server.wal_unbounded,
-    server.slots_nearly_full,
-    pins.time_running_out,  # the safety net: reported whatever the cause
-    relay.relay_dead_letters,  # set aside by `recover`, or left over from a relay
-    webhooks.webhook_failing,
-    webhooks.webhook_lagging,
-    delivery.proof_stale,
-    tables.snapshot_running,
-    connector.catching_up,
-)
-
-# While the relay publishes there is no slot, and the connector is stopped on purpose.
-RELAY_RULES: tuple[Rule, ...] = (
-    slot.table_missing,
-    relay.switch_unfinished,
-    relay.two_publishers,
-    server.postgres_unreachable,
-    rabbitmq.rabbitmq_unreachable,  # no relay can start without the broker and the exchange
-    rabbitmq.exchange_unwritable,
-    rabbitmq.rabbitmq_blocked,
-    rabbitmq.queue_unbound,
-    rabbitmq.events_unroutable,
-    relay.relay_not_running,
-    relay.kafka_unreachable,
-    relay.relay_behind,
-    relay.relay_stripe_unowned,
-    delivery.events_missing,
-    relay.relay_dead_letters,
-    groups.records_expired,
-    groups.group_stopped,
-    groups.group_lagging,
-    server.outbox_not_vacuumable,
-    server.unexplained_wal,
-    server.slots_nearly_full,
-    webhooks.webhook_failing,
-    webhooks.webhook_lagging,
-    delivery.proof_stale,
-)
-
-# These findings explain why the reconciliation is behind.
-_NOT_COMPARING = pins.NOT_DELIVERING | {
-    VerdictKey.TABLE_MISSING,
-    VerdictKey.POSTGRES_UNREACHABLE,
-    VerdictKey.KAFKA_UNREACHABLE,
-    VerdictKey.RABBITMQ_UNREACHABLE,
-    VerdictKey.RABBITMQ_BLOCKED,
-    VerdictKey.EXCHANGE_UNWRITABLE,
-    VerdictKey.RELAY_NOT_RUNNING,
-    VerdictKey.RELAY_BEHIND,
-    VerdictKey.SWITCH_UNFINISHED,
-    VerdictKey.SHARDS_DIFFER,
-    VerdictKey.RESHARD_UNFINISHED,
-}
+from outbox_pipeline.watch.verdict import Unseen, Verdict, rank
 
 
 def assess(history: History, sample: Sample, thresholds: Thresholds) -> Verdict:
@@ -159,23 +62,28 @@ class Assessment:
         return bool(asked) and len(sample.unseen) == len(asked)
 
 
+def _setup_of(facts: Facts) -> Setup:
+    if facts.names.capture is not Capture.OUTBOX:
+        return Setup.TABLES if facts.names.capture is Capture.TABLES else Setup.UNKNOWN
+    if relay.relayed(facts):
+        return Setup.RELAY
+    return Setup.OTHER_SHARDS if live_shards.others_are_live(facts) else Setup.OUTBOX
+
+
 def findings_of(facts: Facts) -> list[Finding]:
     """Run the rules, and return their findings without the redundant ones, most severe first."""
-    by_relay = relay.relayed(facts)
-    rules = RELAY_RULES if by_relay else SHARD_RULES if live_shards.others_are_live(facts) else RULES
-    rules = tables.RULES.get(facts.names.capture, rules)
-    findings = [finding for rule in rules if (finding := rule(facts)) is not None]
+    findings = [found for _, rule in rules_in(_setup_of(facts)) if (found := rule(facts)) is not None]
     findings = pins.without_explained(findings)
-    if any(finding.code in relay.SETTLED_BY_A_SWITCH for finding in findings):
-        findings = [finding for finding in findings if finding.code not in relay.STEPS_OF_A_SWITCH]
+    hidden = {key for finding in findings for key in declared()[finding.code].hides}
+    findings = [finding for finding in findings if finding.code not in hidden]
     if not comparing(findings):
-        findings = [finding for finding in findings if finding.code != VerdictKey.PROOF_STALE]
+        findings = [finding for finding in findings if finding.code != "proof_stale"]
     return sorted(findings, key=lambda finding: -rank(finding.severity))  # stable: keeps the precedence
 
 
 def comparing(findings: list[Finding]) -> bool:
     """Return whether none of the findings keeps events from being delivered and compared."""
-    return not any(finding.code in _NOT_COMPARING for finding in findings)
+    return not any(Effect.NO_PROOF in declared()[finding.code].effect for finding in findings)
 
 
 def verdict_of(facts: Facts) -> Verdict:
@@ -188,16 +96,12 @@ def verdict_of(facts: Facts) -> Verdict:
     findings = _said_once(_said_once(findings, waiting(facts)), time_left(facts))
     first, *others = (replace(one, next_step=facts.names.target.address(one.next_step)) for one in findings)
     return Verdict(
-        key=VerdictKey(first.code),
+        key=first.code,
         severity=first.severity,
         cause=first.cause,
         next_step=first.next_step,
         evidence=first.evidence,
-        findings=tuple(
-            finding
-            for finding in others
-            if finding.code not in (VerdictKey.HEALTHY, VerdictKey.IDLE, VerdictKey.UNPROVEN)
-        ),
+        findings=tuple(finding for finding in others if finding.code not in ("healthy", "idle", "unproven")),
         unseen=tuple(u for u in facts.sample.unseen if not (by_relay and u.source == "connect"))
         + _unseen_webhooks(facts),
         notes=facts.notes
@@ -207,7 +111,7 @@ def verdict_of(facts: Facts) -> Verdict:
         + _unseen_queues(facts)
         + _missing_rights(facts.postgres),
         seconds_left=facts.left,
-        catch_up_seconds=facts.eta if first.code == VerdictKey.CATCHING_UP else None,
+        catch_up_seconds=facts.eta if first.code == "catching_up" else None,
     )
 
 
@@ -220,10 +124,8 @@ def _said_once(findings: list[Finding], clause: str) -> list[Finding]:
 def _in_order(facts: Facts) -> Finding:
     postgres = facts.postgres
     if postgres is not None and postgres.server.in_recovery:
-        return Finding(
-            VerdictKey.HEALTHY, Severity.OK, "this server is a standby; nothing is wrong with its slots"
-        )
-    if facts.names.capture in tables.RULES:
+        return Finding("healthy", Severity.OK, "this server is a standby; nothing is wrong with its slots")
+    if facts.names.capture is not Capture.OUTBOX:
         return tables.in_order(facts)
     waiting = (
         f"{size(facts.unconfirmed)} of WAL unconfirmed" if facts.unconfirmed is not None else "slot not seen"

@@ -70,7 +70,7 @@ class AssessmentLog:
         answer = self._assess()
         ended = self._clock()
         with self._lock:
-            changed = self._answer is None or self._answer.verdict.key is not answer.verdict.key
+            changed = self._answer is None or self._answer.verdict.key != answer.verdict.key
             if changed or self._changes[-1].verdict.severity is not answer.verdict.severity:
                 self._changes.append(VerdictChange(answer.facts.sample.at, answer.verdict))
             self._answer, self._answered_at = answer, ended

@@ -4,14 +4,14 @@ groups:
   - name: outbox-$pipeline
     rules:
       - alert: OutboxEventsAtRisk
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", key=~"slot_lost|slot_missing|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|offset_behind_slot|offset_unreadable|slot_foreign|history_diverged|events_missing|configuration_drift|records_expired|two_publishers"}) == 2
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", $OutboxEventsAtRisk}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} are being lost or were lost"
           runbook: outboxctl runbook OutboxEventsAtRisk
 
       - alert: OutboxProofStale
-        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="proof_stale"}) >= 1
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxProofStale}) >= 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -19,14 +19,14 @@ groups:
           runbook: outboxctl runbook OutboxProofStale
 
       - alert: OutboxRescueWindow
-        expr: max by (pipeline, shard) (outbox_finding{pipeline="$pipeline", key="rescue_window"}) == 2
+        expr: max by (pipeline, shard) (outbox_finding{pipeline="$pipeline", $OutboxRescueWindow}) == 2
         labels: {severity: critical}
         annotations:
           summary: "the slot of pipeline {{ $$labels.pipeline }} will be lost at the next checkpoint; it can still be saved until then"
           runbook: outboxctl runbook OutboxRescueWindow
 
       - alert: OutboxEndIsNear
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"time_running_out|wal_kept_by_other_slot|pinned_by_transaction"}) == 2
+        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxEndIsNear}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: pipeline {{ $$labels.pipeline }} is about to lose its slot or to fill the disk; outboxctl status names what keeps the WAL"
@@ -49,7 +49,7 @@ groups:
           runbook: outboxctl runbook OutboxTimeRunsOutSoon
 
       - alert: OutboxDeliveryStopped
-        expr: max by (pipeline, shard) (outbox_verdict{pipeline="$pipeline", key=~"task_failed|message_too_large|connector_down|connector_frozen|sink_not_acking|kafka_unreachable|connect_unreachable|slot_taken|decode_loop|connector_flapping|postgres_unreachable"}) == 1
+        expr: max by (pipeline, shard) (outbox_verdict{pipeline="$pipeline", $OutboxDeliveryStopped}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -57,7 +57,7 @@ groups:
           runbook: outboxctl runbook OutboxDeliveryStopped
 
       - alert: OutboxMessageTooLarge
-        expr: max by (pipeline, shard) (outbox_verdict{pipeline="$pipeline", key="message_too_large"}) == 1
+        expr: max by (pipeline, shard) (outbox_verdict{pipeline="$pipeline", $OutboxMessageTooLarge}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -65,7 +65,7 @@ groups:
           runbook: outboxctl runbook OutboxMessageTooLarge
 
       - alert: OutboxConnectorLeftStopped
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", key=~"connector_paused|connector_stopped"}) >= 1
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", $OutboxConnectorLeftStopped}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -73,7 +73,7 @@ groups:
           runbook: outboxctl runbook OutboxConnectorLeftStopped
 
       - alert: OutboxShardsDiffer
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"shards_differ|reshard_unfinished"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxShardsDiffer}) >= 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -81,7 +81,7 @@ groups:
           runbook: outboxctl runbook OutboxShardsDiffer
 
       - alert: OutboxPinned
-        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="pinned_by_transaction"}) >= 1
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxPinned}) >= 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -89,7 +89,7 @@ groups:
           runbook: outboxctl runbook OutboxPinned
 
       - alert: OutboxHeartbeatMissing
-        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="heartbeat_missing"}) >= 1
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxHeartbeatMissing}) >= 1
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -97,7 +97,7 @@ groups:
           runbook: outboxctl runbook OutboxHeartbeatMissing
 
       - alert: OutboxGroupBehind
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"group_stopped|group_lagging"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxGroupBehind}) >= 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -105,7 +105,7 @@ groups:
           runbook: outboxctl runbook OutboxGroupBehind
 
       - alert: OutboxWebhookBehind
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"webhook_failing|webhook_lagging"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxWebhookBehind}) >= 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -113,7 +113,7 @@ groups:
           runbook: outboxctl runbook OutboxWebhookBehind
 
       - alert: OutboxRelayStopped
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"relay_not_running|relay_behind|relay_stripe_unowned|switch_unfinished|two_publishers|rabbitmq_unreachable|rabbitmq_blocked|exchange_unwritable"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxRelayStopped}) >= 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -121,7 +121,7 @@ groups:
           runbook: outboxctl runbook OutboxRelayStopped
 
       - alert: OutboxRelayDeadLetters
-        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key=~"relay_dead_letters|events_unroutable"}) >= 1
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxRelayDeadLetters}) >= 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -137,7 +137,7 @@ groups:
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"outbox_not_vacuumable|catalog_xmin_old|unexplained_wal|wal_unbounded|wal_kept_by_other_slot|slots_nearly_full|failover_not_ready|configuration_drift"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxHousekeeping}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:

@@ -22,7 +22,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
     return {
         "pipeline": facts.names.pipeline,
         "at": facts.sample.at,
-        "verdict": verdict.key.value,
+        "verdict": verdict.key,
         "severity": verdict.severity.value,
         "cause": verdict.cause,
         "next_step": verdict.next_step.document(),
@@ -52,7 +52,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
 def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
     return {
         "shard": number,
-        "verdict": verdict.key.value,
+        "verdict": verdict.key,
         "severity": verdict.severity.value,
         "cause": verdict.cause,
         "next_step": verdict.next_step.document(),

@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from outbox_connectors.findings import Severity
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.watch.output import overview
-from outbox_pipeline.watch.output.headlines import HEADLINES
 from outbox_pipeline.watch.output.overview import PipelineStatus
 from outbox_pipeline.watch.output.page import badge, html_document, html_text
+from outbox_pipeline.watch.rules import declared
 
 
 def page(answers: Sequence[PipelineStatus], errors: Mapping[str, OutboxError]) -> str:
@@ -37,7 +37,7 @@ def _not_watched(reason: str) -> str:
 
 
 def _pipeline(answer: PipelineStatus) -> str:
-    name, headline = html_text(answer.pipeline), HEADLINES[answer.content["verdict"]]
+    name, headline = html_text(answer.pipeline), declared()[answer.content["verdict"]].headline
     cause = "" if answer.severity is Severity.OK else f"<small>{html_text(answer.content['cause'])}</small>"
     link = f'<b><a href="pipelines/{name}/">{name}</a></b>'
     return f"<li>{badge(answer.severity)}{link}<p>{headline}{cause}</p></li>"

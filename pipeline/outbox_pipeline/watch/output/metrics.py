@@ -22,8 +22,9 @@ from outbox_pipeline.watch.assessment.long_running import WatchCounts
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.estimates.pins import nearest
 from outbox_pipeline.watch.output import relay_metrics
+from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds
-from outbox_pipeline.watch.verdict import End, VerdictKey, rank
+from outbox_pipeline.watch.verdict import End, rank
 
 SOURCES = ("postgres", "connect", "kafka")
 BOUNDS = ("earliest", "expected")
@@ -150,9 +151,9 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
     )
     ranks = {finding.code: rank(finding.severity) for finding in verdict.findings}
     ranks[verdict.key] = rank(verdict.severity)
-    for key in VerdictKey:
-        chosen.add_metric([pipeline, key.value], float(key is verdict.key))
-        found.add_metric([pipeline, key.value], float(ranks.get(key, 0)))
+    for key in declared():
+        chosen.add_metric([pipeline, key], float(key == verdict.key))
+        found.add_metric([pipeline, key], float(ranks.get(key, 0)))
     yield chosen
     yield found
     yield from _gauges(

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped, excerpt
 from outbox_pipeline.errors import Failed, UsageError
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey, rank
+from outbox_pipeline.watch.verdict import Verdict, rank
 
 SETTLE_SECONDS = 10.0  # a verdict must last this long before it is reported
 REPEAT_SECONDS = 4 * 3600.0  # a fault that persists is reported again after this time
@@ -30,10 +30,10 @@ WEBHOOK_SECONDS = 10.0
 class NotificationState:
     """The verdict that was last sent in a notification, and the verdict that was seen most recently."""
 
-    notified: VerdictKey | None = None
+    notified: str | None = None
     severity: Severity = Severity.OK
     notified_at: float = float("-inf")
-    seen: VerdictKey | None = None
+    seen: str | None = None
     seen_at: float = 0.0
 
 
@@ -42,7 +42,7 @@ class Notice:
     """A notification to send, with the current verdict and the previously reported verdict."""
 
     now: Verdict
-    before: VerdictKey | None
+    before: str | None
     repeated: bool
 
 
@@ -60,10 +60,10 @@ def decide(
        least STORM_SECONDS old.
     """
     key = _reported_key(verdict)
-    if state.seen is not key:
+    if state.seen != key:
         state = replace(state, seen=key, seen_at=at)
     worse = rank(verdict.severity) > rank(state.severity)
-    if key is state.notified and not worse:
+    if key == state.notified and not worse:
         wrong = verdict.severity is not Severity.OK
         if wrong and at - state.notified_at >= repeat_seconds:
             return _notified(state, at, verdict, key), Notice(verdict, state.notified, True)
@@ -89,19 +89,19 @@ def _cannot_wait(verdict: Verdict, quiet_seconds: float) -> bool:
     return left is not None and quiet_seconds >= left * NOTICE_SHARE
 
 
-def _notified(state: NotificationState, at: float, verdict: Verdict, key: VerdictKey) -> NotificationState:
+def _notified(state: NotificationState, at: float, verdict: Verdict, key: str) -> NotificationState:
     return replace(state, notified=key, severity=verdict.severity, notified_at=at)
 
 
-def _reported_key(verdict: Verdict) -> VerdictKey:
-    return VerdictKey.HEALTHY if verdict.severity is Severity.OK else verdict.key
+def _reported_key(verdict: Verdict) -> str:
+    return "healthy" if verdict.severity is Severity.OK else verdict.key
 
 
 def document(notice: Notice, status: Mapping[str, Any]) -> dict[str, Any]:
     """Build the JSON document for the standard input of the --on-change command."""
     return {
         "event": "repeat" if notice.repeated else "change",
-        "before": notice.before.value if notice.before else None,
+        "before": notice.before if notice.before else None,
         **status,
     }
 
@@ -110,7 +110,7 @@ def text(notice: Notice, pipeline: str) -> str:
     """Format a notification as text: a line for the verdict, and one for each part of its next step."""
     verdict = notice.now
     again = "still " if notice.repeated else ""
-    first = f"[{verdict.severity.value}] pipeline {pipeline}: {again}{verdict.key.value}: "
+    first = f"[{verdict.severity.value}] pipeline {pipeline}: {again}{verdict.key}: "
     first += excerpt(verdict.cause)
     return "\n".join((first, *(f"{label}: {escaped(part)}" for label, part in verdict.next_step.labelled())))
 

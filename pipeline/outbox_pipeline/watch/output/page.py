@@ -19,9 +19,10 @@ from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.assessment.long_running import VerdictChange
 from outbox_pipeline.watch.output import chart_svg, runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, charts_of, forecast_of
-from outbox_pipeline.watch.output.headlines import HEADLINES, remarks
+from outbox_pipeline.watch.output.headlines import remarks
 from outbox_pipeline.watch.output.stages import Stage
 from outbox_pipeline.watch.past.trend import HOURS, MINUTES
+from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.rules.formatting import duration
 from outbox_pipeline.watch.verdict import Verdict
 
@@ -104,7 +105,8 @@ def html_text(text: str) -> str:
 def _title(answer: Assessment | None) -> str:
     if answer is None:
         return "outboxctl watch"
-    return f"{answer.facts.names.pipeline} ({answer.verdict.severity.value}): {HEADLINES[answer.verdict.key]}"
+    verdict = answer.verdict
+    return f"{answer.facts.names.pipeline} ({verdict.severity.value}): {declared()[verdict.key].headline}"
 
 
 def _header(answer: Assessment) -> str:
@@ -122,8 +124,8 @@ def _verdict(answer: Assessment) -> str:
     deadline = f'<p class="deadline">{forecast.sentence}</p>' if forecast and urgent else ""
     return (
         f'<section class="card verdict {verdict.severity.value}">'
-        f'<div class="heading"><h1>{HEADLINES[verdict.key]}</h1>'
-        f'<p class="labels"><code>{verdict.key.value}</code>{badge(verdict.severity)}</p></div>'
+        f'<div class="heading"><h1>{declared()[verdict.key].headline}</h1>'
+        f'<p class="labels"><code>{verdict.key}</code>{badge(verdict.severity)}</p></div>'
         f'{deadline}<p class="cause">{html_text(verdict.cause)}</p>{_next_steps(verdict)}</section>'
     )
 
@@ -140,7 +142,9 @@ def _next_steps(verdict: Verdict) -> str:
 def _remarks(verdict: Verdict) -> str:
     beside = remarks(verdict)
     rows = [_remark(verdict.severity, "Same cause", beside.same_cause)] if beside.same_cause else []
-    rows += [_remark(found.severity, HEADLINES[found.code], found.cause) for found in beside.findings]
+    rows += [
+        _remark(found.severity, declared()[found.code].headline, found.cause) for found in beside.findings
+    ]
     rows += [_remark(None, f"Not seen: {unseen.source}", unseen.reason) for unseen in beside.unseen]
     rows += [_remark(None, "Note", note) for note in verdict.notes]
     return f'<ul class="card rows" aria-label="Other findings">{"".join(rows)}</ul>' if rows else ""
@@ -198,7 +202,7 @@ def _stage(stage: Stage, readers: Sequence[Stage] = ()) -> str:
 
 def _changes(changes: Sequence[VerdictChange]) -> str:
     rows = "".join(
-        f"<li>{_icon(change.verdict.severity)}<p>{HEADLINES[change.verdict.key]}</p>"
+        f"<li>{_icon(change.verdict.severity)}<p>{declared()[change.verdict.key].headline}</p>"
         f"{_time(change.at, '%b %d %H:%M:%S')}</li>"
         for change in reversed(changes[-CHANGES_SHOWN:])
     )

@@ -6,6 +6,7 @@ from difflib import get_close_matches
 from importlib import resources
 
 from outbox_connectors.errors import UsageError
+from outbox_pipeline.watch.output.alerting import verdicts_of
 
 _FOLDER = resources.files(__package__) / "runbooks"
 
@@ -21,7 +22,8 @@ def read(name: str) -> str:
         similar = get_close_matches(name, names(), n=1)
         remedy = f"did you mean {similar[0]}?" if similar else "outboxctl runbook lists them"
         raise UsageError(f"no verdict or alert is named {name!r}", remedy=remedy)
-    return (_FOLDER / f"{name}.md").read_text("utf-8")
+    verdicts = "\n".join(f"- `{key}`" for key in verdicts_of(name))
+    return (_FOLDER / f"{name}.md").read_text("utf-8").replace("$verdicts", verdicts)
 
 
 def summary(name: str) -> str:

@@ -14,9 +14,8 @@ from outbox_pipeline.servers import lsn
 from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts
 from outbox_pipeline.watch.estimates.pins import nearest
-from outbox_pipeline.watch.output.headlines import STAGE_KINDS
 from outbox_pipeline.watch.output.text_width import padded, shortened, wrapped
-from outbox_pipeline.watch.rules import delivery, severity_by_time
+from outbox_pipeline.watch.rules import declared, delivery, severity_by_time
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size, span
 from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, records_expired
 from outbox_pipeline.watch.rules.relay import relayed
@@ -75,10 +74,10 @@ def judged(answer: Assessment) -> list[Stage]:
     A stage's severity is raised to that of the worst finding about the stage.
     """
     verdict = answer.verdict
-    findings = [(verdict.key.value, verdict.severity), *((f.code, f.severity) for f in verdict.findings)]
+    findings = [(verdict.key, verdict.severity), *((f.code, f.severity) for f in verdict.findings)]
 
     def raised(stage: Stage) -> Stage:
-        about = [severity for key, severity in findings if STAGE_KINDS.get(key) == stage.kind]
+        about = [severity for key, severity in findings if declared()[key].stage == stage.kind]
         if not about or stage.kind == "group":  # each group already has its own severity
             return stage
         return replace(stage, severity=max(stage.severity or Severity.OK, *about, key=rank))

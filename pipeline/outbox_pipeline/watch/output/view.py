@@ -15,8 +15,9 @@ from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.assessment.long_running import VerdictChange
 from outbox_pipeline.watch.output import runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
-from outbox_pipeline.watch.output.headlines import HEADLINES, remarks
+from outbox_pipeline.watch.output.headlines import remarks
 from outbox_pipeline.watch.output.text_width import padded, shortened
+from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.verdict import Verdict
 
@@ -81,8 +82,8 @@ def _verdict(verdict: Verdict) -> Text:
 
 
 def _headline(verdict: Verdict) -> Text:
-    sentence = f"{verdict.severity.value}: {HEADLINES[verdict.key]}"
-    return Text.assemble((sentence, STYLES[verdict.severity]), (f" ({verdict.key.value})", "dim"))
+    sentence = f"{verdict.severity.value}: {declared()[verdict.key].headline}"
+    return Text.assemble((sentence, STYLES[verdict.severity]), (f" ({verdict.key})", "dim"))
 
 
 def _stages(answer: Assessment, width: int) -> Iterator[Text]:
@@ -129,7 +130,7 @@ def log_line(change: VerdictChange) -> str:
     at = datetime.fromtimestamp(change.at).astimezone().isoformat(timespec="seconds")
     step = "".join(f"; {label}: {part}" for label, part in change.verdict.next_step.labelled())
     verdict = change.verdict
-    return f"{at} {verdict.severity.value} {verdict.key.value}: {verdict.cause}{step}"
+    return f"{at} {verdict.severity.value} {verdict.key}: {verdict.cause}{step}"
 
 
 def status_line(answer: Assessment) -> str:
@@ -142,4 +143,4 @@ def status_line(answer: Assessment) -> str:
     if facts.sample.canary_seconds is not None:
         parts.append(f"heartbeat arrives in {facts.sample.canary_seconds * 1000:.0f} ms")
     words = ", ".join(parts) or answer.verdict.cause
-    return f"{at} {answer.verdict.severity.value} {answer.verdict.key.value}: {words}"
+    return f"{at} {answer.verdict.severity.value} {answer.verdict.key}: {words}"

@@ -1,11 +1,16 @@
-"""The rules that detect faults. Each is a function that takes `Facts` and returns a `Finding` or None."""
+"""The verdicts. Each is declared once, by a `VerdictKind` on the rule that finds it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import pkgutil
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from enum import Flag, auto
+from functools import cache
+from importlib import import_module
 from typing import TypeAlias
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size, span
 from outbox_pipeline.watch.sources.sample import PostgresSample, Slot
@@ -13,8 +18,122 @@ from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft, rank
 
 FAR_SECONDS = 90 * 86_400.0  # a loss that is further away is not mentioned
+DEFAULT_ALERT = "OutboxHousekeeping"
 
+# Findings that are the effects of many causes, for `VerdictKind.explains`.
+UNREAD = frozenset({"connector_down", "heartbeat_missing"})
+NO_TASK = UNREAD | {"task_failed", "sink_not_acking"}
+RELAY_WAITS = frozenset({"relay_not_running", "relay_behind"})
+NO_KAFKA = UNREAD | RELAY_WAITS | {"kafka_unreachable", "connect_unreachable"}
+
+
+class Setup(Flag):
+    """What is watched, which decides the rules that apply."""
+
+    OUTBOX = auto()  # published by a connector
+    RELAY = auto()  # there is no slot, and the connector is stopped on purpose
+    OTHER_SHARDS = auto()  # the definition names slots that are not the live ones
+    TABLES = auto()  # a connector without an outbox
+    UNKNOWN = auto()  # a slot whose reader is not known
+    CONNECTOR = OUTBOX | TABLES
+    ANY_SLOT = CONNECTOR | UNKNOWN
+
+
+class Effect(Flag):
+    """What a finding accounts for, so that it is not reported as another fault."""
+
+    NONE = 0
+    NO_PROOF = auto()  # events are not delivered, or not compared
+    WAL_GROWS = auto()
+    STANDSTILL = NO_PROOF | WAL_GROWS
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """What a rule has found. It has the severity of its verdict, unless it gives `severity` or `stalled`.
+
+    With `stalled`, the seconds for which delivery has stood still, `urgency` raises the severity.
+    """
+
+    cause: str
+    next_step: NextStep = field(default_factory=NextStep)
+    evidence: Mapping[str, object] = field(default_factory=dict)
+    severity: Severity | None = None
+    stalled: float | None = None
+
+
+# A check may pass on the `Finding` of a predicate that it shares with other commands.
+Check: TypeAlias = Callable[[Facts], Diagnosis | Finding | None]
 Rule: TypeAlias = Callable[[Facts], Finding | None]
+
+
+@dataclass(frozen=True, slots=True)
+class VerdictKind:
+    """Declares a verdict, and decorates the rule that finds it in `setups`.
+
+    The key never changes, because alerts and scripts use it. Among findings of equal severity the lower
+    `precedence` wins, so a cause has a lower one than its effects.
+    """
+
+    key: str
+    stage: str  # the `Stage.kind` at which it is shown
+    headline: str
+    severity: Severity
+    precedence: int
+    setups: Setup = Setup.OUTBOX
+    precedence_in: Mapping[Setup, int] = field(default_factory=dict)
+    alerts: tuple[str, ...] = (DEFAULT_ALERT,)  # those of `alerts.yml` that it fires
+    effect: Effect = Effect.NONE
+    explains: frozenset[str] = frozenset()  # findings that go when it is repaired; shown as "same cause"
+    hides: frozenset[str] = frozenset()  # findings whose steps would do harm while it lasts
+    gap: str = ""  # if rows are skipped while it is critical: the gap's cause, a format of `WatchedNames`
+
+    def __post_init__(self) -> None:
+        if _KINDS.setdefault(self.key, self) is not self:
+            raise ValueError(f"verdict {self.key} is declared twice")
+
+    def __call__(self, check: Check) -> Rule:
+        """Make `check` a rule of this verdict."""
+        return rule_of(self.key, self.setups)(check)
+
+
+_KINDS: dict[str, VerdictKind] = {}
+_RULES: list[tuple[str, Setup, Rule]] = []
+
+
+def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
+    """Decorate a further rule of a verdict that is declared elsewhere."""
+
+    def register(check: Check) -> Rule:
+        def rule(facts: Facts) -> Finding | None:
+            found = check(facts)
+            if not isinstance(found, Diagnosis):
+                return found and replace(found, code=key)
+            severity = found.severity or _KINDS[key].severity
+            if found.stalled is not None:
+                severity = urgency(facts, severity, found.stalled)
+            return Finding(key, severity, found.cause, found.next_step, evidence=found.evidence)
+
+        _RULES.append((key, setups, rule))
+        return rule
+
+    return register
+
+
+@cache
+def declared() -> Mapping[str, VerdictKind]:
+    """Return the verdicts of all modules of this package by key, in the order of their precedence."""
+    for module in pkgutil.iter_modules(__path__, f"{__name__}."):
+        import_module(module.name)
+    return {kind.key: kind for kind in sorted(_KINDS.values(), key=lambda kind: kind.precedence)}
+
+
+@cache
+def rules_in(setup: Setup) -> tuple[tuple[str, Rule], ...]:
+    """Return the rules that apply, each with its key, in the order of their precedence."""
+    places = {key: kind.precedence_in.get(setup, kind.precedence) for key, kind in declared().items()}
+    found = [(key, rule) for key, setups, rule in _RULES if setup in setups]
+    return tuple(sorted(found, key=lambda one: places[one[0]]))
 
 
 def urgency(facts: Facts, base: Severity, standing: float = 0.0) -> Severity:

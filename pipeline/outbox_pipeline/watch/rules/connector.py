@@ -5,12 +5,24 @@ from __future__ import annotations
 from itertools import pairwise
 
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import NextStep, Severity
 from outbox_pipeline.servers.positions import SET_UP, PositionCode, SlotHolder
 from outbox_pipeline.servers.slot_holder import HolderKind
 from outbox_pipeline.watch.estimates.facts import Facts, standing_since
 from outbox_pipeline.watch.past.sessions import restarts_of
-from outbox_pipeline.watch.rules import delivery, task_failures, time_left, urgency, waiting
+from outbox_pipeline.watch.rules import (
+    NO_KAFKA,
+    NO_TASK,
+    UNREAD,
+    Diagnosis,
+    Effect,
+    Setup,
+    VerdictKind,
+    delivery,
+    task_failures,
+    time_left,
+    waiting,
+)
 from outbox_pipeline.watch.rules.formatting import count, duration, size
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, change_setting, look_at_connector
 from outbox_pipeline.watch.rules.server import still_delivers
@@ -22,7 +34,6 @@ from outbox_pipeline.watch.rules.slot_and_offset import (
     task_runs,
 )
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
-from outbox_pipeline.watch.verdict import VerdictKey
 
 RESUME = NextStep("unless somebody is still working on it, resume it", ("outboxctl connectors resume",))
 
@@ -36,16 +47,25 @@ def down_seconds(facts: Facts) -> float:
     return max(watched, facts.slot.inactive_seconds or 0.0)
 
 
-def slot_taken(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "slot_taken",
+    "slot",
+    "Another process holds the slot",
+    Severity.CRITICAL,
+    precedence=320,  # before the offset: nothing can be recovered while another process holds the slot
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.STANDSTILL,
+    explains=NO_TASK,
+)
+def slot_taken(facts: Facts) -> Diagnosis | None:
     """Report that another process holds the slot, so that the connector cannot use it."""
     sender, slot, names = facts.sender, facts.slot, facts.names
     found = position(facts, PositionCode.SLOT_TAKEN)
     if slot is None or sender is None or found is None:
         return None
     held = f"slot {slot.name} is held by {process_of(sender)}"
-    return Finding(
-        VerdictKey(found.code),
-        found.severity,
+    return Diagnosis(
         f"{held}; the connector cannot use it, and events which that process consumes never reach Kafka"
         if found.severity is Severity.CRITICAL
         else f"{held}; it is not known whether that process is connector {names.connector}",
@@ -57,6 +77,7 @@ def slot_taken(facts: Facts) -> Finding | None:
             "client": sender.client,
             "whose": holder(facts).value,
         },
+        severity=found.severity,
     )
 
 
@@ -79,7 +100,18 @@ def unknown_holder(facts: Facts) -> str:
     )
 
 
-def message_too_large(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "message_too_large",
+    "connector",
+    "A message is too large for Kafka",
+    Severity.CRITICAL,
+    precedence=440,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxDeliveryStopped", "OutboxMessageTooLarge"),
+    effect=Effect.STANDSTILL,
+    explains=NO_TASK,
+)
+def message_too_large(facts: Facts) -> Diagnosis | None:
     """Report a task that keeps failing because a row or logical message exceeds a size or memory limit."""
     connect, names = facts.connect, facts.names
     if connect is None:
@@ -89,9 +121,7 @@ def message_too_large(facts: Facts) -> Finding | None:
     if task is None:
         return None
     trace, found = task.trace_line, explained(facts, task.exceptions or (task.trace_line,))
-    return Finding(
-        VerdictKey.MESSAGE_TOO_LARGE,
-        Severity.CRITICAL,
+    return Diagnosis(
         f"connector {names.connector} fails at every start because a logical message or a row is too large: "
         f"{_meaning(found)}{trace}{waiting(facts)}{time_left(facts)}",
         found.next_step,
@@ -103,7 +133,18 @@ def message_too_large(facts: Facts) -> Finding | None:
     )
 
 
-def task_failed(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "task_failed",
+    "connector",
+    "The connector has failed",
+    Severity.CRITICAL,
+    precedence=460,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.STANDSTILL,
+    explains=UNREAD,
+)
+def task_failed(facts: Facts) -> Diagnosis | None:
     """Report a failed connector or task, and suggest a fix based on its stack trace."""
     connect, names = facts.connect, facts.names
     if connect is None:
@@ -114,9 +155,7 @@ def task_failed(facts: Facts) -> Finding | None:
     what = f"task {failed[0].id} of connector {names.connector}" if failed else f"connector {names.connector}"
     trace = (failed[0].trace_line if failed else connect.trace_line) or "Connect gives no reason"
     found = explained(facts, failed[0].exceptions if failed else connect.exceptions)
-    return Finding(
-        VerdictKey.TASK_FAILED,
-        Severity.CRITICAL,
+    return Diagnosis(
         f"{what} has failed: {_meaning(found)}{trace}{waiting(facts)}{time_left(facts)}",
         found.next_step,
         evidence={
@@ -148,32 +187,62 @@ def _meaning(found: task_failures.ExplainedFailure) -> str:
     return f"{found.meaning}: " if found.meaning else ""
 
 
-def connector_stopped(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "connector_stopped",
+    "connector",
+    "The connector is stopped",
+    Severity.WARNING,
+    precedence=480,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxConnectorLeftStopped",),
+    effect=Effect.STANDSTILL,
+    explains=UNREAD,
+)
+def connector_stopped(facts: Facts) -> Diagnosis | None:
     """Report that a user has stopped the connector, which leaves its slot idle and retaining WAL."""
-    return _on_purpose(facts, "STOPPED", VerdictKey.CONNECTOR_STOPPED, "is stopped")
+    return _on_purpose(facts, "STOPPED", "is stopped")
 
 
-def connector_paused(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "connector_paused",
+    "connector",
+    "The connector is paused",
+    Severity.WARNING,
+    precedence=500,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxConnectorLeftStopped",),
+    effect=Effect.STANDSTILL,
+    explains=UNREAD | {"sink_not_acking"},
+)
+def connector_paused(facts: Facts) -> Diagnosis | None:
     """Report that a user has paused the connector: it keeps its slot, delivers nothing, and WAL piles up."""
-    return _on_purpose(facts, "PAUSED", VerdictKey.CONNECTOR_PAUSED, "is paused (it still holds its slot)")
+    return _on_purpose(facts, "PAUSED", "is paused (it still holds its slot)")
 
 
-def _on_purpose(facts: Facts, state: str, key: VerdictKey, words: str) -> Finding | None:
+def _on_purpose(facts: Facts, state: str, words: str) -> Diagnosis | None:
     connect = facts.connect
     if connect is None or connect.state != state:
         return None
-    return Finding(
-        key,
-        urgency(
-            facts, Severity.WARNING, down_seconds(facts)
-        ),  # never below connector_down, which it explains
+    return Diagnosis(
         f"connector {facts.names.connector} {words}{waiting(facts)}{time_left(facts)}",
         RESUME,
         evidence={"connector_state": connect.state, "worker": connect.worker},
+        stalled=down_seconds(facts),  # never below connector_down, which it explains
     )
 
 
-def connector_frozen(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "connector_frozen",
+    "connector",
+    "The connector has stopped responding",
+    Severity.WARNING,
+    precedence=520,
+    setups=Setup.ANY_SLOT,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.STANDSTILL,
+    explains=UNREAD | {"connect_unreachable"},
+)
+def connector_frozen(facts: Facts) -> Diagnosis | None:
     """Report a connector that holds the slot but no longer answers: it hangs, or the network is down."""
     slot, sender, postgres = facts.slot, facts.sender, facts.postgres
     if slot is None or sender is None or postgres is None or sender.reply_at is None:
@@ -186,9 +255,7 @@ def connector_frozen(facts: Facts) -> Finding | None:
     ending = (
         f"; the server ends the connection after wal_sender_timeout ({duration(timeout)})" if timeout else ""
     )
-    return Finding(
-        VerdictKey.CONNECTOR_FROZEN,
-        urgency(facts, Severity.WARNING, silent),
+    return Diagnosis(
         f"the consumer of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, "
         f"from {sender.client or 'this host'}) has not answered for {duration(silent)}: its process "
         f"hangs or the network is cut{ending}{waiting(facts)}{time_left(facts)}",
@@ -196,6 +263,7 @@ def connector_frozen(facts: Facts) -> Finding | None:
             "if Connect does not answer either, restart the worker; otherwise check the network"
         ),
         evidence={"reply_seconds": silent, "wait_event": sender.wait_event, "flush_lag": sender.flush_lag},
+        stalled=silent,
     )
 
 
@@ -228,7 +296,18 @@ def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
     return watched if impossible else max(watched, present.reply_age)
 
 
-def decode_loop(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "decode_loop",
+    "slot",
+    "The same WAL is decoded again and again",
+    Severity.WARNING,
+    precedence=540,
+    setups=Setup.ANY_SLOT,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.STANDSTILL,
+    explains=UNREAD | {"connector_flapping"},
+)
+def decode_loop(facts: Facts) -> Diagnosis | None:
     """Report a transaction that is decoded again and again because the connection keeps dropping midway.
 
     On every attempt, PostgreSQL spills the transaction to disk, which raises the spill counters in
@@ -248,9 +327,7 @@ def decode_loop(facts: Facts) -> Finding | None:
         return None
     spilled = (points[-1].spill_bytes or 0) - (points[0].spill_bytes or 0)
     standing = facts.sample.at - points[0].at
-    return Finding(
-        VerdictKey.DECODE_LOOP,
-        urgency(facts, Severity.WARNING, standing),
+    return Diagnosis(
         f"slot {slot.name} decodes the same WAL again and again: {size(spilled)} spilled to disk in "
         f"{rounds} rounds "
         f"within {duration(standing)}, and the position has not moved{waiting(facts)}{time_left(facts)}",
@@ -260,10 +337,22 @@ def decode_loop(facts: Facts) -> Finding | None:
             "allow more time; also raise logical_decoding_work_mem, and find the large transaction",
         ),
         evidence={"rounds": rounds, "spilled_bytes": spilled, "spill_bytes": slot.spill_bytes},
+        stalled=standing,
     )
 
 
-def connector_flapping(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "connector_flapping",
+    "connector",
+    "The connector keeps reconnecting",
+    Severity.WARNING,
+    precedence=560,
+    setups=Setup.ANY_SLOT,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.STANDSTILL,
+    explains=UNREAD,
+)
+def connector_flapping(facts: Facts) -> Diagnosis | None:
     """Report a connector that keeps losing and reacquiring the slot, even if it is connected right now."""
     slot = facts.slot
     if slot is None or slot.lost or facts.is_copy:
@@ -272,19 +361,29 @@ def connector_flapping(facts: Facts) -> Finding | None:
     if restarts is None:
         return None
     moved = facts.confirmed_still < restarts.seconds
-    return Finding(
-        VerdictKey.CONNECTOR_FLAPPING,
-        urgency(facts, Severity.WARNING, facts.confirmed_still),
+    return Diagnosis(
         f"slot {slot.name} was acquired {restarts.sessions} times within {duration(restarts.seconds)}: its "
         "consumer is being stopped or is failing again and again, "
         + ("but makes progress in between" if moved else "and has confirmed nothing in that time")
         + f"{waiting(facts)}{time_left(facts)}",
         look_at_connector("see the logs of the worker and of PostgreSQL for why the sessions end"),
         evidence={"sessions": restarts.sessions, "seconds": restarts.seconds},
+        stalled=facts.confirmed_still,
     )
 
 
-def connect_unreachable(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "connect_unreachable",
+    "connector",
+    "Kafka Connect cannot be reached",
+    Severity.WARNING,
+    precedence=620,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.STANDSTILL,
+    explains=UNREAD,
+)
+def connect_unreachable(facts: Facts) -> Diagnosis | None:
     """Report that Kafka Connect does not respond, and whether the slot is still active."""
     unseen = facts.unreachable("connect")
     if unseen is None:
@@ -294,16 +393,25 @@ def connect_unreachable(facts: Facts) -> Finding | None:
     effect = (
         "the slot is still in use" if flowing else f"nobody uses the slot{waiting(facts)}{time_left(facts)}"
     )
-    return Finding(
-        VerdictKey.CONNECT_UNREACHABLE,
-        urgency(facts, Severity.WARNING, down),
+    return Diagnosis(
         f"{unseen.reason}; {effect}",
         NextStep(unseen.remedy or "start the Connect worker"),
         evidence={"slot_active": flowing, "down_seconds": down},
+        stalled=down,
     )
 
 
-def connector_down(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "connector_down",
+    "connector",
+    "Nothing is reading the slot",
+    Severity.WARNING,
+    precedence=640,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.STANDSTILL,
+)
+def connector_down(facts: Facts) -> Diagnosis | None:
     """Report that no process uses the slot."""
     slot, connect = facts.slot, facts.connect
     if slot is None or slot.active or slot.lost or facts.is_copy or snapshot_session(facts):
@@ -311,15 +419,14 @@ def connector_down(facts: Facts) -> Finding | None:
     down = down_seconds(facts)
     why, step = _why_down(connect, facts.names.connector)
     seconds = f" for {duration(down)}" if down >= 1 else ""
-    return Finding(
-        VerdictKey.CONNECTOR_DOWN,
-        urgency(facts, Severity.WARNING, down),
+    return Diagnosis(
         f"nobody has used slot {slot.name}{seconds}: {why}{waiting(facts)}{time_left(facts)}",
         step,
         evidence={
             "down_seconds": down,
             "sessions_seen": len({p.pid for p in facts.past if p.pid is not None}),
         },
+        stalled=down,
     )
 
 
@@ -343,7 +450,18 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
     )
 
 
-def sink_not_acking(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "sink_not_acking",
+    "topic",
+    "Kafka is not acknowledging events",
+    Severity.WARNING,
+    precedence=580,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.STANDSTILL,
+    explains=NO_KAFKA,
+)
+def sink_not_acking(facts: Facts) -> Diagnosis | None:
     """Report a connector that reads the slot but confirms nothing, because Kafka does not accept events."""
     slot, sender = facts.slot, facts.sender
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
@@ -361,9 +479,7 @@ def sink_not_acking(facts: Facts) -> Finding | None:
         return None
     reason = kafka.reason if kafka is not None and unreachable else _why_not_taken(facts)
     rows = f" ({count(facts.inserted_since, 'row')} written since)" if facts.inserted_since else ""
-    return Finding(
-        VerdictKey.SINK_NOT_ACKING,
-        urgency(facts, Severity.WARNING, standing),
+    return Diagnosis(
         f"the connector reads slot {slot.name} but has confirmed nothing for {duration(standing)}{rows}: "
         f"{reason}{waiting(facts)}{time_left(facts)}",
         NextStep("start the brokers; the connector resumes by itself")
@@ -377,6 +493,7 @@ def sink_not_acking(facts: Facts) -> Finding | None:
             "flush_lag": sender.flush_lag if sender else None,
             "inserted_since": facts.inserted_since,
         },
+        stalled=standing,
     )
 
 
@@ -390,7 +507,7 @@ def _rows_waiting(facts: Facts) -> int | None:
     return 0 if facts.names.shard and delivery.is_current(facts) else facts.inserted_since
 
 
-def _topic_missing(facts: Facts) -> Finding | None:
+def _topic_missing(facts: Facts) -> Diagnosis | None:
     """Report a missing topic that Connect will not create, even if no event is waiting for that topic yet.
 
     Connect does not create a topic in these cases, and its producer then waits forever (measured on 4.3.1):
@@ -411,13 +528,12 @@ def _topic_missing(facts: Facts) -> Finding | None:
     others = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
     standing = unacknowledged_seconds(facts)
     waits = f"; nothing was confirmed for {duration(standing)}" if standing >= 1 else ""
-    return Finding(
-        VerdictKey.SINK_NOT_ACKING,
-        urgency(facts, Severity.WARNING, standing),
+    return Diagnosis(
         f"topic {missing[0]}{others} does not exist: the next event for it blocks Connect's producer "
         f"forever, and all later events wait behind it{waits}{waiting(facts)}{time_left(facts)}",
         RECREATE_TOPIC,
         evidence={"missing_topics": missing, "standing_seconds": standing},
+        stalled=standing,
     )
 
 
@@ -451,7 +567,18 @@ def ticking(facts: Facts) -> bool:
     return bool(facts.postgres and facts.postgres.tickers) and not facts.sample.lost_heartbeat_table
 
 
-def heartbeat_missing(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "heartbeat_missing",
+    "slot",
+    "No heartbeat advances the slot",
+    Severity.WARNING,
+    precedence=740,
+    setups=Setup.CONNECTOR,
+    precedence_in={Setup.UNKNOWN: 695},
+    alerts=("OutboxHeartbeatMissing",),
+    effect=Effect.WAL_GROWS,
+)
+def heartbeat_missing(facts: Facts) -> Diagnosis | None:
     """Report that WAL is piling up because the outbox is idle and no tick advances the slot.
 
     A lost heartbeat table is reported at once, because no tick can arrive until it is restored.
@@ -462,7 +589,7 @@ def heartbeat_missing(facts: Facts) -> Finding | None:
             f"table {table} is missing, or not in publication {facts.names.publication}: the slot does not "
             f"advance while the outbox is quiet{time_left(facts)}"
         )
-        return Finding(VerdictKey.HEARTBEAT_MISSING, urgency(facts, Severity.WARNING), cause, SET_UP)
+        return Diagnosis(cause, SET_UP, stalled=0.0)
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
         return None
     if facts.unconfirmed < facts.thresholds.quiet_bytes or _rows_waiting(facts) != 0 or ticking(facts):
@@ -478,13 +605,12 @@ def heartbeat_missing(facts: Facts) -> Finding | None:
     if facts.sample.no_tick:
         who = f"no tick is sent ({facts.sample.no_tick})"
     quiet = "the outbox is" if facts.names.capture is Capture.OUTBOX else "the captured tables are"
-    return Finding(
-        VerdictKey.HEARTBEAT_MISSING,
-        urgency(facts, Severity.WARNING),
+    return Diagnosis(
         f"slot {slot.name} does not advance, because {quiet} quiet and {who}; other tables or "
         f"databases keep writing WAL{waiting(facts)}{time_left(facts)}; the next event will advance the slot",
         _bring_ticks_back(facts),
         evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "tickers": 0},
+        stalled=0.0,
     )
 
 
@@ -496,7 +622,16 @@ def _bring_ticks_back(facts: Facts) -> NextStep:
     return NextStep("find out why the connector gets no heartbeat", ("outboxctl doctor",))
 
 
-def catching_up(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "catching_up",
+    "slot",
+    "The connector is catching up",
+    Severity.OK,
+    precedence=1060,
+    setups=Setup.CONNECTOR,
+    alerts=(),
+)
+def catching_up(facts: Facts) -> Diagnosis | None:
     """Report that the connector is working through a backlog."""
     slot = facts.slot
     if slot is None or not slot.active or facts.undelivered is None:
@@ -506,9 +641,7 @@ def catching_up(facts: Facts) -> Finding | None:
     if facts.undelivered < enough:
         return None
     when = f", done in {duration(facts.eta)}" if facts.eta is not None else ""
-    return Finding(
-        VerdictKey.CATCHING_UP,
-        Severity.OK,  # too little time left is a separate finding, with a next step
+    return Diagnosis(
         f"the connector is working through a backlog of {size(facts.undelivered)} of WAL{when}",
         evidence={"drain_rate": facts.drain_rate, "wal_rate": facts.wal_rate},
     )

@@ -8,11 +8,15 @@ from outbox_pipeline.servers.gaps import described
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.estimates.facts import Facts, standing_since
-from outbox_pipeline.watch.rules import slot
+from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind, slot
 from outbox_pipeline.watch.rules.divergence import remembered
 from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
-from outbox_pipeline.watch.verdict import VerdictKey
+
+# The absence of a fault. One unproven shard makes the pipeline unproven.
+VerdictKind("unproven", "", "Delivery is not proven", Severity.OK, precedence=9000, alerts=())
+VerdictKind("healthy", "", "The pipeline is healthy", Severity.OK, precedence=9020, alerts=())
+VerdictKind("idle", "", "The pipeline is idle", Severity.OK, precedence=9040, alerts=())
 
 SHOWN = 3  # ids, topics or properties in one finding
 CATCH_UP = NextStep(
@@ -22,15 +26,22 @@ CATCH_UP = NextStep(
 )
 
 
-def events_missing(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "events_missing",
+    "table",
+    "Events are missing from Kafka",
+    Severity.CRITICAL,
+    precedence=680,  # after the faults that exist now
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxEventsAtRisk",),
+)
+def events_missing(facts: Facts) -> Diagnosis | None:
     """Report the rows that the publisher has passed and that are not on Kafka, and the open gaps."""
     standing, gaps = facts.sample.standing or Standing(), remembered(facts)
     causes = [*([_missing(standing)] if standing.missing else []), *([described(gaps)] if gaps else [])]
     if not causes:
         return None
-    return Finding(
-        VerdictKey.EVENTS_MISSING,
-        Severity.CRITICAL,
+    return Diagnosis(
         "; ".join(causes),
         _bring_back(facts, standing),
         evidence={
@@ -92,7 +103,16 @@ def oldest_in_flight(facts: Facts) -> float | None:
     return 0.0 if standing and not standing.in_flight and is_current(facts) else proof_age(facts)
 
 
-def proof_stale(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "proof_stale",
+    "table",
+    "Delivery has not been proven for a while",
+    Severity.WARNING,
+    precedence=1020,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxProofStale",),
+)
+def proof_stale(facts: Facts) -> Diagnosis | None:
     """Report that rows can be compared, but that a loss of the recent ones would not have been noticed."""
     standing, age = facts.sample.standing, proof_age(facts)
     if standing is None or standing.unavailable or facts.postgres is None:
@@ -102,13 +122,7 @@ def proof_stale(facts: Facts) -> Finding | None:
         age = facts.sample.at - since.at if since else 0.0
     if age < facts.thresholds.proof_stale:
         return None
-    return Finding(
-        VerdictKey.PROOF_STALE,
-        Severity.WARNING,
-        _behind(facts, standing),
-        CATCH_UP,
-        evidence={"seconds": age},
-    )
+    return Diagnosis(_behind(facts, standing), CATCH_UP, evidence={"seconds": age})
 
 
 def _behind(facts: Facts, standing: Standing) -> str:
@@ -125,11 +139,11 @@ def in_order(facts: Facts, flow: str, idle: str = "") -> Finding:
     `flow` describes the traffic. `idle` does so instead if no events are being written.
     """
     standing = facts.sample.standing
-    key, step = VerdictKey.IDLE if idle else VerdictKey.HEALTHY, NextStep()
+    key, step = "idle" if idle else "healthy", NextStep()
     if standing is None:  # only PostgreSQL is watched
         known = "" if idle else "events flow: "
     elif doubt := _doubt(facts, standing):
-        key, step = VerdictKey.UNPROVEN, NextStep(doubt[1])
+        key, step = "unproven", NextStep(doubt[1])
         known = f"{doubt[0]}; otherwise nothing is wrong: "
     else:
         known = f"{_proven(facts, standing)}; "
@@ -168,7 +182,16 @@ def _proven(facts: Facts, standing: Standing) -> str:
     return f"{every}{count(standing.delivered, 'event')} {until} {are} on Kafka{rest}"
 
 
-def configuration_drift(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "configuration_drift",
+    "connector",
+    "The connector differs from the definition",
+    Severity.WARNING,
+    precedence=660,
+    alerts=("OutboxEventsAtRisk", "OutboxHousekeeping"),
+    gap="connector {0.connector} did not route events to their topics",
+)
+def configuration_drift(facts: Facts) -> Diagnosis | None:
     """Report safety-related connector properties that differ from the values `outboxctl apply` sets.
 
     The finding is critical if the live value keeps events from reaching their topics, and a warning if it
@@ -183,12 +206,11 @@ def configuration_drift(facts: Facts) -> Finding | None:
     effect = "events written now do not arrive in their topics"
     if not routes:
         effect = f"why the setting matters: {first.why}"
-    return Finding(
-        VerdictKey.CONFIGURATION_DRIFT,
-        Severity.CRITICAL if routes else Severity.WARNING,
+    return Diagnosis(
         f"connector {facts.names.connector} differs from its definition: {first}{others}; {effect}",
         restore(facts, lost=bool(routes)),
         evidence={"drift": [str(one) for one in found[:SHOWN]]},
+        severity=Severity.CRITICAL if routes else Severity.WARNING,
     )
 
 

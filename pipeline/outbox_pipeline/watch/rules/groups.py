@@ -4,17 +4,26 @@ from __future__ import annotations
 
 from datetime import UTC
 
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import NextStep, Severity
 from outbox_pipeline.servers.expired_records import Expired
 from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartition
+from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
 from outbox_pipeline.watch.rules.formatting import count, duration
-from outbox_pipeline.watch.verdict import VerdictKey
 
 GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})
 
 
-def records_expired(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "records_expired",
+    "group",
+    "Records expired before a consumer group read them",
+    Severity.CRITICAL,
+    precedence=760,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxEventsAtRisk",),
+)
+def records_expired(facts: Facts) -> Diagnosis | None:
     """Report records that Kafka deleted before a group had committed them, until they are replayed."""
     found = [one for one in facts.sample.expiries.open if one.group in facts.names.groups]
     if not found:
@@ -23,9 +32,7 @@ def records_expired(facts: Facts) -> Finding | None:
     others = (
         f" (and {sum(one.records for one in found) - worst.records:,} more, see --json)" if found[1:] else ""
     )
-    return Finding(
-        VerdictKey.RECORDS_EXPIRED,
-        Severity.CRITICAL,
+    return Diagnosis(
         f"Kafka has deleted up to {count(worst.records, 'record')} of {worst.topic} that consumer group "
         f"{worst.group} had not committed{others}",
         NextStep(
@@ -52,7 +59,16 @@ def notes(facts: Facts) -> tuple[str, ...]:
     return (f"records that expire unread are not remembered: {problem}",) if problem else ()
 
 
-def group_stopped(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "group_stopped",
+    "group",
+    "A consumer group is not consuming",
+    Severity.WARNING,
+    precedence=780,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxGroupBehind",),
+)
+def group_stopped(facts: Facts) -> Diagnosis | None:
     """Report a group with unread records that either has no members or has stopped committing."""
     worst: tuple[GroupFacts, str] | None = None
     for group in facts.groups:
@@ -63,12 +79,7 @@ def group_stopped(facts: Facts) -> Finding | None:
         return None
     group, problem = worst
     age = f", the oldest {duration(group.lag_seconds)} old" if group.lag_seconds else ""
-    return Finding(
-        VerdictKey.GROUP_STOPPED,
-        # A group that has never committed may belong to a consumer that is not deployed yet.
-        Severity.CRITICAL
-        if group.still_seconds >= facts.thresholds.stalled_critical and group.group.committed
-        else Severity.WARNING,
+    return Diagnosis(
         f"consumer group {group.group.name} {problem}; {count(group.lag, 'record')} waiting{age}",
         _look_at_record(facts, group.stuck)
         if group.stuck is not None and group.group.members
@@ -79,6 +90,12 @@ def group_stopped(facts: Facts) -> Finding | None:
             "members": group.group.members,
             "still_seconds": group.still_seconds,
         },
+        # A group that has never committed may belong to a consumer that is not deployed yet.
+        severity=(
+            Severity.CRITICAL
+            if group.still_seconds >= facts.thresholds.stalled_critical and group.group.committed
+            else Severity.WARNING
+        ),
     )
 
 
@@ -99,7 +116,7 @@ def _place(stuck: StuckPartition) -> str:
     return f"offset {stuck.unread.offset} of partition {stuck.number} of {stuck.topic}"
 
 
-def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
+def _blocked(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
     """Report a group that is stuck on a single record, which adding consumers cannot fix.
 
     A group is reported once it has been stuck for `thresholds.group_stuck` seconds. The groups in `behind`
@@ -118,9 +135,7 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
     group, stuck = max(found, key=lambda one: one[1].seconds)
     others = ", while it reads its other partitions" if stuck.others_move else ""
     unread = f"{count(stuck.unread.records, 'record')} unread"
-    return Finding(
-        VerdictKey.GROUP_LAGGING,
-        Severity.WARNING,
+    return Diagnosis(
         f"consumer group {group.group.name} has been stuck at {_place(stuck)} for {duration(stuck.seconds)}"
         f"{others}: it is not getting past that record, with {unread}; more consumers cannot help"
         if stuck.observed
@@ -156,7 +171,16 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
     )
 
 
-def group_lagging(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "group_lagging",
+    "group",
+    "A consumer group is falling behind",
+    Severity.WARNING,
+    precedence=800,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxGroupBehind",),
+)
+def group_lagging(facts: Facts) -> Diagnosis | None:
     """Report a group that is stuck at a record, reads slower than events arrive, or is far behind."""
     limits = facts.thresholds
     behind = [
@@ -173,9 +197,7 @@ def group_lagging(facts: Facts) -> Finding | None:
     worst = max(behind, key=lambda group: group.lag)
     age = f", the oldest {duration(worst.lag_seconds)} old" if worst.lag_seconds is not None else ""
     trend = ", and the lag is growing" if worst.growing else ""
-    return Finding(
-        VerdictKey.GROUP_LAGGING,
-        Severity.WARNING,
+    return Diagnosis(
         f"consumer group {worst.group.name} is {count(worst.lag, 'record')} behind{age}{trend}",
         NextStep("start more consumers (at most one per partition), or find out why handling takes so long"),
         evidence={"lag": worst.lag, "lag_seconds": worst.lag_seconds, "growing": worst.growing},

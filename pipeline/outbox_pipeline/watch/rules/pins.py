@@ -7,6 +7,11 @@ from collections.abc import Iterator
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import (
+    Diagnosis,
+    Effect,
+    Setup,
+    VerdictKind,
+    declared,
     kept_by,
     severity_by_time,
     slot_title,
@@ -18,36 +23,20 @@ from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.rules.next_steps import look_at, look_at_connector, look_at_slot
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 from outbox_pipeline.watch.sources.sample import Slot
-from outbox_pipeline.watch.verdict import End, SecondsLeft, VerdictKey, rank
+from outbox_pipeline.watch.verdict import End, SecondsLeft, rank
 
-# These findings say why the connector does not deliver.
-NOT_DELIVERING = frozenset(
-    {
-        VerdictKey.SLOT_LOST,
-        VerdictKey.SLOT_MISSING,
-        VerdictKey.RESCUE_WINDOW,
-        VerdictKey.SLOT_TAKEN,
-        VerdictKey.MESSAGE_TOO_LARGE,
-        VerdictKey.TASK_FAILED,
-        VerdictKey.CONNECTOR_STOPPED,
-        VerdictKey.CONNECTOR_PAUSED,
-        VerdictKey.CONNECTOR_FROZEN,
-        VerdictKey.DECODE_LOOP,
-        VerdictKey.CONNECTOR_FLAPPING,
-        VerdictKey.CONNECT_UNREACHABLE,
-        VerdictKey.CONNECTOR_DOWN,
-        VerdictKey.SINK_NOT_ACKING,
-    }
+
+@VerdictKind(
+    "pinned_by_transaction",
+    "slot",
+    "An open transaction holds back the slot",
+    Severity.WARNING,
+    precedence=720,
+    setups=Setup.ANY_SLOT,
+    alerts=("OutboxEndIsNear", "OutboxPinned"),
+    effect=Effect.WAL_GROWS,
 )
-# These findings already say why WAL piles up, so the time left is not reported as another finding.
-EXPLAINED = NOT_DELIVERING | {
-    VerdictKey.PINNED_BY_TRANSACTION,
-    VerdictKey.HEARTBEAT_MISSING,
-    VerdictKey.WAL_KEPT_BY_OTHER_SLOT,
-}
-
-
-def pinned_by_transaction(facts: Facts) -> Finding | None:
+def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
     """Report an open transaction that keeps the slot's `restart_lsn` from advancing.
 
     WAL then piles up even though events are being delivered, and restarting the connector does not
@@ -66,9 +55,7 @@ def pinned_by_transaction(facts: Facts) -> Finding | None:
         return None
     oldest = pin.holder
     age = f", open for {duration(oldest.seconds)}" if oldest.seconds is not None else ""
-    return Finding(
-        VerdictKey.PINNED_BY_TRANSACTION,
-        urgency(facts, Severity.WARNING),
+    return Diagnosis(
         f"{oldest.title}{age} keeps {size(max(gap, facts.retained if near else 0))} of WAL for slot "
         f"{slot.name}; the connector is not at fault and restarting it will not help{time_left(facts)}",
         look_at(oldest),
@@ -80,6 +67,7 @@ def pinned_by_transaction(facts: Facts) -> Finding | None:
             "gid": oldest.gid,
             "database": oldest.database,
         },
+        stalled=0.0,
     )
 
 
@@ -93,7 +81,17 @@ def _many(facts: Facts) -> int:
     return min(limit, cap // 10) if cap else limit
 
 
-def wal_kept_by_other_slot(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "wal_kept_by_other_slot",
+    "slot",
+    "Another slot makes WAL pile up",
+    Severity.WARNING,
+    precedence=880,
+    setups=Setup.ANY_SLOT,
+    alerts=("OutboxEndIsNear", "OutboxHousekeeping"),
+    effect=Effect.WAL_GROWS,
+)
+def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
     """Report another application's slot that retains enough WAL to fill the disk soon."""
     other, postgres = facts.other, facts.postgres
     end = next((found for found in facts.reserve if found.end is End.DISK), None)
@@ -102,17 +100,25 @@ def wal_kept_by_other_slot(facts: Facts) -> Finding | None:
     severity = severity_by_time(end, Severity.OK, facts.thresholds)
     if severity is Severity.OK:
         return None
-    return Finding(
-        VerdictKey.WAL_KEPT_BY_OTHER_SLOT,
-        severity,
+    return Diagnosis(
         f"{slot_title(other, postgres)} keeps {size(kept_by(other, postgres))} of WAL and does not move"
         f"{worded(end)}; a full disk stops every database on this server, including this pipeline's",
         look_at_slot(other),
         evidence={"slot": other.name, "retained": kept_by(other, postgres), "pid": other.active_pid},
+        severity=severity,
     )
 
 
-def time_running_out(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "time_running_out",
+    "slot",
+    "The WAL is approaching its limit",
+    Severity.WARNING,
+    precedence=940,
+    setups=Setup.ANY_SLOT,
+    alerts=("OutboxEndIsNear",),
+)
+def time_running_out(facts: Facts) -> Diagnosis | None:
     """Report that the slot will soon be invalidated or the disk will be full, with the cause and a fix."""
     slot, left = facts.slot, facts.left
     if slot is None or left is None or facts.will_be_gone:
@@ -124,13 +130,12 @@ def time_running_out(facts: Facts) -> Finding | None:
     causes = "; ".join(said for said, _ in seen)
     words = f"Likely cause: {causes}" if seen else "No cause was found"
     step = seen[0][1] if seen else NextStep("see which slot keeps WAL", ("outboxctl slots",))
-    return Finding(
-        VerdictKey.TIME_RUNNING_OUT,
-        severity,
+    return Diagnosis(
         f"slot {slot.name} keeps {size(facts.retained or 0)} of WAL and does not advance{time_left(facts)}. "
         f"{words}",
         step,
         evidence={"retained": facts.retained, "wal_rate": facts.wal_rate, "end": left.end.value},
+        severity=severity,
     )
 
 
@@ -140,13 +145,9 @@ def without_explained(findings: list[Finding]) -> list[Finding]:
     `time_running_out` is a general warning that WAL is piling up. It is redundant if another finding
     names the cause and is at least as severe.
     """
-    others = [found for found in findings if found.code in EXPLAINED]
+    others = [found for found in findings if Effect.WAL_GROWS in declared()[found.code].effect]
     worst = max((rank(found.severity) for found in others), default=-1)
-    return [
-        found
-        for found in findings
-        if found.code != VerdictKey.TIME_RUNNING_OUT or rank(found.severity) > worst
-    ]
+    return [found for found in findings if found.code != "time_running_out" or rank(found.severity) > worst]
 
 
 def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, NextStep]]:

@@ -4,25 +4,16 @@ from __future__ import annotations
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.watch.estimates.facts import SECOND_LOOK_SECONDS, Facts, rate
-from outbox_pipeline.watch.rules import delivery, since
+from outbox_pipeline.watch.rules import Diagnosis, Effect, Setup, VerdictKind, delivery, rule_of, since
 from outbox_pipeline.watch.rules.formatting import count, duration, number
 from outbox_pipeline.watch.sources import publishing
 from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample
-from outbox_pipeline.watch.verdict import VerdictKey
 
 START = "outboxctl relay"
 LIST_DEAD_LETTERS = "outboxctl dead-letters outbox list"
 _START_BROKERS = "start the brokers; the relay resumes by itself"
-SETTLED_BY_A_SWITCH = frozenset({VerdictKey.SWITCH_UNFINISHED, VerdictKey.TWO_PUBLISHERS})
-# Suppressed during a planned, running or interrupted switch, because following their advice would do harm.
-STEPS_OF_A_SWITCH = frozenset(
-    {
-        VerdictKey.SLOT_MISSING,
-        VerdictKey.CONNECTOR_STOPPED,
-        VerdictKey.CONNECTOR_PAUSED,
-        VerdictKey.CONNECTOR_DOWN,
-        VerdictKey.CATCHING_UP,
-    }
+_STEPS_OF_A_SWITCH = frozenset(
+    {"slot_missing", "connector_stopped", "connector_paused", "connector_down", "catching_up"}
 )
 
 
@@ -55,17 +46,24 @@ def seen(facts: Facts) -> RelaySample | None:
     return facts.postgres.relay
 
 
-def switch_unfinished(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "switch_unfinished",
+    "relay",
+    "A switch of the publisher is unfinished",
+    Severity.CRITICAL,
+    precedence=160,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxRelayStopped",),
+    effect=Effect.NO_PROOF,
+    hides=_STEPS_OF_A_SWITCH,
+)
+def switch_unfinished(facts: Facts) -> Diagnosis | None:
     """Report a switch between connector and relay that is under way or was interrupted."""
     relay = seen(facts)
     if relay is None:
         return None
     if relay.switching:
-        return Finding(
-            VerdictKey.SWITCH_UNFINISHED,
-            Severity.OK,
-            "another process is switching the outbox to the connector",
-        )
+        return Diagnosis("another process is switching the outbox to the connector", severity=Severity.OK)
     if relay.switch_begun and facts.slot is not None:
         to = "cdc"
     elif facts.slot is None and publishing.slot_dropped_by_switch(relay):
@@ -73,9 +71,7 @@ def switch_unfinished(facts: Facts) -> Finding | None:
     else:
         return None
     publisher = "connector" if to == "cdc" else "relay"
-    return Finding(
-        VerdictKey.SWITCH_UNFINISHED,
-        Severity.CRITICAL,
+    return Diagnosis(
         f"a switch of the outbox to the {publisher} was interrupted, so nothing is being published"
         f"{longest_wait(relay)}",
         NextStep("finish the switch", (f"outboxctl switch --to {to}",)),
@@ -83,15 +79,23 @@ def switch_unfinished(facts: Facts) -> Finding | None:
     )
 
 
-def two_publishers(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "two_publishers",
+    "relay",
+    "Connector and relay both publish",
+    Severity.CRITICAL,
+    precedence=180,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxEventsAtRisk", "OutboxRelayStopped"),
+    hides=_STEPS_OF_A_SWITCH,
+)
+def two_publishers(facts: Facts) -> Diagnosis | None:
     """Report that the relay and the connector could both publish the outbox and duplicate events."""
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None
     if facts.slot is not None and publishing.slot_appeared(relay, names.slot):
-        return Finding(
-            VerdictKey.TWO_PUBLISHERS,
-            Severity.WARNING if facts.slot.active and not relay.workers else Severity.CRITICAL,
+        return Diagnosis(
             f"slot {names.slot} was created while the relay published outbox {names.table}, so the relay "
             f"stops. Connector {names.connector} repeats rows that the relay has already published. It also "
             "skips the rows that were still unpublished when the slot was created",
@@ -100,33 +104,44 @@ def two_publishers(facts: Facts) -> Finding | None:
                 ("outboxctl switch --to relay",),
             ),
             evidence={"workers": relay.workers, "slot_active": facts.slot.active},
+            severity=Severity.WARNING if facts.slot.active and not relay.workers else Severity.CRITICAL,
         )
     if relayed(facts) and connect is not None and connect.state not in (None, "STOPPED"):
-        return Finding(
-            VerdictKey.TWO_PUBLISHERS,
-            Severity.CRITICAL if any(task.state == "RUNNING" for task in connect.tasks) else Severity.WARNING,
+        return Diagnosis(
             f"the relay publishes outbox {names.table}, but connector {names.connector} is {connect.state}: "
             "it creates a slot when its task starts, and publishes the same rows",
             NextStep("stop the connector", ("outboxctl connectors stop",)),
             evidence={"connector_state": connect.state, "workers": relay.workers},
+            severity=Severity.CRITICAL
+            if any(task.state == "RUNNING" for task in connect.tasks)
+            else Severity.WARNING,
         )
     return None
 
 
-def relay_not_running(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "relay_not_running",
+    "relay",
+    "The relay is not running",
+    Severity.WARNING,
+    precedence=590,
+    setups=Setup.RELAY,
+    alerts=("OutboxRelayStopped",),
+    effect=Effect.NO_PROOF,
+)
+def relay_not_running(facts: Facts) -> Diagnosis | None:
     """Report that the relay is the outbox's publisher, but no worker is running."""
     relay = seen(facts)
     if relay is None or not relayed(facts) or relay.workers or relay.switching or not _confirmed(facts):
         return None
-    return Finding(
-        VerdictKey.RELAY_NOT_RUNNING,
-        severity_by_wait(facts, relay),
+    return Diagnosis(
         f"the relay publishes outbox {facts.names.table}, but none of its workers runs{longest_wait(relay)}",
         NextStep(
             "start the relay with the options it had, and keep it running as a service",
             (START,) if relay.set_up else (f"{START} --init", START),
         ),
         evidence={"workers": 0, "stripes": relay.stripes, "oldest_seconds": relay.oldest_seconds},
+        severity=severity_by_wait(facts, relay),
     )
 
 
@@ -152,7 +167,16 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
 
 
-def relay_stripe_unowned(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "relay_stripe_unowned",
+    "relay",
+    "A stripe of the relay has no worker",
+    Severity.WARNING,
+    precedence=610,
+    setups=Setup.RELAY,
+    alerts=("OutboxRelayStopped",),
+)
+def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     """Report relay stripes that have no worker. The events of such stripes are not being published."""
     relay, limit = seen(facts), facts.thresholds.relay_unowned
     if relay is None or not relayed(facts) or not relay.workers or not relay.unowned:
@@ -163,9 +187,7 @@ def relay_stripe_unowned(facts: Facts) -> Finding | None:
     if lasted < limit and (relay.oldest_free_seconds or 0.0) < limit:
         return None
     have, their = ("has", "That stripe's") if relay.unowned == 1 else ("have", "Those stripes'")
-    return Finding(
-        VerdictKey.RELAY_STRIPE_UNOWNED,
-        severity_by_wait(facts, relay),
+    return Diagnosis(
         f"{count(relay.unowned, 'stripe')} of {relay.stripes} {have} no worker{since(lasted)}, although "
         f"{count(relay.workers, 'worker is', 'workers are')} running. "
         f"{their} events are not being published{longest_wait(relay)}",
@@ -175,10 +197,21 @@ def relay_stripe_unowned(facts: Facts) -> Finding | None:
             (START,),
         ),
         evidence={"stripes": relay.stripes, "held": sorted(relay.held), "workers": relay.workers},
+        severity=severity_by_wait(facts, relay),
     )
 
 
-def relay_behind(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "relay_behind",
+    "relay",
+    "The relay is falling behind",
+    Severity.WARNING,
+    precedence=605,
+    setups=Setup.RELAY,
+    alerts=("OutboxRelayStopped",),
+    effect=Effect.NO_PROOF,
+)
+def relay_behind(facts: Facts) -> Diagnosis | None:
     """Report that the relay is running but rows wait too long to be published.
 
     Either the broker rejects the rows, or they are written faster than the relay can publish them.
@@ -190,12 +223,11 @@ def relay_behind(facts: Facts) -> Finding | None:
     if oldest < facts.thresholds.relay_behind:
         return None
     why, step = _why_behind(facts)
-    return Finding(
-        VerdictKey.RELAY_BEHIND,
-        severity_by_wait(facts, relay),
+    return Diagnosis(
         f"the relay runs, but the oldest publishable event is {duration(oldest)} old: {why}",
         step,
         evidence={"oldest_free_seconds": oldest, "workers": relay.workers, "stripes": relay.stripes},
+        severity=severity_by_wait(facts, relay),
     )
 
 
@@ -229,7 +261,17 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
     )
 
 
-def relay_dead_letters(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "relay_dead_letters",
+    "relay",
+    "The relay could not publish some events",
+    Severity.WARNING,
+    precedence=960,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    precedence_in={Setup.RELAY: 690},
+    alerts=("OutboxRelayDeadLetters",),
+)
+def relay_dead_letters(facts: Facts) -> Diagnosis | None:
     """Report rows that the relay could not publish and that an operator must requeue or discard."""
     relay = seen(facts)
     if relay is None or not relay.dead_letters:
@@ -237,9 +279,7 @@ def relay_dead_letters(facts: Facts) -> Finding | None:
     more = "at least " if relay.dead_letters >= DEAD_LETTERS_COUNTED else ""
     behind = "; later events of their aggregates wait behind them" if relay.blocking else ""
     are = "is" if relay.dead_letters == 1 else "are"
-    return Finding(
-        VerdictKey.RELAY_DEAD_LETTERS,
-        Severity.WARNING,
+    return Diagnosis(
         f"{more}{count(relay.dead_letters, 'event')} of outbox {facts.names.table} could not be published "
         f"and {are} in no {'queue' if facts.names.exchange else 'topic'}{behind}",
         NextStep("see why each one failed, then requeue or discard them", (LIST_DEAD_LETTERS,)),
@@ -247,7 +287,8 @@ def relay_dead_letters(facts: Facts) -> Finding | None:
     )
 
 
-def kafka_unreachable(facts: Facts) -> Finding | None:
+@rule_of("kafka_unreachable", Setup.RELAY)
+def kafka_unreachable(facts: Facts) -> Diagnosis | None:
     """Return a finding if the monitoring process cannot reach Kafka, otherwise None."""
     unseen, relay = facts.unreachable("kafka"), seen(facts)
     if unseen is None:
@@ -259,12 +300,11 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
         if published
         else f"it is not known whether events arrive{waits}"
     )
-    return Finding(
-        VerdictKey.KAFKA_UNREACHABLE,
-        Severity.WARNING if relay is None or published else severity_by_wait(facts, relay),
+    return Diagnosis(
         f"{unseen.reason}{since(facts.unseen_seconds('kafka'))}; {effect}",
         NextStep(unseen.remedy or _START_BROKERS),
         evidence={"seconds": facts.unseen_seconds("kafka")},
+        severity=Severity.WARNING if relay is None or published else severity_by_wait(facts, relay),
     )
 
 
@@ -281,9 +321,7 @@ def in_order(facts: Facts) -> Finding:
     """Return the finding for a relay without faults: healthy, idle or unproven."""
     relay = seen(facts)
     if relay is None:
-        return Finding(
-            VerdictKey.HEALTHY, Severity.OK, "this server is a standby; the relay of its primary publishes"
-        )
+        return Finding("healthy", Severity.OK, "this server is a standby; the relay of its primary publishes")
     workers = f"{count(relay.workers, 'worker')}, {count(relay.stripes or 0, 'stripe')}"
     if relay.oldest_seconds is None and relay.stripes and _quiet(facts):
         words = f"the relay ({workers}) has published every event, and no new ones are being written"

@@ -2,20 +2,41 @@
 
 from __future__ import annotations
 
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import NextStep, Severity
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules import kept_by, since, slot_title, time_left, urgency, waiting
+from outbox_pipeline.watch.rules import (
+    NO_KAFKA,
+    Diagnosis,
+    Effect,
+    Setup,
+    VerdictKind,
+    kept_by,
+    since,
+    slot_title,
+    time_left,
+    waiting,
+)
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size
 from outbox_pipeline.watch.rules.next_steps import change_setting, look_at, look_at_connector
 from outbox_pipeline.watch.rules.quoting import identifier, quoted, table
 from outbox_pipeline.watch.sources.sample import Holder, PostgresSample, Slot
-from outbox_pipeline.watch.verdict import Unseen, VerdictKey
+from outbox_pipeline.watch.verdict import Unseen
 
 ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confirmed this much later
 
 
-def postgres_unreachable(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "postgres_unreachable",
+    "table",
+    "PostgreSQL cannot be reached",
+    Severity.WARNING,
+    precedence=420,
+    setups=Setup.ANY_SLOT | Setup.RELAY,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.NO_PROOF,
+)
+def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     """Report that PostgreSQL cannot be reached, so that nothing is known about the slot."""
     unseen = facts.sample.postgres
     if not isinstance(unseen, Unseen):
@@ -24,15 +45,25 @@ def postgres_unreachable(facts: Facts) -> Finding | None:
     blind = [p.at for p in facts.sample_past if not seen or p.at > seen[-1]]
     gone = facts.sample.at - blind[0] if blind else 0.0
     subject = "outbox" if facts.names.exchange else "slot"
-    return Finding(
-        VerdictKey.POSTGRES_UNREACHABLE,
-        Severity.CRITICAL if gone >= facts.thresholds.stuck else Severity.WARNING,
+    return Diagnosis(
         f"{unseen.reason}{since(gone)}; the state of the {subject} is unknown",
         NextStep(unseen.remedy or "check that PostgreSQL runs"),
+        severity=Severity.CRITICAL if gone >= facts.thresholds.stuck else Severity.WARNING,
     )
 
 
-def kafka_unreachable(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "kafka_unreachable",
+    "topic",
+    "Kafka cannot be reached",
+    Severity.WARNING,
+    precedence=600,  # before Connect, which keeps its state in Kafka and does not answer without it
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxDeliveryStopped",),
+    effect=Effect.NO_PROOF,
+    explains=NO_KAFKA,
+)
+def kafka_unreachable(facts: Facts) -> Diagnosis | None:
     """Return a finding if the monitoring process cannot reach Kafka, otherwise None."""
     unseen = facts.unreachable("kafka")
     if unseen is None:
@@ -46,12 +77,11 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
         effect = "Kafka Connect keeps its state in Kafka and cannot answer or deliver without it"
     else:
         effect = "nothing can be delivered"
-    return Finding(
-        VerdictKey.KAFKA_UNREACHABLE,
-        urgency(facts, Severity.WARNING, gone),
+    return Diagnosis(
         f"{unseen.reason}{since(gone)}; {effect}{waiting(facts)}{time_left(facts)}",
         NextStep(unseen.remedy or "start the brokers; the connector resumes by itself"),
         evidence={"seconds": gone},
+        stalled=gone,
     )
 
 
@@ -63,7 +93,15 @@ def still_delivers(facts: Facts) -> bool:
     return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unseen_seconds("kafka")
 
 
-def wal_unbounded(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "wal_unbounded",
+    "slot",
+    "Nothing limits the WAL that the slot keeps",
+    Severity.WARNING,
+    precedence=900,
+    setups=Setup.ANY_SLOT,
+)
+def wal_unbounded(facts: Facts) -> Diagnosis | None:
     """Report that max_slot_wal_keep_size is not set.
 
     A slot that is not consumed then fills the disk, and the database stops.
@@ -73,9 +111,7 @@ def wal_unbounded(facts: Facts) -> Finding | None:
         return None
     if postgres.server.settings.slot_cap_bytes is not None:
         return None
-    return Finding(
-        VerdictKey.WAL_UNBOUNDED,
-        Severity.WARNING,
+    return Diagnosis(
         "max_slot_wal_keep_size is -1: a slot that does not advance keeps WAL until the disk is full and "
         "PostgreSQL "
         f"stops; slot {slot.name} keeps {size(facts.retained or 0)} now{time_left(facts)}{_kept_most(facts)}",
@@ -103,7 +139,15 @@ def _kept_most(facts: Facts) -> str:
     return f"; the most WAL is kept by {slot_title(other, postgres)}, {size(kept_by(other, postgres))}"
 
 
-def unexplained_wal(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "unexplained_wal",
+    "slot",
+    "The server keeps WAL that no slot needs",
+    Severity.WARNING,
+    precedence=860,
+    setups=Setup.ANY_SLOT | Setup.RELAY,
+)
+def unexplained_wal(facts: Facts) -> Diagnosis | None:
     """Report that pg_wal is larger than the slots and settings can account for.
 
     One cause is failing WAL archiving. Another is an idle server that writes nothing but non-transactional
@@ -119,9 +163,7 @@ def unexplained_wal(facts: Facts) -> Finding | None:
     if found is None or excess < facts.thresholds.unexplained_bytes:
         return None
     failing = server.archive_failing
-    return Finding(
-        VerdictKey.UNEXPLAINED_WAL,
-        Severity.WARNING,
+    return Diagnosis(
         f"pg_wal holds {size(found)}, which is {size(excess)} more than expected from the slots, "
         "wal_keep_size and max_wal_size: "
         + (
@@ -154,7 +196,15 @@ def explained_bytes(postgres: PostgresSample) -> int:
     return max(kept + settings.max_wal_bytes, settings.max_wal_bytes) + 2 * settings.segment_bytes
 
 
-def outbox_not_vacuumable(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "outbox_not_vacuumable",
+    "table",
+    "Vacuum cannot clean the outbox",
+    Severity.WARNING,
+    precedence=820,
+    setups=Setup.OUTBOX | Setup.RELAY,
+)
+def outbox_not_vacuumable(facts: Facts) -> Diagnosis | None:
     """Report dead rows in the outbox that cannot be removed because a transaction may still see them."""
     postgres, limits = facts.postgres, facts.thresholds
     if postgres is None or postgres.outbox is None or postgres.server.in_recovery:
@@ -168,9 +218,7 @@ def outbox_not_vacuumable(facts: Facts) -> Finding | None:
     title, step, evidence = holder
     recent = outbox.autovacuum_seconds is not None and outbox.autovacuum_seconds < limits.vacuum_recent
     ran = f"; autovacuum ran {duration(outbox.autovacuum_seconds or 0)} ago without effect" if recent else ""
-    return Finding(
-        VerdictKey.OUTBOX_NOT_VACUUMABLE,
-        Severity.WARNING,
+    return Diagnosis(
         f"{table(facts.names.table)} has {count(outbox.dead, 'dead row')} and only "
         f"{count(outbox.live, 'live one')} "
         f"({size(outbox.bytes)}); {title} keeps vacuum from removing the dead rows{ran}",
@@ -207,7 +255,15 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
     return title, look_at(oldest), evidence
 
 
-def catalog_xmin_old(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "catalog_xmin_old",
+    "slot",
+    "A slot holds back vacuum of the catalog",
+    Severity.WARNING,
+    precedence=840,
+    setups=Setup.ANY_SLOT,
+)
+def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
     """Report that the slot's catalog_xmin is too old.
 
     Autovacuum cannot remove dead catalog rows, so the catalogs bloat. Eventually PostgreSQL stops to avoid
@@ -221,19 +277,26 @@ def catalog_xmin_old(facts: Facts) -> Finding | None:
         return None
     holders = facts.postgres.holders if facts.postgres else ()
     holder = next((one for one in holders if (one.xid_age or 0) >= limits.catalog_xmin_warn), None)
-    return Finding(
-        VerdictKey.CATALOG_XMIN_OLD,
-        Severity.CRITICAL if age >= limits.catalog_xmin_critical else Severity.WARNING,
+    return Diagnosis(
         f"the catalog_xmin of slot {slot.name} is {number(age / 1e6)} million transactions old: the system "
         "catalogs bloat, query plans get worse, and in the end PostgreSQL stops to avoid wraparound",
         look_at(holder)
         if holder
         else look_at_connector("catalog_xmin is released when the slot is consumed or dropped"),
         evidence={"catalog_xmin_age": age},
+        severity=Severity.CRITICAL if age >= limits.catalog_xmin_critical else Severity.WARNING,
     )
 
 
-def slots_nearly_full(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "slots_nearly_full",
+    "slot",
+    "The server is running out of slots",
+    Severity.WARNING,
+    precedence=920,
+    setups=Setup.ANY_SLOT | Setup.RELAY,
+)
+def slots_nearly_full(facts: Facts) -> Diagnosis | None:
     """Report that the number of replication slots is at or near the limit, `max_replication_slots`."""
     postgres = facts.postgres
     if postgres is None:
@@ -244,9 +307,7 @@ def slots_nearly_full(facts: Facts) -> Finding | None:
         return None
     idle = [slot.name for slot in postgres.slots if not slot.active and slot.name != facts.names.slot]
     example = f"; unused: {', '.join(sorted(idle)[:5])}" if idle else ""
-    return Finding(
-        VerdictKey.SLOTS_NEARLY_FULL,
-        Severity.WARNING,
+    return Diagnosis(
         f"{used} of {limit} replication slots are in use (max_replication_slots){example}",
         NextStep(
             "drop an unused one only after its owner says that it is not needed any more",
@@ -256,7 +317,15 @@ def slots_nearly_full(facts: Facts) -> Finding | None:
     )
 
 
-def failover_not_ready(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "failover_not_ready",
+    "slot",
+    "The slot is not ready for a failover",
+    Severity.WARNING,
+    precedence=700,
+    setups=Setup.ANY_SLOT,
+)
+def failover_not_ready(facts: Facts) -> Diagnosis | None:
     """Report that the slot would be missing or unusable after a failover.
 
     Failover slots require PostgreSQL 17 or later.
@@ -272,18 +341,15 @@ def failover_not_ready(facts: Facts) -> Finding | None:
     wanted = postgres.server.settings.synchronized_standby_slots
     absent = [name for name in wanted if name not in present or not present[name].active]
     if slot.failover and absent:
-        return Finding(
-            VerdictKey.FAILOVER_NOT_READY,
-            urgency(facts, Severity.WARNING, facts.confirmed_still),
+        return Diagnosis(
             f"synchronized_standby_slots lists {', '.join(absent)}, which no standby uses: all failover "
             f"slots, including {slot.name}, send nothing until that standby connects{time_left(facts)}",
             NextStep("start the standby, or take it out of synchronized_standby_slots and reload"),
             evidence={"waits_for": absent},
+            stalled=facts.confirmed_still,
         )
     if facts.names.failover and not slot.failover:
-        return Finding(
-            VerdictKey.FAILOVER_NOT_READY,
-            Severity.WARNING,
+        return Diagnosis(
             f"slot {slot.name} was created without failover, so no standby keeps a copy: after a failover "
             f"it is gone",
             NextStep("see how the slot becomes a failover slot", ("outboxctl plan",)),
@@ -292,19 +358,14 @@ def failover_not_ready(facts: Facts) -> Finding | None:
     return None
 
 
-def _standby(facts: Facts, slot: Slot | None) -> Finding | None:
+def _standby(facts: Facts, slot: Slot | None) -> Diagnosis | None:
     if slot is not None and not slot.failover and not slot.synced:
         return None  # a slot that was created on the standby itself (PostgreSQL 16)
     if slot is not None and slot.synced and not slot.lost and not slot.temporary:
         return None
     if slot is not None and slot.temporary and not slot.lost:
         cause = f"this standby's copy of slot {slot.name} is not complete yet, and a promotion would drop it"
-        return Finding(
-            VerdictKey.FAILOVER_NOT_READY,
-            Severity.WARNING,
-            cause,
-            NextStep("wait until the slot has advanced"),
-        )
+        return Diagnosis(cause, NextStep("wait until the slot has advanced"))
     if slot is None:
         problem = f"this standby has no copy of slot {facts.names.slot}"
     elif slot.lost:
@@ -319,9 +380,7 @@ def _standby(facts: Facts, slot: Slot | None) -> Finding | None:
     if slot is not None:
         drop = psql(f"SELECT pg_drop_replication_slot({quoted(slot.name)}) WHERE pg_is_in_recovery()")
         step = NextStep("drop the slot on the standby; it is then copied again", (drop,))
-    return Finding(
-        VerdictKey.FAILOVER_NOT_READY,
-        Severity.WARNING,
+    return Diagnosis(
         f"{problem}; if the standby is promoted now, the connector cannot continue there",
         step,
         evidence={"slot": identifier(facts.names.slot), "synced": slot.synced if slot else None},

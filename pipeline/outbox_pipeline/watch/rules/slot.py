@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import NextStep, Severity
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.positions import APPLY, RECOVER, SET_UP, PositionCode
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind
 from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.rules.next_steps import change_setting
 from outbox_pipeline.watch.rules.quoting import add_table, identifier, quoted, table
 from outbox_pipeline.watch.rules.slot_and_offset import confirmed_before, position, seen_before
 from outbox_pipeline.watch.sources.sample import PostgresSample, ServerSettings, Slot, WatchedNames
-from outbox_pipeline.watch.verdict import VerdictKey
 
 _TABLES_WITH_COLUMN = "SELECT table_schema, table_name FROM information_schema.columns WHERE column_name = $1"
 _REASONS = {
@@ -24,20 +24,30 @@ _REASONS = {
 }
 
 
-def slot_lost(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "slot_lost",
+    "slot",
+    "The replication slot is lost",
+    Severity.CRITICAL,
+    precedence=140,
+    alerts=("OutboxEventsAtRisk",),
+    effect=Effect.STANDSTILL,
+    explains=NO_TASK,
+    gap="slot {0.slot} was lost",
+)
+def slot_lost(facts: Facts) -> Diagnosis | None:
     """Report that the slot is invalidated, so undelivered events must be republished from the outbox."""
     slot, found = facts.slot, position(facts, PositionCode.SLOT_LOST)
     if slot is None or found is None:
         return None
     reason, words = loss_of(slot)
     since = f" Delivered up to {lsn.text(slot.confirmed_lsn)}." if slot.confirmed_lsn is not None else ""
-    return Finding(
-        VerdictKey(found.code),
-        found.severity,
+    return Diagnosis(
         f"slot {slot.name} is lost ({reason}): {words}; "
         f"every event after its position is missing on Kafka until it is sent again from the table.{since}",
         found.next_step,
         evidence={"reason": reason, "wal_status": slot.wal_status, "confirmed_flush_lsn": slot.confirmed_lsn},
+        severity=found.severity,
     )
 
 
@@ -49,7 +59,18 @@ def loss_of(slot: Slot) -> tuple[str, str]:
     return reason, _REASONS.get(reason, "the server invalidated it")
 
 
-def slot_missing(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "slot_missing",
+    "slot",
+    "The replication slot does not exist",
+    Severity.CRITICAL,
+    precedence=200,
+    alerts=("OutboxEventsAtRisk",),
+    effect=Effect.STANDSTILL,
+    explains=NO_TASK,
+    gap="slot {0.slot} did not exist",
+)
+def slot_missing(facts: Facts) -> Diagnosis | None:
     """Report that the slot does not exist.
 
     No WAL is being retained. If the connector starts, it creates a new slot at the current WAL position.
@@ -57,9 +78,7 @@ def slot_missing(facts: Facts) -> Finding | None:
     postgres, found = facts.postgres, position(facts, PositionCode.SLOT_MISSING)
     if postgres is None or found is None:
         return None
-    return Finding(
-        VerdictKey(found.code),
-        found.severity,
+    return Diagnosis(
         f"slot {facts.names.slot} does not exist on this server"
         + (", although it did a moment ago" if seen_before(facts) else "")
         + "; events committed since it disappeared exist only in the table",
@@ -68,19 +87,40 @@ def slot_missing(facts: Facts) -> Finding | None:
             "slots": [slot.name for slot in postgres.slots],
             "stored_offset": facts.connect.offset_lsn if facts.connect else None,
         },
+        severity=found.severity,
     )
 
 
-def slot_foreign(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "slot_foreign",
+    "slot",
+    "The slot does not belong to this pipeline",
+    Severity.CRITICAL,
+    precedence=220,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxEventsAtRisk",),
+    explains=NO_TASK,
+)
+def slot_foreign(facts: Facts) -> Diagnosis | None:
     """Report that the slot belongs to another plug-in or database, so the connector cannot use it."""
     slot, found = facts.slot, position(facts, PositionCode.SLOT_FOREIGN)
     if slot is None or found is None:
         return None
     evidence = {"kind": slot.kind, "plugin": slot.plugin, "database": slot.database}
-    return Finding(VerdictKey(found.code), found.severity, found.cause, found.next_step, evidence=evidence)
+    return Diagnosis(found.cause, found.next_step, evidence=evidence, severity=found.severity)
 
 
-def rescue_window(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "rescue_window",
+    "slot",
+    "The next checkpoint will invalidate the slot",
+    Severity.CRITICAL,
+    precedence=240,
+    setups=Setup.ANY_SLOT,
+    alerts=("OutboxRescueWindow",),
+    effect=Effect.STANDSTILL,
+)
+def rescue_window(facts: Facts) -> Diagnosis | None:
     """Report that the slot has exceeded its WAL limit but is not lost yet.
 
     PostgreSQL will invalidate the slot at the end of the next checkpoint. Until then, raising
@@ -96,9 +136,7 @@ def rescue_window(facts: Facts) -> Finding | None:
     needed = (facts.retained or 0) * 2
     cap = f"{max(1, -(-needed // (1024 * 1024)))}MB"
     limit, allowed = _limit(settings)
-    return Finding(
-        VerdictKey.RESCUE_WINDOW,
-        Severity.CRITICAL,
+    return Diagnosis(
         f"slot {slot.name} is {_beyond(slot)}past what {limit} ({size(allowed)}) allows; it can still be "
         f"saved, but it will be lost at the end of the next checkpoint, {_due(due)}",
         change_setting(
@@ -137,7 +175,17 @@ def _due(seconds: float) -> str:
     return "which may have begun" if seconds < 1 else f"which begins in {duration(seconds)} at the latest"
 
 
-def publication_missing(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "publication_missing",
+    "table",
+    "The publication does not exist",
+    Severity.CRITICAL,
+    precedence=260,
+    alerts=("OutboxEventsAtRisk",),
+    explains=NO_TASK | {"connector_flapping"},
+    gap="publication {0.publication} was missing",
+)
+def publication_missing(facts: Facts) -> Diagnosis | None:
     """Report that the connector's PostgreSQL publication does not exist.
 
     Without the publication, PostgreSQL 18 silently skips new outbox rows. On older versions, the
@@ -151,23 +199,31 @@ def publication_missing(facts: Facts) -> Finding | None:
         if postgres.server.major >= 18
         else "the connector cannot read the slot and retries forever"
     )
-    return Finding(
-        VerdictKey.PUBLICATION_MISSING,
-        Severity.CRITICAL,
+    return Diagnosis(
         f"publication {names.publication} does not exist in database {names.database}: {effect}",
         NextStep("create it again, then publish the rows that were skipped meanwhile", (APPLY, RECOVER)),
         evidence={"server_version": postgres.server.version},
     )
 
 
-def table_missing(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "table_missing",
+    "table",
+    "The outbox table does not exist",
+    Severity.CRITICAL,
+    precedence=280,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    precedence_in={Setup.RELAY: 150},
+    alerts=("OutboxEventsAtRisk",),
+    effect=Effect.NO_PROOF,
+    gap="table {0.table} was missing or renamed",
+)
+def table_missing(facts: Facts) -> Diagnosis | None:
     """Report that the outbox table does not exist."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.outbox is not None:
         return None
-    return Finding(
-        VerdictKey.TABLE_MISSING,
-        Severity.CRITICAL,
+    return Diagnosis(
         f"table {names.table} does not exist in database {names.database}, or was renamed",
         _find_table(names) if _was_set_up(facts, postgres) else SET_UP,
     )
@@ -187,7 +243,16 @@ def _find_table(names: WatchedNames) -> NextStep:
     )
 
 
-def table_not_published(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "table_not_published",
+    "table",
+    "The publication leaves out events",
+    Severity.CRITICAL,
+    precedence=300,
+    alerts=("OutboxEventsAtRisk",),
+    gap="publication {0.publication} did not publish every row of {0.table}",
+)
+def table_not_published(facts: Facts) -> Diagnosis | None:
     """Return a finding if the PostgreSQL publication omits some or all inserts into the outbox.
 
     The omitted rows never reach Kafka, and no error is raised.
@@ -216,15 +281,22 @@ def table_not_published(facts: Facts) -> Finding | None:
         mend += add_table(names)
     else:
         return None
-    return Finding(
-        VerdictKey.TABLE_NOT_PUBLISHED,
-        Severity.CRITICAL,
+    return Diagnosis(
         f"{problem}; rows written meanwhile are skipped without any error and never reach Kafka",
         NextStep(advice, (psql(mend), RECOVER)),
     )
 
 
-def offset_ahead_of_slot(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "offset_ahead_of_slot",
+    "connector",
+    "The stored offset is ahead of the slot",
+    Severity.CRITICAL,
+    precedence=340,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxEventsAtRisk",),
+)
+def offset_ahead_of_slot(facts: Facts) -> Diagnosis | None:
     """Report that Connect's offset lies beyond the end of the WAL.
 
     This happens after a restore, or a failover to a lagging standby. Debezium then silently skips all changes
@@ -235,19 +307,27 @@ def offset_ahead_of_slot(facts: Facts) -> Finding | None:
     if postgres is None or connect is None or connect.offset_lsn is None or found is None:
         return None
     end = postgres.server.wal_position
-    return Finding(
-        VerdictKey(found.code),
-        found.severity,
+    return Diagnosis(
         f"connector {facts.names.connector} has stored position {lsn.text(connect.offset_lsn)}, but the "
         f"server "
         f"is only at {lsn.text(end)}: it was restored, or failed over to a standby that was behind; "
         "events written up to the stored position will be skipped without an error",
         found.next_step,
         evidence={"stored_offset": connect.offset_lsn, "wal_position": end},
+        severity=found.severity,
     )
 
 
-def history_diverged(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "history_diverged",
+    "connector",
+    "The stored offset does not fit this server's WAL",
+    Severity.CRITICAL,
+    precedence=360,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxEventsAtRisk",),
+)
+def history_diverged(facts: Facts) -> Diagnosis | None:
     """Report that the connector's stored offset is no longer valid after a restore or failover.
 
     The server's WAL history has diverged, so the offset now points into unrelated WAL.
@@ -255,19 +335,29 @@ def history_diverged(facts: Facts) -> Finding | None:
     found = position(facts, PositionCode.HISTORY_DIVERGED)
     if found is None or facts.connect is None or facts.postgres is None:
         return None
-    return Finding(
-        VerdictKey(found.code),
-        found.severity,
+    return Diagnosis(
         f"connector {facts.names.connector}: {found.cause}",
         found.next_step,
         evidence={
             "stored_offset": facts.connect.offset_lsn,
             "wal_position": facts.postgres.server.wal_position,
         },
+        severity=found.severity,
     )
 
 
-def offset_behind_slot(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "offset_behind_slot",
+    "connector",
+    "The stored offset is behind the slot",
+    Severity.CRITICAL,
+    precedence=380,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxEventsAtRisk",),
+    explains=NO_TASK,
+    gap="the stored offset was older than the slot's oldest WAL",
+)
+def offset_behind_slot(facts: Facts) -> Diagnosis | None:
     """Report that Connect's stored offset is older than the WAL available from the slot.
 
     This means that something other than the connector advanced the slot.
@@ -278,9 +368,7 @@ def offset_behind_slot(facts: Facts) -> Finding | None:
         return None
     before = confirmed_before(facts)
     confirmed = before if before is not None else slot.confirmed_lsn or connect.offset_lsn
-    return Finding(
-        VerdictKey(found.code),
-        found.severity,
+    return Diagnosis(
         f"connector {facts.names.connector} has stored position {lsn.text(connect.offset_lsn)}, but slot "
         f"{slot.name} starts at {lsn.text(confirmed)}: the {size(confirmed - connect.offset_lsn)} of WAL in "
         "between are gone from the slot (it was recreated, or another consumer read it), and the connector "
@@ -291,10 +379,21 @@ def offset_behind_slot(facts: Facts) -> Finding | None:
             "confirmed_flush_lsn": confirmed,
             "restart_lsn": slot.restart_lsn,
         },
+        severity=found.severity,
     )
 
 
-def offset_unreadable(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "offset_unreadable",
+    "connector",
+    "The stored offset cannot be read",
+    Severity.CRITICAL,
+    precedence=400,
+    setups=Setup.CONNECTOR,
+    alerts=("OutboxEventsAtRisk",),
+    explains=NO_TASK,
+)
+def offset_unreadable(facts: Facts) -> Diagnosis | None:
     """Return a finding if the offset stored in Kafka Connect contains no WAL position.
 
     The connector's task cannot start from an offset without a position.
@@ -303,4 +402,4 @@ def offset_unreadable(facts: Facts) -> Finding | None:
     if found is None:
         return None
     cause = f"connector {facts.names.connector}: {found.cause}"
-    return Finding(VerdictKey(found.code), found.severity, cause, found.next_step)
+    return Diagnosis(cause, found.next_step, severity=found.severity)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
 from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.sources.sample import EndpointSample, WebhooksSample
-from outbox_pipeline.watch.verdict import VerdictKey
 
 _STOPPED = {
     "suspended": "is suspended after repeated failures",
@@ -19,7 +19,16 @@ _STOPPED = {
 _ERROR_BYTES = 200
 
 
-def webhook_failing(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "webhook_failing",
+    "webhooks",
+    "A webhook endpoint is failing",
+    Severity.WARNING,
+    precedence=980,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxWebhookBehind",),
+)
+def webhook_failing(facts: Facts) -> Diagnosis | None:
     """Report webhook endpoints that are suspended after repeated failures, or that answered 410 Gone.
 
     If there are none, report the endpoints that have dead letters.
@@ -37,10 +46,19 @@ def webhook_failing(facts: Facts) -> Finding | None:
         )
     else:
         return None
-    return _finding(VerdictKey.WEBHOOK_FAILING, found, problem, step)
+    return _finding(found, problem, step)
 
 
-def webhook_lagging(facts: Facts) -> Finding | None:
+@VerdictKind(
+    "webhook_lagging",
+    "webhooks",
+    "A webhook endpoint is falling behind",
+    Severity.WARNING,
+    precedence=1000,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxWebhookBehind",),
+)
+def webhook_lagging(facts: Facts) -> Diagnosis | None:
     """Report endpoints whose oldest pending delivery has waited longer than watch.webhooks.max_wait."""
     sample = facts.sample.webhooks
     if not isinstance(sample, WebhooksSample):
@@ -59,17 +77,17 @@ def webhook_lagging(facts: Facts) -> Finding | None:
         step = NextStep(
             "check that the workers run, and see their attempts", (_command(sample, "deliveries", worst),)
         )
-    return _finding(VerdictKey.WEBHOOK_LAGGING, found, f"{problem}: {_waiting(worst)}", step)
+    return _finding(found, f"{problem}: {_waiting(worst)}", step)
 
 
-def _finding(key: VerdictKey, found: Sequence[EndpointSample], problem: str, step: NextStep) -> Finding:
+def _finding(found: Sequence[EndpointSample], problem: str, step: NextStep) -> Diagnosis:
     first, *others = found
     cause = f"webhook endpoint {first.name} {problem}"
     if first.last_error:
         cause += f"; last error: {excerpt(first.last_error, _ERROR_BYTES)}"
     if others:
         cause += f" (and {count(len(others), 'more endpoint')})"
-    return Finding(key, Severity.WARNING, cause, step, evidence={"endpoints": [one.name for one in found]})
+    return Diagnosis(cause, step, evidence={"endpoints": [one.name for one in found]})
 
 
 def _waiting(endpoint: EndpointSample) -> str:

@@ -18,22 +18,12 @@ from outbox_pipeline.servers import gap_table, lsn, postgres
 from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.watch.assessment.assess import findings_of
 from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.slot_and_offset import seen_before
-from outbox_pipeline.watch.verdict import VerdictKey
 
 APPLICATION_NAME = "outboxctl gaps"
-_DIVERGED = frozenset({VerdictKey.OFFSET_AHEAD_OF_SLOT, VerdictKey.HISTORY_DIVERGED})
-# While one of these findings is critical, rows are skipped.
-_SKIPPING: dict[str, str] = {
-    VerdictKey.SLOT_LOST: "slot {0.slot} was lost",
-    VerdictKey.SLOT_MISSING: "slot {0.slot} did not exist",
-    VerdictKey.PUBLICATION_MISSING: "publication {0.publication} was missing",
-    VerdictKey.TABLE_MISSING: "table {0.table} was missing or renamed",
-    VerdictKey.TABLE_NOT_PUBLISHED: "publication {0.publication} did not publish every row of {0.table}",
-    VerdictKey.OFFSET_BEHIND_SLOT: "the stored offset was older than the slot's oldest WAL",
-    VerdictKey.CONFIGURATION_DRIFT: "connector {0.connector} did not route events to their topics",
-}
+_DIVERGED = frozenset({"offset_ahead_of_slot", "history_diverged"})
 
 
 def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
@@ -46,11 +36,11 @@ def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
     if facts.postgres is None or facts.postgres.server.in_recovery or relayed(facts) or not has_run:
         return []
     codes = [found.code for found in findings_of(facts) if found.severity is Severity.CRITICAL]
-    skipping = [] if compared else [code for code in codes if code in _SKIPPING]
-    gaps = [Gap(code, _SKIPPING[code].format(facts.names)) for code in skipping]
+    skipping = [] if compared else [code for code in codes if declared()[code].gap]
+    gaps = [Gap(code, declared()[code].gap.format(facts.names)) for code in skipping]
     if _DIVERGED.intersection(codes):
         cause = f"the stored offset {lsn.text(offset or 0)} was from before a restore or failover"
-        gaps.append(Gap(VerdictKey.HISTORY_DIVERGED, cause, position=offset))
+        gaps.append(Gap("history_diverged", cause, position=offset))
     return gaps
 
 

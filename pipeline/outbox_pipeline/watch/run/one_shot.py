@@ -17,7 +17,6 @@ from outbox_pipeline.watch.rules import delivery
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import VerdictKey
 
 LOOK_SECONDS = 3.0  # total time limit, excluding the pause between the two samples
 FIRST_SECONDS = 2.5  # for the first sample
@@ -81,12 +80,7 @@ def _undecided(facts: Facts) -> bool:
     """Return whether waiting for the reconciliation can change the verdict."""
     standing, findings = facts.sample.standing, findings_of(facts)
     critical = {found.code for found in findings if found.severity is Severity.CRITICAL}
-    if (
-        standing is None
-        or standing.unavailable
-        or critical - {VerdictKey.EVENTS_MISSING}
-        or not comparing(findings)
-    ):
+    if standing is None or standing.unavailable or critical - {"events_missing"} or not comparing(findings):
         return False
     return bool(standing.in_flight or standing.waiting_for) or not delivery.is_current(facts)
 
