@@ -21,7 +21,7 @@ from benchmarks.servers import Servers
 from outbox_consumers import Job
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.webhooks import DeliveryPolicy, Endpoints, Webhooks, webhook_tables
-from outbox_consumers.webhooks.fan_out import FanOut
+from outbox_consumers.webhooks.dispatch import FanOut
 
 TABLE = "hooks"
 WORK = "webhooks to nine endpoints"

@@ -9,15 +9,25 @@ dead. A crash can therefore repeat requests, but never lets a new event overtake
 
 from __future__ import annotations
 
+import json
 import logging
 import random
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+import psycopg
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+
+from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.text.escaping import excerpt
-from outbox_consumers.durable.jobs import LeasedJob
+from outbox_consumers.durable.job_application import MonitoredWorker
+from outbox_consumers.durable.jobs import LeasedJob, WorkCounters, leased_job
+from outbox_consumers.durable.lease import LeaseRenewal
+from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.durable.registered_worker import (
     DATABASE_ERRORS,
     POLL_SECONDS,
@@ -25,18 +35,24 @@ from outbox_consumers.durable.registered_worker import (
     WorkerSettings,
 )
 from outbox_consumers.event import about
+from outbox_consumers.failures.dead_letter import describe, storable
+from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.inbox.key_order import SORT_AT_ONCE
 from outbox_consumers.processes.garbage_collection import rare_collections
-from outbox_consumers.webhooks.delivery_metrics import DeliveryCounts
+from outbox_consumers.processes.latency import LatencyHistogram
 from outbox_consumers.webhooks.delivery_policy import (
+    FIRST_LIMIT,
+    START_AT_ONCE,
+    TOTAL_LIMIT,
     AttemptOutcome,
     AttemptResult,
     DeliveryPolicy,
     EndpointHealth,
+    RequestLimits,
     outcome_of,
 )
-from outbox_consumers.webhooks.delivery_queue import DeliveryAttempt, DeliveryQueue
-from outbox_consumers.webhooks.request_limits import START_AT_ONCE, TOTAL_LIMIT, RequestLimits
+from outbox_consumers.webhooks.endpoints import Endpoint, Endpoints
+from outbox_consumers.webhooks.webhook_tables import execute
 
 if TYPE_CHECKING:
     from outbox_consumers.webhooks.http_client import WebhookClient
@@ -46,6 +62,179 @@ log = logging.getLogger("outbox_consumers")
 PRUNE_SECONDS: Final = 10.0
 _OBJECTS_PER_REQUEST: Final = 100
 _LOGGED_BYTES: Final = 300  # length of the response excerpt in log messages; the delivery log has more
+
+
+PRUNE_AT_ONCE: Final = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryAttempt:
+    """A finished delivery attempt. `delay` is the number of seconds until the retry, if there is one."""
+
+    endpoint: str
+    job: LeasedJob
+    result: AttemptResult
+    outcome: AttemptOutcome
+    delay: float
+
+    @property
+    def number(self) -> int:
+        """The number of this attempt, starting at 1."""
+        return self.job.attempts + 1
+
+    def log_row(self, conn: psycopg.Connection[Any]) -> dict[str, object]:
+        """Return this attempt as a row for the delivery log."""
+        return {
+            "endpoint": self.endpoint,
+            "event_id": self.job.event.packed_id.hex(),
+            "event_type": storable(self.job.event.type, conn),
+            "attempt": self.number,
+            "outcome": self.outcome,
+            "status": self.result.status,
+            "seconds": round(self.result.seconds, 4),
+            "detail": storable(self.result.detail, conn),
+        }
+
+
+class DeliveryQueue:
+    """Webhook-specific operations on the job queue. The caller is responsible for committing."""
+
+    def __init__(self, jobs: JobQueue, table: str, policy: DeliveryPolicy) -> None:
+        self._jobs = jobs
+        self._table = table
+        self._policy = policy
+
+    def take(
+        self, conn: psycopg.Connection[Any], worker: int, limits: RequestLimits, now: datetime
+    ) -> list[tuple[Endpoint, LeasedJob]]:
+        """Lease as many jobs for active endpoints as `limits` allows, and return (endpoint, job) pairs."""
+        free = limits.free()
+        values = {
+            "names": list(free),
+            "free": list(free.values()),
+            "otherwise": FIRST_LIMIT,
+            "limit": limits.free_in_all(),
+        }
+        rows = execute(conn, self._table, "webhook_take", worker=worker, now=now, **values).fetchall()
+        endpoints = Endpoints(conn, self._table).find({row["topic"] for row in rows}) if rows else {}
+        return [(endpoints[row["topic"]], leased_job(row, None)) for row in rows]
+
+    def update_health(
+        self, conn: psycopg.Connection[Any], attempts: Sequence[DeliveryAttempt], now: datetime
+    ) -> list[EndpointHealth]:
+        """Update each endpoint's health from the attempts, and return the endpoints that changed state."""
+        names = list({attempt.endpoint for attempt in attempts})
+        failed = list({attempt.endpoint for attempt in attempts if not attempt.result.delivered})
+        changed = []
+        for row in execute(conn, self._table, "webhook_lock_health", names=names, failed=failed):
+            url = row.pop("url")  # a late answer from a URL that was replaced says nothing about this one
+            health = EndpointHealth(**row)
+            for attempt in attempts:
+                if attempt.endpoint == health.name and attempt.result.url == url:
+                    health = health.after(attempt.result, now, self._policy)
+            values = asdict(health) | {"last_error": storable(health.last_error, conn)}
+            execute(conn, self._table, "webhook_set_health", **values)
+            if health.state != row["state"]:
+                changed.append(health)
+        return changed
+
+    def record(self, conn: psycopg.Connection[Any], worker: int, attempts: Sequence[DeliveryAttempt]) -> int:
+        """Log the attempts, and mark each job as done, dead or due for a retry.
+
+        Returns the number of jobs updated, which excludes any job whose lease the worker has lost.
+        """
+        rows = json.dumps([attempt.log_row(conn) for attempt in attempts])
+        execute(conn, self._table, "webhook_log_attempts", attempts=rows)
+        held = self._jobs.finish(
+            OwnStatements(conn), worker, [one.job for one in attempts if one.result.delivered]
+        )
+        for one in attempts:
+            if one.outcome is AttemptOutcome.DEAD:
+                held += self._jobs.mark_dead(conn, worker, one.job, one.number, str(one.result))
+            elif one.outcome is not AttemptOutcome.DELIVERED:
+                held += self._jobs.fail(conn, worker, one.job, one.number, str(one.result), one.delay)
+        return held
+
+    def prune(self, conn: psycopg.Connection[Any], keep: float) -> bool:
+        """Delete a batch of log rows that are older than `keep` seconds; return whether more may be left."""
+        pruned = execute(conn, self._table, "webhook_prune_attempts", keep=keep, limit=PRUNE_AT_ONCE)
+        return pruned.rowcount == PRUNE_AT_ONCE
+
+
+_BACKLOG: Final = {
+    "waiting": "Deliveries that are neither delivered nor dead",
+    "oldest_waiting_seconds": "Age of the oldest waiting delivery",
+    "dead": "Deliveries that were abandoned",
+    "active": "1 unless the endpoint is paused, suspended or gone",
+}
+
+
+class DeliveryCounts:
+    """Counts and durations of this process's delivery attempts.
+
+    Only one thread updates them, and readers need no lock.
+    """
+
+    def __init__(self, jobs: WorkCounters) -> None:
+        self.jobs = jobs
+        self._attempts: Counter[tuple[str, str]] = Counter()
+        self._durations: defaultdict[str, LatencyHistogram] = defaultdict(LatencyHistogram)
+
+    def add(self, endpoint: str, outcome: AttemptOutcome, seconds: float) -> None:
+        """Count one attempt."""
+        self._attempts[endpoint, outcome] += 1
+        self._durations[endpoint].observe(seconds)
+        self.jobs.done += outcome is AttemptOutcome.DELIVERED
+        self.jobs.failed += outcome is not AttemptOutcome.DELIVERED
+        self.jobs.dead += outcome is AttemptOutcome.DEAD
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics."""
+        attempts = CounterMetricFamily(
+            "outbox_webhook_attempts", "Attempts by outcome", labels=["endpoint", "outcome"]
+        )
+        for labels, count in dict(self._attempts).items():
+            attempts.add_metric(labels, count)
+        yield attempts
+        durations = HistogramMetricFamily(
+            "outbox_webhook_attempt_seconds", "Duration of attempts", labels=["endpoint"]
+        )
+        for endpoint, histogram in dict(self._durations).items():
+            histogram.add_to(durations, [endpoint])
+        yield durations
+
+
+class MonitoredDeliveries(MonitoredWorker):
+    """The health and metrics of a webhook delivery worker.
+
+    `status` is a function that returns each endpoint's state and backlog. It is called at every scrape.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        counts: DeliveryCounts,
+        renewal: Callable[[], LeaseRenewal | None],
+        status: Callable[[], list[dict[str, Any]]],
+    ) -> None:
+        super().__init__(name, counts.jobs, renewal)
+        self._counts = counts
+        self._status = status
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the worker's metrics, omitting the backlog gauges if the database cannot be queried."""
+        yield from super().collect()
+        yield from self._counts.collect()
+        try:
+            endpoints = [row | {"active": row["state"] == "active"} for row in self._status()]
+        except (psycopg.Error, OutboxError) as error:
+            log.warning("cannot read the backlog of the endpoints: %s", describe(error))
+            return
+        for name, text in _BACKLOG.items():
+            gauge = GaugeMetricFamily(f"outbox_webhook_{name}", text, labels=["endpoint"])
+            for endpoint in endpoints:
+                gauge.add_metric([endpoint["name"]], endpoint[name])
+            yield gauge
 
 
 class DeliveryWorker(RegisteredWorker):

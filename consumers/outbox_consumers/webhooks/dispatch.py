@@ -2,34 +2,38 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 from uuid import UUID
 
 import psycopg
+from confluent_kafka import Message
 
+from outbox_connectors.record import time_text
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.job_application import JobApplication
-from outbox_consumers.durable.jobs import Job
+from outbox_consumers.durable.jobs import Job, JobWriter
 from outbox_consumers.durable.lease import Lease
 from outbox_consumers.durable.registered_worker import WorkerSession, WorkerSettings
 from outbox_consumers.errors import UnreadablePayload, UsageError
+from outbox_consumers.event import Event
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import Database, Status, located
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
 from outbox_consumers.loop.offsets import Expired, Start
+from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
 from outbox_consumers.webhooks.addresses import Resolve, resolve_host
-from outbox_consumers.webhooks.delivery_metrics import DeliveryCounts, MonitoredDeliveries
 from outbox_consumers.webhooks.delivery_policy import AttemptResult, DeliveryPolicy
-from outbox_consumers.webhooks.delivery_worker import DeliveryWorker
+from outbox_consumers.webhooks.delivery_worker import DeliveryCounts, DeliveryWorker, MonitoredDeliveries
 from outbox_consumers.webhooks.endpoints import ALL_EVENTS, Endpoints
-from outbox_consumers.webhooks.fan_out import FanOut, body_of
-from outbox_consumers.webhooks.webhook_tables import CONSUMER
+from outbox_consumers.webhooks.webhook_tables import CONSUMER, execute
 
 if TYPE_CHECKING:
     from outbox_consumers.webhooks.http_client import WebhookClient
@@ -179,3 +183,74 @@ class Webhooks(JobApplication):
         with closing(WorkerSession(self._database)) as session:
             session.open()
             yield Endpoints(session.connection(), self._table)
+
+
+JOBS_AT_ONCE: Final = 500
+
+
+class FanOut:
+    """Queues delivery jobs for events, using the caller's connection and transaction."""
+
+    def __init__(self, table: str, notify: bool) -> None:
+        self._table = table
+        self._writer = JobWriter(CONSUMER, table, notify)
+
+    def enqueue(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> int:
+        """Queue one job per event and subscribed endpoint, in order, and return the number of jobs.
+
+        Raises UnreadablePayload if a payload is not valid JSON.
+        """
+        # As bytes, because the database's encoding may lack a character of a type.
+        types = [ALL_EVENTS.encode(), *{event.raw_type or b"" for event in events}]
+        rows = execute(conn, self._table, "webhook_lock_subscribers", types=types)
+        jobs, count = _jobs(events, {row["name"]: row["events"] for row in rows}), 0
+        while some := list(islice(jobs, JOBS_AT_ONCE)):
+            self._writer.enqueue(conn, some)
+            count += len(some)
+        return count
+
+
+def _jobs(events: Sequence[Event], subscribers: Mapping[str, Sequence[str]]) -> Iterator[Event]:
+    for event in events:
+        kind, body = event.type, b""
+        for name, types in subscribers.items():
+            if kind in types or ALL_EVENTS in types:
+                body = body or body_of(event)
+                yield Event.kept(
+                    Message(name, 0, 0, event.raw_key, body, []), event.packed_id, event.raw_type
+                )
+
+
+def body_of(event: Event) -> bytes:
+    """Build the JSON request body for an event.
+
+    The event type goes in the body, where the signature covers it. In a header it would not be signed. Raises
+    UnreadablePayload if the payload is not valid JSON.
+    """
+    try:
+        at = event.occurred_at
+        fields = {
+            "type": event.type,
+            "timestamp": at and time_text(at),
+            "key": event.key,
+            "version": event.version,
+        }
+        return f'{json.dumps(fields)[:-1]}, "data": {_data_of(event)}}}'.encode()
+    except (ValueError, OverflowError, RecursionError) as error:
+        raise UnreadablePayload(f"{event!r} cannot be written as JSON: {error}") from None
+
+
+def _data_of(event: Event) -> str:
+    """Return the payload as JSON text.
+
+    Payloads from our own outbox are passed through unchanged, so numbers lose no precision.
+    """
+    if isinstance(event, MappedEvent):
+        return json.dumps(event.data, default=str, allow_nan=False)
+    text = "null" if event.payload is None else event.payload.decode()
+    json.loads(text, parse_constant=_refuse_constant)
+    return text
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a number")

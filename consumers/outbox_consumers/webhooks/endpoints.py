@@ -18,7 +18,7 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.webhooks import webhook_tables
 from outbox_consumers.webhooks.addresses import check_url
 from outbox_consumers.webhooks.delivery_policy import EndpointHealth
-from outbox_consumers.webhooks.signing_keys import check_reference
+from outbox_consumers.webhooks.signatures import check_reference
 
 ALL_EVENTS: Final = "*"
 LONGEST_OVERLAP: Final = timedelta(days=365)

@@ -28,11 +28,14 @@ from outbox_connectors.errors import OutboxError, UsageError
 from outbox_consumers.durable.jobs import LeasedJob
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.webhooks.addresses import Resolve, is_allowed
-from outbox_consumers.webhooks.delivery_policy import AttemptResult, DeliveryPolicy, retry_after_seconds
+from outbox_consumers.webhooks.delivery_policy import (
+    TOTAL_LIMIT,
+    AttemptResult,
+    DeliveryPolicy,
+    retry_after_seconds,
+)
 from outbox_consumers.webhooks.endpoints import Endpoint
-from outbox_consumers.webhooks.request_limits import TOTAL_LIMIT
-from outbox_consumers.webhooks.signatures import signed_headers, without_secrets
-from outbox_consumers.webhooks.signing_keys import SigningKeys
+from outbox_consumers.webhooks.signatures import SigningKeys, signed_headers, without_secrets
 
 OnEnd: TypeAlias = Callable[[str, LeasedJob, AttemptResult], None]
 

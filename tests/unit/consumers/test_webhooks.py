@@ -16,11 +16,11 @@ from outbox_consumers.webhooks.addresses import check_url, is_allowed
 from outbox_consumers.webhooks.delivery_policy import (
     AttemptResult,
     EndpointHealth,
+    RequestLimits,
     outcome_of,
     retry_after_seconds,
 )
-from outbox_consumers.webhooks.fan_out import body_of
-from outbox_consumers.webhooks.request_limits import RequestLimits
+from outbox_consumers.webhooks.dispatch import body_of
 from outbox_consumers.webhooks.signatures import signed_headers, signing_key
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
