@@ -81,7 +81,6 @@ class AttemptResult:
 
     @property
     def delivered(self) -> bool:
-        """Whether the endpoint has accepted the event."""
         return self.status is not None and 200 <= self.status < 300
 
     def __str__(self) -> str:
@@ -186,7 +185,6 @@ class RequestLimits:
 
     @property
     def running(self) -> int:
-        """The number of requests in progress."""
         return self._running.total()
 
     def free(self) -> dict[str, int]:
@@ -200,16 +198,13 @@ class RequestLimits:
         return {name: max(0, min(limit, share) - self._running[name]) for name, limit in self._limits.items()}
 
     def free_in_all(self) -> int:
-        """Return how many more requests can be started at once, across all endpoints."""
         return min(START_AT_ONCE, TOTAL_LIMIT - self.running)
 
     def begin(self, endpoint: str) -> None:
-        """Count a request as in progress."""
         self._limits.setdefault(endpoint, FIRST_LIMIT)
         self._running[endpoint] += 1
 
     def end(self, endpoint: str, delivered: bool) -> None:
-        """Record that a request has finished, and adjust the endpoint's limit on concurrent requests."""
         limit = self._limits[endpoint]
         self._limits[endpoint] = min(limit + 1, self._highest) if delivered else max(limit // 2, FIRST_LIMIT)
         self._running[endpoint] -= 1

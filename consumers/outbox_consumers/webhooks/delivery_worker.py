@@ -83,7 +83,6 @@ class DeliveryAttempt:
         return self.job.attempts + 1
 
     def log_row(self, conn: psycopg.Connection[Any]) -> dict[str, object]:
-        """Return this attempt as a row for the delivery log."""
         return {
             "endpoint": self.endpoint,
             "event_id": self.job.event.packed_id.hex(),
@@ -181,7 +180,6 @@ class DeliveryCounts:
         self._durations: defaultdict[str, LatencyHistogram] = defaultdict(LatencyHistogram)
 
     def add(self, endpoint: str, outcome: AttemptOutcome, seconds: float) -> None:
-        """Count one attempt."""
         self._attempts[endpoint, outcome] += 1
         self._durations[endpoint].observe(seconds)
         self.jobs.done += outcome is AttemptOutcome.DELIVERED
@@ -189,7 +187,6 @@ class DeliveryCounts:
         self.jobs.dead += outcome is AttemptOutcome.DEAD
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the metrics."""
         attempts = CounterMetricFamily(
             "outbox_webhook_attempts", "Attempts by outcome", labels=["endpoint", "outcome"]
         )
@@ -238,10 +235,7 @@ class MonitoredDeliveries(MonitoredWorker):
 
 
 class DeliveryWorker(RegisteredWorker):
-    """A worker that takes webhook jobs from the database, sends the requests and records the results.
-
-    The constructor's `clock` argument is a function that returns the current Unix time in seconds.
-    """
+    """A worker that takes webhook jobs from the database, sends the requests and records the results."""
 
     def __init__(
         self,
@@ -290,9 +284,6 @@ class DeliveryWorker(RegisteredWorker):
     def _round(self, *, take: bool) -> bool:
         """Save the results of finished webhook requests, and optionally start new requests.
 
-        If `take` is true, waiting jobs are leased in the transaction that saves the results. Their
-        requests start after the commit.
-
         Returns True if a full batch of jobs was read, which means that more jobs may be waiting.
         """
         conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
@@ -322,10 +313,6 @@ class DeliveryWorker(RegisteredWorker):
         self.renewal.wake()
 
     def _collect(self, requests: int) -> None:
-        """Wait for the given number of HTTP requests to finish.
-
-        Their results are kept in memory until `_round` writes them to the database.
-        """
         for _ in range(requests):
             endpoint, job, result = self._ended.get()
             number = job.attempts + 1

@@ -111,7 +111,6 @@ class Endpoints:
         return {row["name"]: Endpoint(**row) for row in rows}
 
     def get(self, name: str) -> Endpoint:
-        """Return the endpoint with this name, or raise UsageError if it does not exist."""
         endpoint = self.find([name]).get(name)
         if endpoint is None:
             raise UsageError(f"there is no endpoint {name}", remedy="see outboxctl webhooks list")

@@ -180,7 +180,6 @@ def _detail(text: str) -> str:
 
 
 async def _start_of(body: aiohttp.StreamReader) -> bytes:
-    """Read up to BODY_BYTES of a response body, waiting at most BODY_SECONDS."""
     start = b""
     if not body.at_eof():
         with suppress(TimeoutError, aiohttp.ClientError):
