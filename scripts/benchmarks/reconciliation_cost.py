@@ -23,7 +23,7 @@ from benchmarks.servers import Servers
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import loads
 from outbox_pipeline import outbox
-from outbox_pipeline.provision import checkpoint_table, tables
+from outbox_pipeline.provision import auxiliary, tables
 from outbox_pipeline.reconciliation import Reconciler
 
 RATE = 20_000
@@ -50,7 +50,7 @@ def measure(servers: Servers, rounds: int, events: int, log: Log) -> list[Figure
         runs = []
         for _ in range(rounds):
             conn.execute("DROP TABLE IF EXISTS outbox_checkpoint")
-            for statement in checkpoint_table.plan(conn, definition).sql:
+            for statement in auxiliary.plan_checkpoint(conn, definition).sql:
                 conn.execute(statement)
             runs.append(_caught_up(text, events))
         conn.execute("DROP TABLE outbox, outbox_checkpoint CASCADE")
@@ -66,7 +66,7 @@ def measure(servers: Servers, rounds: int, events: int, log: Log) -> list[Figure
 
 
 def _add_index(conn: psycopg.Connection[Any], definition: Definition) -> None:
-    for index in checkpoint_table.outbox_indexes(definition.outbox):
+    for index in auxiliary.outbox_indexes(definition.outbox):
         for statement in index.on_new_table():
             conn.execute(statement)
 

@@ -22,7 +22,7 @@ from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_pipeline import outbox
-from outbox_pipeline.operations.audit_report import AuditReport
+from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.relay.health import MonitoredRelay, WorkerReport
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State

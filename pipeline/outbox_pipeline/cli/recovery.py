@@ -12,8 +12,8 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import show, show_ids
 from outbox_pipeline.cli.cutover import delivered_until_option
 from outbox_pipeline.cli.options import FiniteRange, moment
-from outbox_pipeline.operations import recover, replay, write_off
-from outbox_pipeline.operations.audit_report import MAX_LISTED
+from outbox_pipeline.operations import missing_rows, recover, replay
+from outbox_pipeline.operations.audit import MAX_LISTED
 from outbox_pipeline.servers import expired_records, outbox_shape
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 
@@ -108,7 +108,7 @@ def write_off_(
     recover does not publish them, and outboxctl prune removes their rows when they are old enough.
     """
     with invocation.pipeline() as pipeline:
-        done = write_off.write_off(
+        done = missing_rows.write_off(
             pipeline,
             reason,
             ids=ids,

@@ -13,9 +13,15 @@ from datetime import datetime
 
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import in_tables
-from outbox_pipeline.operations.audit import POLL_SECONDS, InboxTable, count_applied, id_texts
-from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
+from outbox_pipeline.operations import spool
+from outbox_pipeline.operations.audit import (
+    MAX_LISTED,
+    POLL_SECONDS,
+    AuditReport,
+    InboxTable,
+    count_applied,
+    id_texts,
+)
 from outbox_pipeline.operations.spool import Spool, temporary_spool
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.relay import relay_objects
@@ -55,14 +61,14 @@ def audit_confirms(
     unpublished = [names.qualified(names.outbox), names.qualified(names.dead_letter)]
     tables = [*unpublished, names.qualified(names.history)] if live.history else unpublished
     with temporary_spool() as written, temporary_spool() as handled:
-        in_tables.read(conn, shape, tables, since, (), written)
+        spool.read_events(conn, shape, tables, since, (), written)
         if inbox:
-            in_tables.read(conn, shape, tables, since, types, handled)
+            spool.read_events(conn, shape, tables, since, types, handled)
         deadline = time.monotonic() + settle_seconds
         while True:
             report = AuditReport(limits=f"{_LIMITS}; rows that the relay has deleted are not counted")
             with temporary_spool() as waiting:
-                in_tables.read(conn, shape, unpublished, since, (), waiting)
+                spool.read_events(conn, shape, unpublished, since, (), waiting)
                 report.missing_ids = id_texts(conn, shape, _count_waiting(report, written, waiting))
                 if inbox:
                     count_applied(conn, shape, report, _applied(inbox, written, waiting, handled))
@@ -92,7 +98,7 @@ def _applied(
     of the ids, to limit memory use.
     """
     with temporary_spool() as stored:
-        in_tables.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
+        spool.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
         buckets = (map(set, spool.buckets()) for spool in (written, waiting, handled, stored))
         for rows, left, wanted, claimed in zip(*buckets, strict=True):
             expected = (rows - left) & wanted

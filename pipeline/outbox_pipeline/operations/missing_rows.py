@@ -1,27 +1,31 @@
-"""Find the rows that the reconciliation calls missing, and publish them."""
+"""Find the rows that the reconciliation calls missing, and publish them or write them off."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
+from typing import Any
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Failed
+from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, replay, switch
-from outbox_pipeline.reconciliation import OutboxRow, Outcome, compaction, compare
+from outbox_pipeline.operations.audit import MAX_LISTED
+from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, compaction, compare
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import Say, publisher, time_limits, topics
+from outbox_pipeline.servers import Say, gap_table, outbox_shape, publisher, time_limits, topics
+from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.relay_names import relay_names
 
 RATE = 5000.0  # events per second
 POLL_SECONDS = 0.1
+SETTLE_SECONDS = 10.0
 
 
 def find(
@@ -131,3 +135,59 @@ def _create_topics(definition: Definition, rows: list[OutboxRow], say: Say) -> N
 def publish_all(shard: Pipeline, cause: str, *, since: datetime | None) -> int:
     """Publish the missing rows of a shard whose connector is stopped, and return their number."""
     return publish(shard, cause, find(shard, since=since), dead={})
+
+
+@dataclass(frozen=True, slots=True)
+class WriteOff:
+    """What was written off, or would be. Events without a row are counted, but have no id."""
+
+    events: int
+    ids: tuple[str, ...]  # at most MAX_LISTED
+    gaps: tuple[Gap, ...]
+
+    def document(self) -> dict[str, Any]:
+        """Return the result as a JSON document."""
+        return {"events": self.events, "ids": list(self.ids), "gaps": [gap.document() for gap in self.gaps]}
+
+
+def write_off(
+    pipeline: Pipeline,
+    reason: str,
+    *,
+    ids: Sequence[str] = (),
+    only_unknown: bool = False,
+    dry_run: bool = False,
+) -> WriteOff:
+    """Write off the events with `ids`, or all missing and unknown events and the gaps.
+
+    Such events are never published by a recovery, and their rows may be pruned. Raises Refused, before any
+    change, if one of `ids` is neither missing nor unknown.
+    """
+    conn, definition = pipeline.conn, pipeline.definition
+    if not reason.strip():
+        raise UsageError("a write-off needs a reason", remedy="give --reason")
+    shape = outbox_shape.read(conn, definition.outbox)
+    wanted = {shape.parse_id(one) for one in ids}
+    outcomes = delivery.NOT_KNOWN if only_unknown else (Outcome.MISSING, *delivery.NOT_KNOWN)
+    with (
+        pipeline.locked(),
+        Reconciler(definition, store=not dry_run, lock_holder=conn.info.backend_pid) as reconciler,
+    ):
+        tick = None if dry_run else delivery.ticker(conn, definition)
+        delivery.catch_up(reconciler, SETTLE_SECONDS, pipeline.say, tick)
+        rows = (
+            [row for row in some if not wanted or row.id in wanted] for some in reconciler.rows(*outcomes)
+        )
+        listed = delivery.first_ids(rows, max(MAX_LISTED, len(wanted)))
+        if others := sorted(set(map(str, wanted)).difference(listed)):
+            raise Refused(
+                f"is not {'unknown' if only_unknown else 'missing'}, so it cannot be written off",
+                where=f"event {others[0]}",
+                remedy="nothing was changed; outboxctl write-off --dry-run without --id lists the events",
+            )
+        events = reconciler.write_off(reason, ids=list(wanted) or None, outcomes=outcomes, dry_run=dry_run)
+        gaps = () if wanted or only_unknown else gap_table.open_gaps(conn, definition)
+        gaps = tuple(gap for gap in gaps if not gap.needs_repair)
+        if not dry_run:
+            gap_table.close(conn, definition, gaps, f"written off: {reason}")
+    return WriteOff(events, tuple(listed), gaps)

@@ -23,7 +23,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
-from outbox_pipeline.provision import dedup_table, preflight, tables
+from outbox_pipeline.provision import auxiliary, preflight, tables
 from outbox_pipeline.reconciliation import Reconciler, compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
@@ -94,7 +94,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not dry_run:
-        dedup_table.prune(conn, definition.outbox, now, pipeline.say)
+        auxiliary.prune_dedup(conn, definition.outbox, now, pipeline.say)
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
     before = now - definition.outbox.keep

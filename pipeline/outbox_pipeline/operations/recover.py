@@ -37,9 +37,9 @@ from outbox_pipeline.connect import (
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit, connector_start, cutover, missing_rows, slot_contents, switch
+from outbox_pipeline.operations import audit, cutover, missing_rows, slot_contents, switch
 from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.operations.connector_start import detach
+from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import missing_events, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import Outcome, compare
@@ -207,7 +207,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
         _refuse_to_skip_slot(definition, stopped.cause, reason)
         worst, broken = stopped, True
     if broken:
-        connector_start.refuse_operator(definition)
+        cutover.refuse_operator(definition)
     steps = _steps(definition, positions, broken, status is not None)
     lost = positions.slot is None or positions.slot.lost
     # An interrupted recovery has replaced the offset, but the slot has gone on collecting events.
@@ -373,7 +373,7 @@ def _skip_slot(shard: Pipeline, found: RecoveryPlan) -> int:
     def check() -> None:
         # An event without a row may have been written since the plan looked at the slot.
         if reason := slot_contents.why_slot_has_more(shard.conn, shard.definition):
-            connector_start.resume(shard, _is_unfinished)
+            cutover.resume(shard, _is_unfinished)
             _refuse_to_skip_slot(shard.definition, found.cause, reason)
 
     _create_slot(shard)
@@ -386,7 +386,7 @@ def _start(pipeline: Pipeline, found: RecoveryPlan) -> None:
     if len(found.repaired) < len(pipeline.definition.shards):
         # Resuming the connector would not recreate a missing object, such as the heartbeat table.
         provision.apply_postgres(pipeline)
-    connector_start.start(pipeline, outdated=_is_unfinished)
+    cutover.start_connectors(pipeline, outdated=_is_unfinished)
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.mark_repaired(pipeline.conn, pipeline.definition)
 

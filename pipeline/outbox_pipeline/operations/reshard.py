@@ -30,18 +30,17 @@ from outbox_pipeline.connect import registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import connector_start, cutover, missing_rows, recover, switch
-from outbox_pipeline.operations.connector_start import detach
+from outbox_pipeline.operations import cutover, missing_rows, recover, switch
+from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import (
+    auxiliary,
     debezium_connector,
     delivery_check,
     destroy,
-    heartbeat_table,
     missing_events,
     preflight,
     publications,
     server,
-    sharding,
     tables,
 )
 from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
@@ -61,7 +60,7 @@ from outbox_pipeline.servers.shard_layout import ShardPhase
 LOCK_SECONDS = 3.0  # time allowed for the session of a killed command to close
 OFFSET_SECONDS = 60.0  # time allowed for a stopped task to store its last offset
 POLL_SECONDS = 0.1
-_CAPTURE_KINDS = (publications.KIND, heartbeat_table.KIND, slots.KIND, debezium_connector.KIND)
+_CAPTURE_KINDS = (publications.KIND, auxiliary.HEARTBEAT, slots.KIND, debezium_connector.KIND)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +136,7 @@ def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
     wanted, where = definition.with_shards(count), f"pipeline {definition.pipeline}"
     if found := shard_limits.obstacle(wanted):
         raise UsageError(f"cannot have {count} shards: {found[0]}", where=where, remedy=found[1])
-    connector_start.refuse_operator(definition)
+    cutover.refuse_operator(definition)
     if publisher.read_current(conn, definition) is Publisher.RELAY:
         raise Refused(
             "a relay publishes this outbox", where=where, remedy="run outboxctl switch --to cdc first"
@@ -198,7 +197,7 @@ def _check_new(live: Pipeline, wanted: Definition) -> None:
     objects = (
         step.plan() for step in provision.postgres_steps(live.of(wanted)) if step.kind == publications.KIND
     )
-    refuse_blocked((sharding.plan(conn, wanted), room, *objects), Refused)
+    refuse_blocked((server.plan_shards(conn, wanted), room, *objects), Refused)
     preflight.slot_rights(conn, wanted)
     for name in (shard.connect.connector for shard in wanted.shards):
         if live.client.config(name) is not None:
@@ -224,7 +223,7 @@ def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None 
     if planned.cuts_over:
         prepare(wanted)
         # After the cutover, new events wait for the old connectors, so let those clear their backlog first.
-        connector_start.wait_for_canary(live)
+        cutover.wait_for_canary(live)
         waited = cut_over(live, planned.wanted)
         pipeline.say(f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms")
     for shard in _shards_in(wanted, ShardPhase.DRAINING):
@@ -235,7 +234,7 @@ def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None 
         destroy.remove_shard(shard)
     for shard in wanted.shards:
         _start(shard)
-    connector_start.wait_for_canary(wanted)
+    cutover.wait_for_canary(wanted)
     for text in missing_events.warnings(conn, planned.wanted):
         pipeline.say(f"warning: {text}")
     return waited

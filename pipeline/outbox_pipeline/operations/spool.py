@@ -1,4 +1,4 @@
-"""Store millions of ids in temporary files, so that they can be compared with little memory.
+"""Read millions of ids from an outbox or an inbox into temporary files, and compare them in little memory.
 
 The ids are split into buckets by their last byte, and only one bucket is loaded at a time.
 """
@@ -6,15 +6,30 @@ The ids are split into buckets by their last byte, and only one bucket is loaded
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, LiteralString, Self, TypeAlias
+
+import psycopg
+from confluent_kafka import Message
+from psycopg import sql
+
+from outbox_pipeline import sql as statements
+from outbox_pipeline.errors import Failed
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 BUCKETS: Final = 128
 ID_BYTES: Final = 16
 _FLUSH_BYTES: Final = 1 << 16
+# Maps a record and its outbox id to its possible inbox ids. The inbox must contain at least one of them.
+# The result is empty if the consumer ignores the record.
+InboxIds: TypeAlias = Callable[[Message, bytes], Sequence[bytes]]
+PAGES: Final = 4096  # pages of 8 kB for each query, so that its result stays small
 
 
 class Spool:
@@ -81,3 +96,94 @@ def temporary_spool() -> Iterator[Spool]:
     """Create a Spool, an on-disk collection of ids, and delete its files after the `with` block."""
     with tempfile.TemporaryDirectory(prefix="outbox-ids-") as folder, Spool(Path(folder) / "spool") as spool:
         yield spool
+
+
+@dataclass(frozen=True, slots=True)
+class ExpectedEvents:
+    """The events that an audit expects in a consumer's inbox, where an event can have another id."""
+
+    inbox_ids: InboxIds
+    ids: Spool  # in the outbox
+    pairs: Spool  # an id in the inbox, followed by the id in the outbox
+
+    def add(self, records: Sequence[tuple[Message, bytes]]) -> None:
+        """Add events that the audit should find in the consumer's inbox.
+
+        A record is left out if the consumer does not subscribe to it.
+        """
+        pairs = [stored + one for message, one in records for stored in self.inbox_ids(message, one)]
+        self.pairs.add(pairs)
+        self.ids.add(pair[ID_BYTES:] for pair in pairs)
+
+    def compare(self, inbox: Spool) -> Iterator[tuple[set[bytes], set[bytes]]]:
+        """Check which of the expected events the consumer has applied. `inbox` holds the ids in its inbox.
+
+        Yields pairs of sets: (outbox ids of applied events, outbox ids of the other events). To save memory,
+        each pair covers only a portion of the events.
+        """
+        with temporary_spool() as applied:
+            for pairs, stored in zip(
+                self.pairs.buckets(2 * ID_BYTES), map(set, inbox.buckets()), strict=True
+            ):
+                applied.add(pair[ID_BYTES:] for pair in pairs if pair[:ID_BYTES] in stored)
+            for expected, done in zip(self.ids.buckets(), applied.buckets(), strict=True):
+                yield set(done), set(expected).difference(done)
+
+
+@contextmanager
+def expected_events(inbox_ids: InboxIds) -> Iterator[ExpectedEvents]:
+    """Yield an empty collection, in temporary files, for the events that an inbox is expected to contain."""
+    with temporary_spool() as ids, temporary_spool() as pairs:
+        yield ExpectedEvents(inbox_ids, ids, pairs)
+
+
+def read_events(
+    conn: Connection,
+    shape: OutboxShape,
+    tables: Sequence[sql.Identifier],
+    since: datetime | None,
+    types: Sequence[str],
+    into: Spool,
+) -> None:
+    """Add the ids of the events in `tables` that occurred from `since` on and have one of `types` to `into`.
+
+    An empty `types` selects all. The tables must have the outbox's columns, and are read from one snapshot.
+    """
+    _read(conn, shape.statement, "ids_read_rows", tables, {"since": since, "types": list(types)}, into)
+
+
+def read_applied(conn: Connection, inbox: sql.Identifier, consumer: str | None, into: Spool) -> None:
+    """Read the ids of the events that a consumer has applied. Raises Failed if the inbox does not exist."""
+    try:
+        _read(conn, _of_inbox, "ids_read_inbox", [inbox], {"consumer": consumer}, into)
+    except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn) as error:
+        problem = error.diag.message_primary or "there is no such inbox"
+        raise Failed(problem, remedy="name the inbox with --inbox-table") from error
+
+
+def _of_inbox(name: LiteralString, *, table: sql.Composable) -> sql.Composed:
+    return sql.SQL(statements.get(name)).format(inbox=table)
+
+
+def _read(
+    conn: Connection,
+    compose: Callable[..., sql.Composed],
+    name: LiteralString,
+    tables: Sequence[sql.Identifier],
+    values: Mapping[str, Any],
+    into: Spool,
+) -> None:
+    """Read ids from `tables` into `into`, with one query per range of table pages.
+
+    All queries share one snapshot, so that no row is read twice or missed.
+    """
+    with conn.transaction(), conn.cursor(binary=True) as cursor:
+        cursor.execute(statements.get("audit_set_snapshot"))
+        for table in tables:
+            of = {"name": table.as_string(conn)}
+            pages = cursor.execute(statements.get("ids_read_pages"), of).fetchone()
+            query = compose(name, table=table)
+            for page in range(0, pages[0] if pages else 0, PAGES):
+                ends = {"from_row": f"({page},0)", "to_row": f"({page + PAGES},0)"}
+                for bucket, packed in cursor.execute(query, {**values, **ends}, binary=True):
+                    into.put(bucket, packed)

@@ -35,8 +35,8 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import connector_start, cutover, delivery, slot_contents
-from outbox_pipeline.operations.connector_start import detach
+from outbox_pipeline.operations import cutover, delivery, slot_contents
+from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.reconciliation import Comparison, compare
 from outbox_pipeline.relay import Mode, RelaySettings, inherited_rows, relay_objects
@@ -180,7 +180,7 @@ def _preflight(pipeline: Pipeline) -> None:
 
 def _check_relay(pipeline: Pipeline) -> None:
     conn, definition, names = pipeline.conn, pipeline.definition, relay_names(pipeline.definition)
-    connector_start.refuse_operator(definition)
+    cutover.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)
     tables.refuse_referenced(conn, definition.outbox.table)
     found, remedy = read_settings(conn, names), "run outboxctl relay --init --archive"
@@ -334,7 +334,7 @@ def _keep_connector(pipeline: Pipeline) -> SwitchResult:
             )
     for name in stopped:
         client.resume(name)
-    connector_start.wait_for_canary(pipeline)
+    cutover.wait_for_canary(pipeline)
     return SwitchResult("cdc", 0)
 
 
@@ -396,4 +396,4 @@ def _refuse_waiting_rows(pipeline: Pipeline, count: LiteralString, **values: int
 
 def _start_connector(pipeline: Pipeline) -> None:
     # A stored offset belongs to a slot that no longer exists.
-    connector_start.start(pipeline, outdated=lambda _: True)
+    cutover.start_connectors(pipeline, outdated=lambda _: True)

@@ -3,12 +3,23 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any, Final
+
+from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka.admin import (
+    AclBindingFilter,
+    AclOperation,
+    AclPermissionType,
+    ResourcePatternType,
+    ResourceType,
+)
 
 from outbox_connectors.connector.profile import render
 from outbox_connectors.definition import Definition, ManagedBy
+from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect import offsets, restart_guard
 from outbox_pipeline.connect.client import (
@@ -19,10 +30,10 @@ from outbox_pipeline.connect.client import (
 )
 from outbox_pipeline.connect.configuration import differences
 from outbox_pipeline.connect.registration import await_restart, foreign, is_working, require_debezium
-from outbox_pipeline.errors import Failed
+from outbox_pipeline.errors import Failed, OutboxError
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import exactly_once
-from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers import Connection, postgres, time_limits
+from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import never_started
 
@@ -35,6 +46,12 @@ HALTED = ("PAUSED", "STOPPED")
 
 # If one of these differs, the connector reads another source, for which its stored offset means nothing.
 _IDENTITY = ("connector.class", "database.dbname", "slot.name")
+_ENABLE_EXACTLY_ONCE: Final = (
+    "set exactly.once.source.support on every worker to preparing, restart them, then to enabled and restart "
+    "them again; or remove connect.exactly_once"
+)
+_EXACTLY_ONCE: Final = "exactly.once.support"
+_LEADER: Final = "connect-cluster-"
 
 
 def plan(
@@ -105,11 +122,11 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
     live = client.config(name)
     status = None if live is None else client.status(name)
     planned = plan(live, status, wanted, name)
-    if exactly_once.is_required(wanted):
-        if complaint := exactly_once.refusal(client, wanted):
-            return blocked(KIND, name, complaint, exactly_once.ENABLE)
+    if _needs_exactly_once(wanted):
+        if complaint := _why_not_exactly_once(client, wanted):
+            return blocked(KIND, name, complaint, _ENABLE_EXACTLY_ONCE)
         if planned.state is not State.PRESENT or status is None or not is_working(status):
-            planned = replace(planned, warnings=exactly_once.missing_acls(definition))
+            planned = replace(planned, warnings=_missing_acls(definition))
     if is_left_to_operator(definition) and planned.state is not State.PRESENT:
         return replace(planned, remedy=COMMIT_RESOURCE)
     if planned.state is State.DIFFERENT and live is not None and status is not None and is_working(status):
@@ -269,3 +286,64 @@ def _refuse_invalid(client: ConnectClient, wanted: Mapping[str, str]) -> None:
             where=client.where,
             remedy="correct the definition; nothing was registered",
         )
+
+
+def _needs_exactly_once(config: Mapping[str, str]) -> bool:
+    """Return whether a connector's configuration demands exactly-once delivery."""
+    return config.get(_EXACTLY_ONCE, "").lower() == "required"
+
+
+def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> str:
+    """Return why the worker cannot deliver exactly once; "" if it can. Does not log in to the database."""
+    errors = client.validate({key: config[key] for key in ("connector.class", _EXACTLY_ONCE)})
+    return next(
+        (f"needs exactly-once: {one.message.rstrip('.')}" for one in errors if one.field == _EXACTLY_ONCE), ""
+    )
+
+
+def _missing_acls(definition: Definition) -> tuple[str, ...]:
+    """Return a warning if no ACL lets the connector's task begin a transaction, or if that is not known."""
+    anything: Any = None  # as documented; the library's annotation allows only text
+    allowed = AclBindingFilter(
+        *(ResourceType.TRANSACTIONAL_ID, anything, ResourcePatternType.ANY, anything, anything),
+        *(AclOperation.ANY, AclPermissionType.ALLOW),
+    )
+    admin = administrator(definition.kafka)
+    try:
+        # Without this right, librdkafka 2.16 reports an empty list instead of an error.
+        cluster = admin.client.describe_cluster(include_authorized_operations=True)
+        if AclOperation.DESCRIBE not in (
+            admin.wait(cluster, time_limits.KAFKA_ADMIN).authorized_operations or ()
+        ):
+            raise missing_acl("DESCRIBE", "the cluster", admin.servers)
+        found = admin.wait(admin.client.describe_acls(allowed), time_limits.KAFKA_ADMIN)
+    except (OutboxError, KafkaException) as error:
+        if isinstance(error, KafkaException) and error.args[0].code() == KafkaError.SECURITY_DISABLED:
+            return ()
+        return (f"the ACL for the connector's transactional id was not checked: {error}",)
+    writable = [
+        one.name + ("*" if one.resource_pattern_type is ResourcePatternType.PREFIXED else "")
+        for one in found
+        if AclOperation(one.operation) in (AclOperation.WRITE, AclOperation.ALL)
+    ]
+    name = forbidden_id(writable, definition.connect.connector)
+    return (f"no ACL allows WRITE on transactional id {name}: the task fails at its start",) if name else ()
+
+
+def forbidden_id(writable: Collection[str], connector: str) -> str:
+    """Return the task's transactional id if none of `writable` covers it; else "". Pure.
+
+    The leader of the workers uses the transactional id `connect-cluster-GROUP`, and the connector's task
+    `GROUP-CONNECTOR-0`, where GROUP is the workers' group.id (Kafka documentation, "Exactly-once support").
+
+    An entry that ends with * is a prefix. Only the leader's ACL shows the group. Workers that run without
+    one are super users.
+    """
+    prefixes = tuple(name[:-1] for name in writable if name.endswith("*"))
+    groups = [name.removeprefix(_LEADER).rstrip("*") for name in writable if name.startswith(_LEADER)]
+    if any(name.endswith(f"-{connector}-0") for name in writable):
+        return ""
+    if "" in groups:  # `connect-cluster-*`: any other prefix may be the group
+        return "" if len(prefixes) > 1 else f"GROUP-{connector}-0"
+    ids = sorted(f"{group}-{connector}-0" for group in groups)
+    return "" if not ids or any(one.startswith(prefixes) for one in ids) else ids[0]

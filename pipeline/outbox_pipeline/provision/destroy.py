@@ -20,9 +20,9 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
+    auxiliary,
     debezium_connector,
     event_topics,
-    heartbeat_table,
     monitoring,
     preflight,
     publications,
@@ -112,7 +112,7 @@ def check(pipeline: Pipeline, removals: Iterable[Removal]) -> None:
     )
     for kind, name, allowed in (
         *((publications.KIND, name, live is None or live.ours) for name, live in published.items()),
-        (heartbeat_table.KIND, str(definition.heartbeat_table), heartbeat is None or heartbeat.ours),
+        (auxiliary.HEARTBEAT, str(definition.heartbeat_table), heartbeat is None or heartbeat.ours),
         (roles.KIND, definition.postgres.connector.user, rights.superuser or rights.createrole),
         (tables.KIND, str(definition.outbox.table), table is None or table.ours),
     ):
@@ -176,7 +176,7 @@ def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[Re
     for shard in shards:
         yield from _capture_steps(pipeline.of(shard), skip)
     yield RemovalStep(
-        partial(_plan_heartbeat, conn, definition), partial(heartbeat_table.drop, conn, definition)
+        partial(_plan_heartbeat, conn, definition), partial(auxiliary.drop_heartbeat, conn, definition)
     )
     yield RemovalStep(partial(_plan_role, conn, definition), partial(_remove_role, conn, definition))
     for name in definition.watch.roles:
@@ -289,12 +289,12 @@ def _remove_publication(conn: Connection, definition: Definition) -> None:
 
 
 def _plan_heartbeat(conn: Connection, definition: Definition) -> Removal:
-    live = heartbeat_table.read(conn, definition)
+    live = auxiliary.read_heartbeat(conn, definition)
     own = {shard.postgres.publication for shard in _all_shards(conn, definition)}
     others = [name for name in live.named_by if name not in own]
     keep = f"publication {others[0]} publishes it too" if others else ""
     keep = "apply did not create it" if live.is_foreign else keep
-    return _removal(heartbeat_table.KIND, str(definition.heartbeat_table), live.table is not None, keep)
+    return _removal(auxiliary.HEARTBEAT, str(definition.heartbeat_table), live.table is not None, keep)
 
 
 def _plan_role(conn: Connection, definition: Definition) -> Removal:

@@ -30,7 +30,6 @@ from outbox_pipeline.provision import (
     role_reach,
     server,
     table_capture,
-    topic_replicas,
 )
 from outbox_pipeline.servers import Connection, captured_tables, gap_table, postgres, shard_layout, slots
 from outbox_pipeline.servers.plan import ObjectPlan, State
@@ -106,7 +105,7 @@ def examine(pipeline: Pipeline) -> Report:
     unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
     if not any(planned.unseen for planned in plan.objects if planned.kind == event_topics.KIND):
         try:
-            found += topic_replicas.findings(topic_replicas.read(definition))
+            found += event_topics.replica_findings(event_topics.read_cluster(definition))
         except OutboxError as error:
             unseen.append(str(error))
     connect_answers = not any(

@@ -1,7 +1,7 @@
 """Plan the roles of `watch.roles` and their grants.
 
 A monitoring role can read the events and write what the watch remembers. It can neither write nor delete an
-event, and has no REPLICATION. `heartbeat_table` lets it write ticks.
+event, and has no REPLICATION. `auxiliary` lets it write ticks.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
-from outbox_pipeline.provision import roles, scram
+from outbox_pipeline.provision import roles
 from outbox_pipeline.servers import Connection, admin_rights, auxiliary_tables, expired_records
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
@@ -67,8 +67,8 @@ def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan
         found.append(sql.SQL("COMMENT ON ROLE {} IS {}").format(role, COMMENT))
     shown = text_of(found)
     stored = roles.read_verifier(conn, name) if live.created and rights.superuser else None
-    if password and (found or (stored is not None and scram.matches(password, stored) is not True)):
-        verifier = scram.verifier(password)
+    if password and (found or (stored is not None and roles.scram_matches(password, stored) is not True)):
+        verifier = roles.scram_verifier(password)
         found.append(sql.SQL(statements.get("alter_role_password")).format(role=role, verifier=verifier))
         shown += f"\n-- {role.as_string(None)} gets a new password, sent as a SCRAM-SHA-256 verifier"
     if not found:

@@ -19,13 +19,11 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
-    checkpoint_table,
+    auxiliary,
     debezium_connector,
-    dedup_table,
     dotted_types,
     event_topics,
     former_names,
-    heartbeat_table,
     indexes,
     message_rights,
     missing_events,
@@ -33,7 +31,6 @@ from outbox_pipeline.provision import (
     publications,
     roles,
     server,
-    sharding,
     tables,
 )
 from outbox_pipeline.servers import (
@@ -101,7 +98,7 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     user = definition.postgres.connector.user
     yield step(server.KIND, "PostgreSQL", _plan_server)
     if definition.postgres.shards > 1:
-        yield step(shard_layout.KIND, definition.pipeline, sharding.plan)
+        yield step(shard_layout.KIND, definition.pipeline, server.plan_shards)
     yield step(roles.KIND, user, roles.read_and_plan_role)
     yield from upgrade_steps(pipeline)
     table, *others = table_steps(pipeline)
@@ -114,7 +111,7 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     for shard in pipeline.shards:
         yield _sql_step(shard, publications.KIND, shard.definition.postgres.publication, _plan_publication)
     if has_heartbeat_table(definition):
-        yield step(heartbeat_table.KIND, definition.heartbeat_table, heartbeat_table.plan)
+        yield step(auxiliary.HEARTBEAT, definition.heartbeat_table, auxiliary.plan_heartbeat)
     for shard in pipeline.shards:
         yield ProvisioningStep(slots.KIND, shard.slot, partial(_plan_slot, shard), partial(_make_slot, shard))
 
@@ -131,15 +128,15 @@ def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     yield step(tables.KIND, definition.outbox.table, _plan_table)
     for writer in definition.outbox.writers:
         yield step(roles.GRANTS, writer, partial(roles.plan_writer_grants, writer))
-    if dedup_table.is_wanted(definition):
-        yield step(dedup_table.KIND, f"{definition.outbox.table}_dedup", dedup_table.plan)
+    if auxiliary.wants_dedup(definition):
+        yield step(auxiliary.DEDUP, f"{definition.outbox.table}_dedup", auxiliary.plan_dedup)
     if definition.ownership.our_connector:  # its plan lists only what loses events
-        for index in checkpoint_table.outbox_indexes(definition.outbox):
+        for index in auxiliary.outbox_indexes(definition.outbox):
             yield index_step(pipeline, index)
-        yield step(checkpoint_table.KIND, checkpoint_table.name(definition), checkpoint_table.plan)
+        yield step(auxiliary.CHECKPOINT, auxiliary.name(definition), auxiliary.plan_checkpoint)
 
 
-def index_step(pipeline: Pipeline, index: checkpoint_table.WantedIndex) -> ProvisioningStep:
+def index_step(pipeline: Pipeline, index: auxiliary.WantedIndex) -> ProvisioningStep:
     """Return the step for an index of the reconciliation."""
     return ProvisioningStep(
         indexes.KIND,
@@ -201,7 +198,7 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     If the shards that exist in PostgreSQL differ from those in the definition, no change is safe. The
     plan then reports only this mismatch.
     """
-    if other := sharding.other_layout(pipeline.conn, pipeline.definition):
+    if other := server.other_layout(pipeline.conn, pipeline.definition):
         return Plan((other,))
     steps_to_apply = tuple(steps(pipeline, add_partitions=add_partitions))
     remote = [
@@ -271,7 +268,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         )
         # Until the operator has corrected it, an adopted connector might capture the gap table too.
         if not awaits_operator(definition, done):
-            checkpoint_table.add(pipeline)
+            auxiliary.add_checkpoint(pipeline)
             missing_events.prepare(pipeline)
         for step in monitoring_steps(pipeline):
             _apply_step(step, lambda _: None)  # the grants on these tables
@@ -296,7 +293,7 @@ def apply_slots_and_topics(pipeline: Pipeline) -> None:
 
     The publications must already exist, and the caller must hold the pipeline's lock.
     """
-    kinds = (heartbeat_table.KIND, slots.KIND)
+    kinds = (auxiliary.HEARTBEAT, slots.KIND)
     of_slots = (step for step in postgres_steps(pipeline) if step.kind in kinds)
     for step in (*_topic_steps(pipeline.definition, add_partitions=False), *of_slots):
         _apply_step(step, pipeline.say)

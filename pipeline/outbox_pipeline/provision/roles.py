@@ -6,15 +6,21 @@ the outbox. Further privileges of a role are not revoked; `role_reach` reports t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import base64
+import hashlib
+import hmac
+import secrets
+import stringprep
+import unicodedata
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from psycopg import sql
 from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
-from outbox_pipeline.provision import scram
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.servers import Connection, admin_rights
 from outbox_pipeline.servers.admin_rights import Rights
@@ -22,6 +28,21 @@ from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 
 KIND = "role"
 GRANTS = "grants"
+SCRAM_ITERATIONS = 4096  # PostgreSQL's own default
+SALT_BYTES = 16
+
+_PROHIBITED = (
+    stringprep.in_table_c12,
+    stringprep.in_table_c21_c22,
+    stringprep.in_table_c3,
+    stringprep.in_table_c4,
+    stringprep.in_table_c5,
+    stringprep.in_table_c6,
+    stringprep.in_table_c7,
+    stringprep.in_table_c8,
+    stringprep.in_table_c9,
+    stringprep.in_table_a1,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,9 +127,9 @@ def plan_role(
         text = "grant_rds_replication" if rights.on_rds and live.login else "alter_role_login"
         found.append(sql.SQL(statements.get(text)).format(role=role))
     shown = text_of(found)
-    if stored is not None and login.role_password and scram.matches(login.role_password, stored) is not True:
+    if stored is not None and login.role_password and scram_matches(login.role_password, stored) is not True:
         changes.append(FieldChange("password", "another" if stored else "none", "role_password"))
-        verifier = sql.Literal(scram.verifier(login.role_password))
+        verifier = sql.Literal(scram_verifier(login.role_password))
         found.append(sql.SQL(statements.get("alter_role_password")).format(role=role, verifier=verifier))
         shown += f"\n-- {role.as_string(None)} gets a new password, sent as a SCRAM-SHA-256 verifier"
     warnings = tuple(_warnings(live, login.user))
@@ -156,7 +177,7 @@ def _plan_missing_role(definition: Definition, rights: Rights) -> ObjectPlan:
                 else ""
             ),
         )
-    verifier = sql.Literal(scram.verifier(login.role_password))
+    verifier = sql.Literal(scram_verifier(login.role_password))
     if rights.on_rds:
         create = sql.SQL(statements.get("create_role_on_rds")).format(role=role, verifier=verifier)
         grant = sql.SQL(statements.get("grant_rds_replication")).format(role=role)
@@ -241,3 +262,68 @@ def _plan_grants(
         )
     found = tuple(statement for _, statement, _ in missing)
     return ObjectPlan(GRANTS, role, State.MISSING, changes=changes, statement=text_of(found), sql=found)
+
+
+def scram_verifier(
+    password: Secret,
+    *,
+    iterations: int = SCRAM_ITERATIONS,
+    salt: Callable[[int], bytes] = secrets.token_bytes,
+) -> str:
+    """Compute the verifier that PostgreSQL stores for a password.
+
+    A password in `CREATE ROLE … PASSWORD '…'` appears in server logs and in `pg_stat_statements`; a verifier
+    does not reveal it. Format: `SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>`
+    (RFC 5803, RFC 7677; PostgreSQL docs, "Password Authentication").
+    """
+    return _verifier(password, iterations, salt(SALT_BYTES))
+
+
+def scram_matches(password: Secret, stored: str) -> bool | None:
+    """Return whether a stored verifier belongs to this password; None if it is not a SCRAM verifier."""
+    try:
+        scheme, parameters, _ = stored.split("$")
+        iterations, salt = parameters.split(":")
+        if scheme != "SCRAM-SHA-256":
+            return None
+        expected = _verifier(password, int(iterations), base64.b64decode(salt, validate=True))
+    except ValueError:
+        return None
+    return hmac.compare_digest(expected, stored)
+
+
+def _verifier(password: Secret, iterations: int, salt: bytes) -> str:
+    salted = hashlib.pbkdf2_hmac("sha256", saslprep(password.value).encode(), salt, iterations)
+    client_key = hmac.digest(salted, b"Client Key", "sha256")
+    stored_key = hashlib.sha256(client_key).digest()
+    server_key = hmac.digest(salted, b"Server Key", "sha256")
+    return f"SCRAM-SHA-256${iterations}:{_base64(salt)}${_base64(stored_key)}:{_base64(server_key)}"
+
+
+def _base64(raw: bytes) -> str:
+    return base64.b64encode(raw).decode("ascii")
+
+
+def saslprep(text: str) -> str:
+    """Normalise a password as SASLprep (RFC 4013) does.
+
+    A password that SASLprep prohibits is returned unchanged, matching PostgreSQL and libpq.
+    """
+    if text.isascii():
+        return text
+    mapped = "".join(
+        " " if stringprep.in_table_c12(character) else character
+        for character in text
+        if not stringprep.in_table_b1(character)
+    )
+    normal = unicodedata.ucd_3_2_0.normalize("NFKC", mapped)
+    return normal if normal and _permitted(normal) else text
+
+
+def _permitted(text: str) -> bool:
+    if any(prohibited(character) for character in text for prohibited in _PROHIBITED):
+        return False
+    right_to_left = [stringprep.in_table_d1(character) for character in text]
+    if any(right_to_left):
+        return right_to_left[0] and right_to_left[-1] and not any(map(stringprep.in_table_d2, text))
+    return True

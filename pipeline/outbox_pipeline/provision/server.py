@@ -12,9 +12,10 @@ from typing import Any
 from psycopg.rows import class_row
 
 from outbox_connectors.connector.profile import OLDEST_POSTGRES
+from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers import Connection, outbox_shape, shard_filter, shard_layout
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.postgres import server_major
@@ -216,3 +217,39 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
                 _set(live, setting, str(used + needed + 3), then="restart")
                 + (", or drop a slot that is no longer needed" if setting == "max_replication_slots" else ""),
             )
+
+
+def other_layout(conn: Connection, definition: Definition) -> ObjectPlan | None:
+    """Check that the shards in PostgreSQL match the definition, and return None if they do.
+
+    If they differ, return a plan that has the state BLOCKED and explains the difference.
+    """
+    found = shard_layout.judge(shard_layout.read(conn, definition), definition.postgres.shards)
+    if found is None:
+        return None
+    name = definition.pipeline
+    return ObjectPlan(
+        shard_layout.KIND, name, State.BLOCKED, why=found.cause, remedy=str(found.next_step), guarded=True
+    )
+
+
+def plan_shards(conn: Connection, definition: Definition) -> ObjectPlan:
+    """Check whether the outbox can be split into shards. The plan is blocked unless both of these hold:
+
+    - The PostgreSQL server supports row filters in publications.
+    - The aggregate id column is NOT NULL and has type text or varchar.
+    """
+    name, major, table = definition.pipeline, server_major(conn), definition.outbox.table
+    if major < shard_filter.OLDEST_POSTGRES:
+        oldest = shard_filter.OLDEST_POSTGRES
+        why = f"shards need the row filters of PostgreSQL {oldest}, but the server is {major}"
+        return blocked(shard_layout.KIND, name, why, "upgrade PostgreSQL, or keep postgres.shards: 1")
+    columns, key = outbox_shape.read_columns(conn, table), shard_filter.key_of(definition)
+    column = columns.get(key)
+    # A row whose key is NULL would pass no filter.
+    if columns and (column is None or column.nullable or column.base_type not in shard_filter.KEY_TYPES):
+        why = f"table {table} has no column {key} that is text or varchar and NOT NULL"
+        return blocked(
+            shard_layout.KIND, name, why, "fix the column or outbox.columns.aggregate_id, or keep one shard"
+        )
+    return ObjectPlan(shard_layout.KIND, name, State.PRESENT)

@@ -20,7 +20,7 @@ from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import checkpoint_table, indexes, tables
+from outbox_pipeline.provision import auxiliary, indexes, tables
 from outbox_pipeline.provision.pipeline import (
     ProvisioningStep,
     apply_steps,
@@ -126,7 +126,7 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
     def create_objects(planned: ObjectPlan) -> None:
         publisher.create_table(conn, definition)  # the relay's own role may have no right to create it
         execute_sql(pipeline, planned)
-        checkpoint_table.add(pipeline)
+        auxiliary.add_checkpoint(pipeline)
 
     def index() -> ObjectPlan:
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))
@@ -137,7 +137,7 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
     yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", objects, create_objects)
     build = partial(build_index, pipeline)
     yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", index, build)
-    for wanted in checkpoint_table.history_indexes(outbox) if options.archive else ():
+    for wanted in auxiliary.history_indexes(outbox) if options.archive else ():
         yield index_step(pipeline, wanted)
     yield from monitoring_steps(pipeline)
     yield from destination_of(definition).steps(options.stripes)

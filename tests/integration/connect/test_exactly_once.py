@@ -12,7 +12,7 @@ import pytest
 from fixtures.provision import NewSite, Pipeline
 from fixtures.stack import Stack, run, running_stack
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.provision.exactly_once import forbidden_id
+from outbox_pipeline.provision.debezium_connector import forbidden_id
 from outbox_pipeline.servers.topic_reader import Reader
 from support.loaded_pipeline import Writer
 from support.waiting import until

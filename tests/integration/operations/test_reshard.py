@@ -23,7 +23,7 @@ from fixtures.provision import Answer, Pipeline
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed
 from outbox_pipeline.handle import open_pipeline
-from outbox_pipeline.operations import connector_start, cutover, reshard
+from outbox_pipeline.operations import cutover, reshard
 from outbox_pipeline.servers import gap_table, slots
 from outbox_pipeline.servers.gaps import EVENTS_MISSING, Gap
 from programs.reshard_killed_at import POINTS
@@ -152,7 +152,7 @@ def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> N
             drop_slot(site, site.definition)
 
         with (
-            after_call(connector_start, "wait_for_canary", 1, fall_behind),
+            after_call(cutover, "wait_for_canary", 1, fall_behind),
             after_call(reshard, "cut_over", 1, lambda: refuse_all(two)),
         ):
             assert "rows are not in any topic" in done(one, "reshard", "2").err

@@ -13,7 +13,7 @@ from fixtures.stack import Stack
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
-from outbox_pipeline.provision import dedup_table
+from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.servers.plan import State
 from support import pages
 from support.waiting import until
@@ -95,8 +95,8 @@ def test_apply_adds_the_table_and_its_grants_to_an_older_pipeline(new_site: NewS
         for damage in ("DROP TABLE outbox_dedup", f"REVOKE INSERT ON outbox_dedup FROM {site.writer}"):
             conn.execute(damage.encode())
             done = provision.apply_postgres(Pipeline(conn, site.definition))
-            assert [one.kind for one in done.objects if one.state is not State.PRESENT] == [dedup_table.KIND]
+            assert [one.kind for one in done.objects if one.state is not State.PRESENT] == [auxiliary.DEDUP]
             assert is_new(site, damage)
         conn.execute("ALTER TABLE outbox_dedup ADD theirs int")
         steps = provision.postgres_steps(Pipeline(conn, site.definition))
-        assert next(step.plan() for step in steps if step.kind == dedup_table.KIND).state is State.BLOCKED
+        assert next(step.plan() for step in steps if step.kind == auxiliary.DEDUP).state is State.BLOCKED

@@ -13,7 +13,7 @@ from outbox_connectors.definition import Definition, TopicSpec
 from outbox_pipeline import handle, outbox, provision
 from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.provision import event_topics, heartbeat_table
+from outbox_pipeline.provision import auxiliary, event_topics
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import heartbeats, lsn, slots, topics, wide_publications
 from outbox_pipeline.servers.plan import ObjectPlan, State
@@ -38,7 +38,7 @@ def changes(conn: psycopg.Connection, shard: Definition) -> list[tuple[str, byte
 
 def planned(conn: psycopg.Connection, definition: Definition) -> ObjectPlan:
     steps = provision.postgres_steps(handle.Pipeline(conn, definition))
-    return next(step.plan() for step in steps if step.kind == heartbeat_table.KIND)
+    return next(step.plan() for step in steps if step.kind == auxiliary.HEARTBEAT)
 
 
 def write_events(conn: psycopg.Connection, count: int, payload: bytes | None = b"{}") -> None:
@@ -87,7 +87,7 @@ def test_apply_repairs_it(place: Site, damage: str) -> None:
         provision.apply_postgres(handle.Pipeline(conn, definition))
         conn.execute(damage.format(publication=definition.postgres.publication, writer=place.writer).encode())
         done = provision.apply_postgres(handle.Pipeline(conn, definition))
-        assert [one.kind for one in done.objects if one.state is not State.PRESENT] == [heartbeat_table.KIND]
+        assert [one.kind for one in done.objects if one.state is not State.PRESENT] == [auxiliary.HEARTBEAT]
         assert heartbeats.write(writer, definition).is_in(changes(conn, definition)[-1][1])
 
 

@@ -11,7 +11,7 @@ from psycopg.conninfo import make_conninfo
 
 from fixtures.stack import Stack
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.provision import scram
+from outbox_pipeline.provision import roles
 
 PASSWORDS = [
     "plain",
@@ -41,7 +41,7 @@ def role(postgres: Stack, pipeline_name: str, own_roles: Callable[[Stack, str], 
 
 @pytest.mark.parametrize("password", PASSWORDS)
 def test_a_verifier_of_ours_lets_its_password_in(postgres: Stack, role: str, password: str) -> None:
-    verifier = scram.verifier(Secret(password))
+    verifier = roles.scram_verifier(Secret(password))
     with psycopg.connect(postgres.conninfo(), autocommit=True) as conn:
         conn.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(role), verifier))
     psycopg.connect(make_conninfo(postgres.conninfo(), user=role, password=password)).close()
@@ -55,5 +55,5 @@ def test_a_verifier_of_the_server_matches_its_password(postgres: Stack, role: st
         conn.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(role), password))
         row = conn.execute("SELECT rolpassword FROM pg_authid WHERE rolname = %s", (role,)).fetchone()
     assert row is not None
-    assert scram.matches(Secret(password), row[0]) is True
-    assert scram.matches(Secret(password + "x"), row[0]) is False
+    assert roles.scram_matches(Secret(password), row[0]) is True
+    assert roles.scram_matches(Secret(password + "x"), row[0]) is False

@@ -9,7 +9,7 @@ import pytest
 
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli.audit import show
-from outbox_pipeline.operations.audit_report import AuditReport
+from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.spool import Spool, temporary_spool
 from outbox_pipeline.servers.gaps import Gap, described
 

@@ -8,7 +8,7 @@ import hmac
 import pytest
 
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.provision import scram
+from outbox_pipeline.provision import roles
 
 # RFC 7677, section 3: user "user", password "pencil", salt W22ZaJ0SNY7soEsUEjb6gQ==, 4096 iterations.
 # The keys follow from its ClientProof and ServerSignature.
@@ -20,7 +20,7 @@ PENCIL = (
 
 
 def test_the_example_of_rfc_7677() -> None:
-    assert scram.verifier(Secret("pencil"), salt=lambda _: SALT) == PENCIL
+    assert roles.scram_verifier(Secret("pencil"), salt=lambda _: SALT) == PENCIL
 
 
 def test_the_server_signature_of_rfc_7677_follows_from_the_server_key() -> None:
@@ -32,7 +32,7 @@ def test_the_server_signature_of_rfc_7677_follows_from_the_server_key() -> None:
 
 
 def test_every_verifier_has_a_salt_of_its_own() -> None:
-    assert scram.verifier(Secret("pencil")) != scram.verifier(Secret("pencil"))
+    assert roles.scram_verifier(Secret("pencil")) != roles.scram_verifier(Secret("pencil"))
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_every_verifier_has_a_salt_of_its_own() -> None:
     ],
 )
 def test_matches(password: str, stored: str, answer: bool | None) -> None:
-    assert scram.matches(Secret(password), stored) is answer
+    assert roles.scram_matches(Secret(password), stored) is answer
 
 
 @pytest.mark.parametrize(
@@ -67,4 +67,4 @@ def test_matches(password: str, stored: str, answer: bool | None) -> None:
     ],
 )
 def test_saslprep(given: str, prepared: str) -> None:
-    assert scram.saslprep(given) == prepared
+    assert roles.saslprep(given) == prepared

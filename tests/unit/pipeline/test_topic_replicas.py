@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_pipeline.provision.topic_replicas import ClusterTopics, findings
+from outbox_pipeline.provision.event_topics import ClusterTopics, replica_findings
 from outbox_pipeline.servers.topics import TopicState
 
 
@@ -13,7 +13,7 @@ def topic(replicas: int, insync: int) -> TopicState:
 
 
 def test_three_replicas_of_which_two_are_required_are_fine() -> None:
-    assert list(findings(ClusterTopics(3, (topic(3, 2),), (topic(3, 2),), (topic(3, 2),)))) == []
+    assert list(replica_findings(ClusterTopics(3, (topic(3, 2),), (topic(3, 2),), (topic(3, 2),)))) == []
 
 
 @pytest.mark.parametrize(
@@ -27,6 +27,6 @@ def test_three_replicas_of_which_two_are_required_are_fine() -> None:
     ],
 )
 def test_one_finding_for_each_mistake(cluster: ClusterTopics, code: str, words: str) -> None:
-    [found] = findings(cluster)
+    [found] = replica_findings(cluster)
     assert found.code == code
     assert words in f"{found.cause} {found.next_step}"

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from outbox_pipeline.operations.upgrade_rules import (
+from outbox_pipeline.operations.upgrade_check import (
     UpgradeConnector,
     UpgradeServer,
     connector_after,

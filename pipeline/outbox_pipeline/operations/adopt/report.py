@@ -20,7 +20,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
-from outbox_pipeline.provision import event_topics, heartbeat_table, publications, tables
+from outbox_pipeline.provision import auxiliary, event_topics, publications, tables
 from outbox_pipeline.servers import Connection, gap_table, lsn, record_sample, row_format, trust
 from outbox_pipeline.servers.outbox_shape import read_planned
 from outbox_pipeline.servers.plan import ObjectPlan, State
@@ -104,7 +104,7 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
     if planned.state is State.MISSING:
         ticks = (one.cause for one in description.corrections if one.code in ("no-heartbeat", "no-canary"))
         usual = "an object does not exist"
-        for_ticks = planned.kind in (event_topics.KIND, heartbeat_table.KIND)
+        for_ticks = planned.kind in (event_topics.KIND, auxiliary.HEARTBEAT)
         yield next(ticks, usual) if for_ticks else usual, f"{title}: create"
         return
     usual = (
