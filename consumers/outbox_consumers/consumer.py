@@ -39,8 +39,8 @@ from outbox_consumers.handlers.routes import (
     Untyped,
     type_name,
 )
+from outbox_consumers.handlers.runner import SharedLoop, loop_in_thread
 from outbox_consumers.handlers.session import ConsumerSession, Database, located
-from outbox_consumers.handlers.shared_loop import SharedLoop, loop_in_thread
 from outbox_consumers.handlers.transaction import Session
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox import retention
@@ -59,8 +59,7 @@ from outbox_consumers.loop.transaction import EventTransaction
 from outbox_consumers.loop.trial import Result
 from outbox_consumers.loop.unpark import Unparker
 from outbox_consumers.processes.counters import ConsumerCounters
-from outbox_consumers.processes.fleet import Address, Fleet, Role, fill
-from outbox_consumers.processes.garbage_collection import rare_collections
+from outbox_consumers.processes.fleet import Address, Fleet, Role, fill, rare_collections
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 from outbox_consumers.records.subscription import Subscription

@@ -1,7 +1,7 @@
 """Handling of failed events: retries, parking, dead letters and redrives.
 
 When a handler fails, the module `classification` determines the kind of error: specific to the event,
-transient, a database outage, or fatal. The module `destination` then chooses one of four outcomes, from that
+transient, a database outage, or fatal. It then chooses one of four outcomes, from that
 kind, the handler's `on_failure` setting and the number of attempts so far:
 
 - Retry: the event stays in memory and its partition waits. See `loop.backlog`.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from datetime import timedelta
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
 from typing import Any
 from uuid import UUID
 
@@ -13,7 +13,8 @@ import psycopg
 from psycopg.rows import dict_row
 
 from outbox_consumers import sql
-from outbox_consumers.failures import dead_jobs, dead_letter
+from outbox_consumers.event import Event
+from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.dead_letter import (
     EPOCH,
     EVENT,
@@ -22,7 +23,11 @@ from outbox_consumers.failures.dead_letter import (
     REDRIVE_SHIFT,
     DeadLetterFilter,
     ListCursor,
+    event_of,
 )
+from outbox_consumers.inbox import job_tables
+from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.records.record_layout import RecordLayout
 
 
 def find(
@@ -86,7 +91,7 @@ def redrive(
     if letters:
         dead_letter.redrive(conn, letters, table, rate)
     if jobs:
-        dead_jobs.redrive(conn, jobs, table, rate)
+        redrive_jobs(conn, jobs, table, rate)
 
 
 def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str) -> None:
@@ -98,9 +103,51 @@ def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], tabl
     if letters:
         dead_letter.discard(conn, letters, table)
     if jobs:
-        dead_jobs.discard(conn, jobs, table)
+        discard_jobs(conn, jobs, table)
 
 
 def _positions(found: Sequence[dict[str, Any]]) -> tuple[list[int], list[int]]:
     letters = [one["position"] for one in found if one["kind"] == EVENT]
     return letters, [one["position"] for one in found if one["kind"] == JOB]
+
+
+@dataclass(frozen=True, slots=True)
+class DeadJob:
+    """A job that was rejected or failed in its last attempt, with its event and its last error."""
+
+    position: int
+    event: Event
+    attempts: int
+    created_at: datetime
+    died_at: datetime
+    error: str
+
+
+def dead_job(found: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
+    """Build a DeadJob from a row."""
+    return DeadJob(
+        found["position"],
+        event_of(found, layout),
+        found["attempts"],
+        found["first_failed_at"],
+        found["last_failed_at"],
+        found["error"],
+    )
+
+
+def redrive_jobs(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0) -> int:
+    """Requeue dead jobs in their original order and return the number requeued.
+
+    `rate` is the number of jobs released per second, or 0 for no limit. Does not commit.
+    """
+    values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
+    return cursor_of(conn).execute(job_tables.compose("durable_redrive", table), values).rowcount
+
+
+def discard_jobs(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
+    """Delete jobs that have failed permanently, and return the number deleted. Does not commit.
+
+    Their event ids stay in the inbox, so a redelivered event does not become a job again.
+    """
+    values = {"positions": list(positions)}
+    return cursor_of(conn).execute(job_tables.compose("durable_discard", table), values).rowcount

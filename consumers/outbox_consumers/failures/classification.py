@@ -1,4 +1,4 @@
-"""Classify errors as event-specific, transient, caused by a database outage, or fatal to the consumer."""
+"""Classify an error, and decide where its event goes. The consumer loop acts on the decision."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from psycopg.errors import IdleInTransactionSessionTimeout
 
 from outbox_consumers.errors import InboxUnusable, NoConnection, Reject, Stopped
 from outbox_consumers.handlers.retry import is_transient
+from outbox_consumers.handlers.routes import OnFailure
 
 
 class FailureKind(Enum):
@@ -46,3 +47,32 @@ def classify(error: Exception, *, connected: bool, of_attempt: bool = False) -> 
     if is_transient(error, connected=connected):
         return Failure(FailureKind.TRANSIENT if connected else FailureKind.OUTAGE, error)
     return Failure(FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT, error)
+
+
+class Destination(Enum):
+    """Where an event goes after a failed attempt."""
+
+    RETRY = auto()  # stays at the head of its partition or parked queue until the delay is over
+    PARKED = auto()  # moves from its partition to the queue of its aggregate
+    DEAD_LETTER = auto()  # becomes a dead letter, with a copy on the dead letter topic if one is set
+    STOP = auto()  # stops the consumer, which resumes at this event after a restart
+
+
+def destination(kind: FailureKind, on_failure: OnFailure, *, exhausted: bool) -> Destination:
+    """Decide whether to retry, park or dead-letter a failed event, or to stop the consumer.
+
+    `exhausted` means that the event has no attempts left. An outage or a transient error is not the event's
+    fault, so it leads to a retry. For a transient error, `exhausted` means that it keeps recurring: an event
+    that may be parked then stops blocking its partition.
+    """
+    if kind is FailureKind.TRANSIENT and on_failure == "park" and exhausted:
+        return Destination.PARKED
+    if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
+        return Destination.RETRY
+    if kind is FailureKind.REJECTED:
+        return Destination.DEAD_LETTER
+    if on_failure == "park":
+        return Destination.PARKED
+    if on_failure == "block" or not exhausted:
+        return Destination.RETRY
+    return Destination.STOP if on_failure == "stop" else Destination.DEAD_LETTER

@@ -121,11 +121,7 @@ class DeadLetterCopy(Protocol):
     """Receives a copy of each dead letter."""
 
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
-        """Send a copy of a dead letter, and wait until the destination has stored it.
-
-        Raises an exception if the copy could not be stored.
-        """
-        ...
+        """Wait until the destination has stored the copy, or raise."""
 
 
 class DeadLetters:

@@ -27,7 +27,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures.classification import classify
 from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory
 from outbox_consumers.failures.process_crashes import MAX_CRASHES
-from outbox_consumers.handlers.shared_loop import CANCEL_SECONDS, HandlerCancelled
+from outbox_consumers.handlers.runner import CANCEL_SECONDS, HandlerCancelled
 from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.loop.group_member import POLL_SECONDS, Partition, partition_of
 from outbox_consumers.loop.loop import UNPARK_SECONDS, Loop, LoopParts, Retry

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from outbox_connectors.shared.service import background_thread
-from outbox_consumers.handlers.shared_loop import CANCEL_SECONDS, HandlerCancelled, SharedLoop
+from outbox_consumers.handlers.runner import CANCEL_SECONDS, HandlerCancelled, SharedLoop
 
 log = logging.getLogger("outbox_consumers")
 

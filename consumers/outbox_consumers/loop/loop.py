@@ -26,9 +26,8 @@ from confluent_kafka import Message
 
 from outbox_consumers.errors import NotDelivered, Reject, Stopped
 from outbox_consumers.event import Event, about
-from outbox_consumers.failures.classification import Failure, FailureKind, classify
+from outbox_consumers.failures.classification import Destination, Failure, FailureKind, classify, destination
 from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe
-from outbox_consumers.failures.destination import Destination, destination
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften, ProcessCrashes
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route

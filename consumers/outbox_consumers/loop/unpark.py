@@ -14,9 +14,8 @@ import psycopg
 
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event, about
-from outbox_consumers.failures.classification import Failure, FailureKind, classify
+from outbox_consumers.failures.classification import Destination, Failure, FailureKind, classify, destination
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
-from outbox_consumers.failures.destination import Destination, destination
 from outbox_consumers.failures.parked import Parked, ParkedEvent
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy

@@ -1,10 +1,94 @@
-"""Counters of a consumer."""
+"""Counters of a consumer, and histograms of its latencies.
+
+Both latencies start at the event's `occurred_at`, which the writer sets before its commit. The first ends at
+the Kafka record's timestamp, which Debezium or the relay sets. The second ends after the consumer's commit.
+
+Writer, publisher and consumer each use their own clock, and differences between these are not corrected. A
+negative latency counts as 0.
+"""
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
+from datetime import datetime
+from typing import Final, Protocol
 
-from outbox_consumers.processes.latency import EventLatencies
+from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, Message
+from prometheus_client.core import HistogramMetricFamily
+
+BOUNDS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 7200.0)
+# The number of events measured in each batch, evenly spread. Measuring all of them would be costly: reading
+# an event's `occurred_at` header takes as long as calling a handler.
+SAMPLED: Final = 16
+
+
+class TimedEvent(Protocol):
+    """The attributes of an event from which its latency is computed."""
+
+    message: Message
+
+    @property
+    def occurred_at(self) -> datetime | None: ...
+
+
+class LatencyHistogram:
+    """Counts of latencies by bucket. One thread writes; reading needs no lock."""
+
+    __slots__ = ("_counts", "_sum")
+
+    def __init__(self) -> None:
+        self._counts = [0] * (len(BOUNDS) + 1)
+        self._sum = 0.0
+
+    def observe(self, seconds: float) -> None:
+        """Count one latency."""
+        seconds = max(0.0, seconds)
+        self._counts[bisect_left(BOUNDS, seconds)] += 1
+        self._sum += seconds
+
+    def add_to(self, family: HistogramMetricFamily, labels: Sequence[str]) -> None:
+        """Add the histogram to a metric, with cumulative buckets."""
+        total, buckets = 0, []
+        for bound, count in zip((*BOUNDS, None), tuple(self._counts), strict=True):
+            total += count
+            buckets.append(("+Inf" if bound is None else str(bound), total))
+        family.add_metric(labels, buckets, sum_value=self._sum)
+
+
+class EventLatencies:
+    """Latency histograms for a consumer's handled events. Only the consumer thread updates them."""
+
+    __slots__ = ("to_effect", "to_kafka")
+
+    def __init__(self) -> None:
+        self.to_kafka = LatencyHistogram()
+        self.to_effect = LatencyHistogram()
+
+    def note(self, events: Sequence[TimedEvent], now: float) -> None:
+        """Record the latencies of a batch of events that the consumer has handled.
+
+        `now` is the time at which the consumer committed the batch, in epoch seconds. At most SAMPLED
+        events of the batch are measured.
+        """
+        for event in events[:: -(-len(events) // SAMPLED) or 1]:
+            occurred = _occurred_at(event)
+            if occurred is None:
+                continue
+            self.to_effect.observe(now - occurred)
+            kind, milliseconds = event.message.timestamp()
+            if kind != TIMESTAMP_NOT_AVAILABLE:
+                self.to_kafka.observe(milliseconds / 1000 - occurred)
+
+
+def _occurred_at(event: TimedEvent) -> float | None:
+    """Return `occurred_at` in epoch seconds, or None if it is missing, unreadable or has no time zone."""
+    try:
+        found = event.occurred_at
+    except Exception:  # includes errors from custom decoders: the event is committed and must not fail now
+        return None
+    return None if found is None or found.tzinfo is None else found.timestamp()
 
 
 @dataclass(slots=True)

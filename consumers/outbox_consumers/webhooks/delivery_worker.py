@@ -38,8 +38,8 @@ from outbox_consumers.event import about
 from outbox_consumers.failures.dead_letter import describe, storable
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.inbox.key_order import SORT_AT_ONCE
-from outbox_consumers.processes.garbage_collection import rare_collections
-from outbox_consumers.processes.latency import LatencyHistogram
+from outbox_consumers.processes.counters import LatencyHistogram
+from outbox_consumers.processes.fleet import rare_collections
 from outbox_consumers.webhooks.delivery_policy import (
     FIRST_LIMIT,
     START_AT_ONCE,

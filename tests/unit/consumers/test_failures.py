@@ -19,8 +19,7 @@ from outbox_consumers.errors import (
     UnreadablePayload,
     UntypedRecords,
 )
-from outbox_consumers.failures.classification import Failure, FailureKind, classify
-from outbox_consumers.failures.destination import Destination, destination
+from outbox_consumers.failures.classification import Destination, Failure, FailureKind, classify, destination
 from outbox_consumers.failures.process_crashes import CrashedTooOften
 from outbox_consumers.handlers.routes import OnFailure
 

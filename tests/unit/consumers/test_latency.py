@@ -7,8 +7,13 @@ from datetime import UTC, datetime, timedelta
 from prometheus_client.core import HistogramMetricFamily
 
 from outbox_consumers import Event
-from outbox_consumers.processes.counters import ConsumerCounters
-from outbox_consumers.processes.latency import BOUNDS, SAMPLED, EventLatencies, LatencyHistogram
+from outbox_consumers.processes.counters import (
+    BOUNDS,
+    SAMPLED,
+    ConsumerCounters,
+    EventLatencies,
+    LatencyHistogram,
+)
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 

@@ -16,8 +16,8 @@ from rich.console import Console
 from outbox_connectors.findings import NextStep
 from outbox_consumers import Event
 from outbox_consumers.event import about
-from outbox_consumers.processes.json_log import JsonLines
 from outbox_pipeline.cli import output, status
+from outbox_pipeline.cli.consume import JsonLines
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.servers import topic_reader
