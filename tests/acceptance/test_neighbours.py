@@ -27,7 +27,7 @@ from fixtures.provision import Answer, Pipeline, Site, overlaid, run_outboxctl, 
 from fixtures.stack import Database, Stack
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import event_topics
-from outbox_pipeline.servers import lsn, slots
+from outbox_pipeline.servers import catalog, lsn
 from outbox_pipeline.servers.topic_reader import Reader
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -209,7 +209,13 @@ def ordinary(untouched: Pipeline, subscriber: Database) -> Iterator[str]:
     }
     with untouched.client() as client, database.connect() as conn:
         client.put_config(name, config)
-        until(lambda: (slot := slots.read(conn, name)) and slot.active_application == "Debezium Streaming")
+        until(
+            lambda: (
+                (slot := catalog.read_slot(conn, name))
+                and slot.sender
+                and slot.sender.application == "Debezium Streaming"
+            )
+        )
         yield name
         client.delete(name)
     event_topics.remove(untouched.site.definition, f"{name}.public.customers")
@@ -254,10 +260,10 @@ def control_the_connector(ours: Operator) -> None:
         ours.run(f"connectors {line}", codes=(0, 4))
     with ours.pipeline.site.admin() as conn:
         slot = until(
-            lambda: None if (one := slots.read(conn, definition.postgres.slot)) and one.active else one
+            lambda: None if (one := catalog.read_slot(conn, definition.postgres.slot)) and one.active else one
         )
     assert slot is not None
-    position = lsn.text(lsn.parse(slot.confirmed_flush_lsn or "0/0"))
+    position = lsn.text(slot.confirmed_lsn or 0)
     for line in (f"offsets set {position} --yes", "offsets reset --yes", "delete --yes", "register"):
         ours.run(f"connectors {line}")
 

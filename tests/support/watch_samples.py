@@ -7,22 +7,19 @@ from dataclasses import replace
 from typing import Any
 
 from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Sender, Slot
 from outbox_pipeline.watch.assessment.assess import assess
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.relay_sample import RelaySample, StoredPublisher
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
     GroupSample,
-    Holder,
     KafkaSample,
     OutboxSample,
     PostgresSample,
-    Publication,
     Sample,
-    Sender,
     ServerSample,
     ServerSettings,
-    Slot,
     TaskSample,
     WatchedNames,
 )
@@ -72,21 +69,6 @@ SERVER = ServerSample(
     settings=SETTINGS,
     monitor=True,
 )
-SLOT = Slot(
-    name="shop_outbox",
-    kind="logical",
-    plugin="pgoutput",
-    database="shop",
-    temporary=False,
-    active_pid=100,
-    restart_lsn=WAL - 2000,
-    confirmed_lsn=WAL - 1000,
-    wal_status="reserved",
-    safe_wal_bytes=10_240 * MIB,
-    xmin_age=None,
-    catalog_xmin_age=100,
-    catalog_xmin=7000,
-)
 SENDER = Sender(
     pid=100,
     backend_type="walsender",
@@ -97,6 +79,21 @@ SENDER = Sender(
     sent_lsn=WAL,
     flush_lag=0.05,
     reply_at=NOW - 1,
+)
+SLOT = Slot(
+    name="shop_outbox",
+    kind="logical",
+    plugin="pgoutput",
+    database="shop",
+    temporary=False,
+    sender=SENDER,
+    restart_lsn=WAL - 2000,
+    confirmed_lsn=WAL - 1000,
+    wal_status="reserved",
+    safe_wal_bytes=10_240 * MIB,
+    xmin_age=None,
+    catalog_xmin_age=100,
+    catalog_xmin=7000,
 )
 OUTBOX = OutboxSample(
     inserted=5000,
@@ -110,13 +107,25 @@ OUTBOX = OutboxSample(
     readable=True,
     oldest_seconds=3600.0,
 )
+PUBLICATION = Publication(
+    owner="admin",
+    ours=True,
+    all_tables=False,
+    operations=["insert"],
+    via_root=False,
+    schemas=[],
+    tables=[{"schema": "public", "name": "outbox", "filter": None, "columns": None}],
+    covers_table=True,
+    covers_heartbeat=True,
+    row_filter=False,
+    column_list=False,
+)
 POSTGRES = PostgresSample(
     server=SERVER,
     slots=(SLOT,),
-    senders=(SENDER,),
-    holders=(),
+    transactions=(),
     outbox=OUTBOX,
-    publication=Publication(publishes_insert=True, covers_table=True, row_filter=False),
+    publication=PUBLICATION,
     tickers=0,
 )
 RELAY = RelaySample(
@@ -142,8 +151,8 @@ GROUP = GroupSample(name="billing", state="STABLE", members=1, committed={PARTIT
 KAFKA = KafkaSample(ends={PARTITION: 5000}, starts={PARTITION: 0}, groups=(GROUP,))
 STANDING = Standing(delivered=5000, position=5000, proven_at=NOW, at=NOW, stored=True)
 HEALTHY = Sample(at=NOW, names=NAMES, postgres=POSTGRES, connect=CONNECT, kafka=KAFKA, standing=STANDING)
-WRITER = Holder(
-    kind="backend",
+WRITER = OpenTransaction(
+    backend_type="client backend",
     pid=555,
     gid=None,
     database="billing",
@@ -186,7 +195,7 @@ def with_slot(sample: Sample, **changes: Any) -> Sample:
 
 def with_sender(sample: Sample, **changes: Any) -> Sample:
     """Change the process that holds our slot."""
-    return with_postgres(sample, senders=(replace(postgres_of(sample).senders[0], **changes),))
+    return with_slot(sample, sender=replace(postgres_of(sample).slots[0].sender or SENDER, **changes))
 
 
 def with_outbox(sample: Sample, **changes: Any) -> Sample:
@@ -211,7 +220,7 @@ def with_standing(sample: Sample, **changes: Any) -> Sample:
 def relayed(sample: Sample, **changes: Any) -> Sample:
     """Let the relay publish: no slot, the connector stopped, every stripe owned and nothing waiting."""
     sample = with_connect(sample, state="STOPPED", tasks=(), offset_lsn=None, offset_type=None)
-    return with_postgres(sample, slots=(), senders=(), relay=replace(RELAY, **changes))
+    return with_postgres(sample, slots=(), relay=replace(RELAY, **changes))
 
 
 def with_group(sample: Sample, end: int = 5000, **changes: Any) -> Sample:
@@ -231,8 +240,8 @@ def later(sample: Sample, seconds: float, *, wal: int = 0, reply: bool = True) -
         return sample
     server = sample.postgres.server
     sample = with_server(sample, clock=server.clock + seconds, wal_position=server.wal_position + wal)
-    if reply and postgres_of(sample).senders:
-        reply_at = postgres_of(sample).senders[0].reply_at
+    if reply and postgres_of(sample).slots and (sender := postgres_of(sample).slots[0].sender):
+        reply_at = sender.reply_at
         sample = with_sender(sample, reply_at=reply_at + seconds if reply_at is not None else None)
     return sample
 
@@ -262,7 +271,7 @@ def outranked(answer: Verdict) -> set[str]:
 
 def down(sample: Sample = HEALTHY) -> Sample:
     """Nobody holds the slot."""
-    return with_slot(with_postgres(sample, senders=()), active_pid=None)
+    return with_slot(sample, sender=None)
 
 
 def growing(seconds: int, rows: int = 1, **sender: object) -> list[Sample]:

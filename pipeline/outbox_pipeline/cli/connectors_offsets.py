@@ -24,7 +24,7 @@ from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.offset_changes import OffsetChange, plan_reset, plan_set
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.servers import lsn
-from outbox_pipeline.servers.slots import LiveSlot
+from outbox_pipeline.servers.catalog import Slot
 
 accept_loss_option = click.option(
     "--accept-loss", is_flag=True, help="Continue even if events would or might be skipped."
@@ -137,10 +137,8 @@ def _lines(name: str, positions: Positions, verdicts: tuple[Finding, ...]) -> Li
     if slot is None:
         rows.append(["slot", "-", f"{positions.slot_name} does not exist"])
     else:
-        rows.append(
-            ["confirmed_flush", slot.confirmed_flush_lsn or "-", _slot_text(positions.slot_name, slot)]
-        )
-        rows.append(["restart_lsn", slot.restart_lsn or "-", f"wal_status {slot.wal_status or 'unknown'}"])
+        rows.append(["confirmed_flush", _text(slot.confirmed_lsn), _slot_text(positions.slot_name, slot)])
+        rows.append(["restart_lsn", _text(slot.restart_lsn), f"wal_status {slot.wal_status or 'unknown'}"])
     yield name
     yield from output.table(rows, ["POSITION", "LSN", ""])
     for verdict in verdicts:
@@ -149,7 +147,7 @@ def _lines(name: str, positions: Positions, verdicts: tuple[Finding, ...]) -> Li
             yield f"  {label}: {part}"
 
 
-def _slot_text(name: str, slot: LiveSlot) -> str:
+def _slot_text(name: str, slot: Slot) -> str:
     holder = f"held by pid {slot.active_pid}" if slot.active else "not in use"
     return f"slot {name}, {holder}"
 
@@ -181,7 +179,7 @@ def _offset_document(offset: SourceOffset | None) -> dict[str, Any] | None:
     }
 
 
-def _slot_document(name: str, slot: LiveSlot | None) -> dict[str, Any]:
+def _slot_document(name: str, slot: Slot | None) -> dict[str, Any]:
     if slot is None:
         return {"name": name, "exists": False}
     return {
@@ -190,6 +188,6 @@ def _slot_document(name: str, slot: LiveSlot | None) -> dict[str, Any]:
         "active_pid": slot.active_pid,
         "wal_status": slot.wal_status,
         "invalidation_reason": slot.invalidation_reason,
-        "restart_lsn": slot.restart_lsn,
-        "confirmed_flush_lsn": slot.confirmed_flush_lsn,
+        "restart_lsn": lsn.shown(slot.restart_lsn),
+        "confirmed_flush_lsn": lsn.shown(slot.confirmed_lsn),
     }

@@ -19,6 +19,7 @@ from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.escaping import escaped, excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import FiniteRange
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.assessment.across_shards import assess_all
 from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.estimates import pins
@@ -34,7 +35,7 @@ from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.run.one_shot import FIRST_SECONDS, look
 from outbox_pipeline.watch.run.turns import Turns
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
-from outbox_pipeline.watch.sources.sample import PostgresSample, Sample, Slot
+from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
 from outbox_pipeline.watch.verdict import SecondsLeft, Unseen

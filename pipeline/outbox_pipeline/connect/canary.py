@@ -21,8 +21,8 @@ from outbox_pipeline.connect import heartbeat_check, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.errors import Failed, OutboxError, Refused
-from outbox_pipeline.servers import Connection, heartbeats, lsn, slots, time_limits
-from outbox_pipeline.servers.slots import LiveSlot
+from outbox_pipeline.servers import Connection, catalog, heartbeats, lsn, time_limits
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.topic_reader import Reader
 
 READ_SECONDS = 0.1
@@ -40,7 +40,7 @@ class CanaryArrival:
 class PathState:
     """The state of the replication slot, the connector and the topic."""
 
-    slot: LiveSlot | None
+    slot: Slot | None
     connect_problem: str  # why Kafka Connect did not answer; empty if it did
     connector: ConnectorStatus | None
     topic_exists: bool
@@ -133,7 +133,7 @@ def read_path(
     An error from Kafka Connect is stored in `connect_problem` instead of being raised.
     """
     # Read slot, offset and end of the WAL in this order, so that normal progress cannot look like a fault.
-    slot = slots.read(conn, definition.postgres.slot)
+    slot = catalog.read_slot(conn, definition.postgres.slot)
     problem, status, config, offset = "", None, None, None
     try:
         with ConnectClient(
@@ -196,7 +196,7 @@ def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:
 
 
 def _delivery_failure(
-    slot: LiveSlot, topic_exists: bool, definition: Definition, position: int
+    slot: Slot, topic_exists: bool, definition: Definition, position: int
 ) -> tuple[str, str]:
     name, topic = definition.postgres.slot, definition.heartbeat_topic
     if not slot.active:
@@ -204,8 +204,8 @@ def _delivery_failure(
             f"connector {definition.connect.connector} is RUNNING, but no process reads slot {name}",
             "see the worker's log: it keeps retrying a failing connection",
         )
-    confirmed = slot.confirmed_flush_lsn or "0/0"
-    if lsn.parse(confirmed) > position:
+    confirmed = slot.confirmed_lsn or 0
+    if confirmed > position:
         return (
             f"Debezium has read past the canary at {lsn.text(position)} without delivering it",
             "check the publication, table.include.list and topic.prefix with outboxctl plan",
@@ -216,7 +216,7 @@ def _delivery_failure(
             "create the topic: the producer waits for it without an error",
         )
     return (
-        f"slot {name} is being read, but is confirmed only up to {confirmed}; "
+        f"slot {name} is being read, but is confirmed only up to {lsn.text(confirmed)}; "
         f"the canary is at {lsn.text(position)}",
         "wait until the backlog is delivered, or check the worker's log for a blocked producer",
     )

@@ -26,21 +26,22 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql
 from outbox_pipeline.connect.client import SourceOffset
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.servers import lsn, slots, time_limits
+from outbox_pipeline.servers import catalog, lsn, time_limits
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.positions import (
     PLUGIN,
+    HolderKind,
     LogMark,
     PositionCode,
     SlotAndOffset,
     StoredOffset,
     contradicts,
     expected_plugin,
+    holder_kind,
     judge,
 )
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.shell_commands import CommandTarget
-from outbox_pipeline.servers.slot_holder import Process, holder_kind
-from outbox_pipeline.servers.slots import LiveSlot
 
 CLOCK_SECONDS = 2.0  # the clocks of a server and of its replacement may differ by this much
 
@@ -52,7 +53,7 @@ class Positions:
     slot_name: str
     config: Mapping[str, str]
     offset: SourceOffset | None
-    slot: LiveSlot | None
+    slot: Slot | None
     log_end: int
     diverged: bool = False  # the offset is known to predate a restore or failover
 
@@ -64,12 +65,12 @@ class Positions:
     @property
     def restart(self) -> int | None:
         """The position of the oldest WAL that the slot keeps."""
-        return lsn.parsed(self.slot.restart_lsn) if self.slot else None
+        return self.slot.restart_lsn if self.slot else None
 
     @property
     def confirmed(self) -> int | None:
         """The slot's confirmed_flush_lsn: the last position that Debezium has acknowledged."""
-        return lsn.parsed(self.slot.confirmed_flush_lsn) if self.slot else None
+        return self.slot.confirmed_lsn if self.slot else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +108,7 @@ def read(
     `gap_table.diverged_offsets`). Runs three queries and takes no locks.
     """
     name = config.get("slot.name", "debezium")
-    slot = slots.read(conn, name)
+    slot = catalog.read_slot(conn, name)
     offset = stored()
     end = read_log_end(conn)
     return Positions(name, config, offset, slot, end, is_diverged(conn, offset, diverged))
@@ -234,20 +235,17 @@ def verdicts(positions: Positions) -> tuple[Finding, ...]:
 def state_of(positions: Positions) -> SlotAndOffset:
     """Convert `positions` to the input of `servers.positions.judge`, which compares offset and slot."""
     slot, offset, config = positions.slot, positions.offset, positions.config
-    state = None
-    if slot is not None:
-        process = Process(slot.active_pid, slot.active_user, slot.active_application)
-        state = slots.state_of(slot, holder_kind(process, config))
     return SlotAndOffset(
         positions.slot_name,
         positions.database,
-        state,
+        slot,
         None if offset is None else StoredOffset(offset.resume_at),
         positions.log_end,
         expected_plugin(config),
         config.get("snapshot.mode", "initial"),
         config.get("offset.mismatch.strategy", "no_validation"),
         diverged=positions.diverged,
+        holder=holder_kind(slot.sender, config) if slot and slot.sender else HolderKind.UNKNOWN,
     )
 
 

@@ -20,7 +20,6 @@ connector needs no check, because the task keeps its connection and its position
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import psycopg
@@ -32,26 +31,11 @@ from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.catalog import OpenTransaction
 from outbox_pipeline.servers.positions import publication_of
 from outbox_pipeline.servers.shell_commands import shell_word
 
 DROPS_SLOT = "with slot.drop.on.stop=true the task drops its slot whenever it stops"
-
-
-@dataclass(frozen=True, slots=True)
-class OpenTransaction:
-    """A transaction that has written to the outbox and is still open, or prepared for two-phase commit."""
-
-    pid: int | None  # None: a prepared transaction belongs to no process
-    gid: str | None  # the name of a prepared transaction
-    user: str
-    application: str
-    age_seconds: float
-
-    def __str__(self) -> str:
-        who = f"pid {self.pid}" if self.pid is not None else f"prepared transaction {self.gid!r}"
-        application = f", application {self.application}" if self.application else ""
-        return f"{who} (user {self.user}{application}, open for {self.age_seconds:.0f} s)"
 
 
 def risky_types(debezium: Version | None) -> frozenset[str]:

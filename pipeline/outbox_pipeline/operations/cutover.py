@@ -23,7 +23,7 @@ from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED
-from outbox_pipeline.servers import Connection, lsn, outbox_shape, postgres, slots, time_limits
+from outbox_pipeline.servers import Connection, catalog, outbox_shape, postgres, time_limits
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 POLL_SECONDS = 0.1
@@ -146,9 +146,9 @@ def _start_at_slot(pipeline: Pipeline) -> None:
     client = pipeline.client
     name, slot = (
         pipeline.connector,
-        slots.read(pipeline.conn, pipeline.slot),
+        catalog.read_slot(pipeline.conn, pipeline.slot),
     )
-    confirmed = lsn.parsed(slot.confirmed_flush_lsn) if slot else None
+    confirmed = slot.confirmed_lsn if slot else None
     if confirmed is None or (client.config(name) or {}).get("snapshot.mode") == "no_data":
         client.reset_offsets(name)
     else:  # without a stored offset it would publish every row of the outbox again
@@ -196,7 +196,7 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
     if registered:
         client.stop(name)
     deadline = time.monotonic() + time_limits.SLOT_DETACH
-    while (slot := slots.read(shard.conn, shard.slot)) is not None and slot.active:
+    while (slot := catalog.read_slot(shard.conn, shard.slot)) is not None and slot.active:
         if time.monotonic() > deadline:
             raise Failed(
                 f"the slot is still in use by pid {slot.active_pid}",

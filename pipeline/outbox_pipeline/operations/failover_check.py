@@ -6,7 +6,7 @@ slot; the connector has got nothing that the standby lacks; and synchronized_sta
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from psycopg.rows import class_row
@@ -16,15 +16,15 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import UsageError
-from outbox_pipeline.servers import Connection, lsn, slots
-from outbox_pipeline.servers.slots import LiveSlot
+from outbox_pipeline.servers import Connection, catalog
+from outbox_pipeline.servers.catalog import Slot
 
 SYNCS_SLOTS = 17  # the first major version that copies slots to a standby
 
 
 @dataclass(frozen=True, slots=True)
 class FailoverServer:
-    """The primary or the standby. `sent` is the LSN up to which each active slot has sent, if visible."""
+    """The primary or the standby."""
 
     system_identifier: int
     major: int
@@ -33,8 +33,6 @@ class FailoverServer:
     primary_slot: str
     waits_for: list[str]  # synchronized_standby_slots
     standbys: list[str]  # the physical slots in use
-    synced: list[str]
-    sent: Mapping[str, int | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +40,8 @@ class FailoverSlot:
     """A slot on the primary, its `copy` on the standby, and the connector that reads it."""
 
     name: str
-    live: LiveSlot | None
-    copy: LiveSlot | None
+    live: Slot | None
+    copy: Slot | None
     offset: int | None
     stopped: bool
 
@@ -62,7 +60,7 @@ def check(
         status = client.status(connector) if client else None
         offset = client.offsets(connector) if client and status else None
         stopped = status is not None and status.stopped
-        live, copy = slots.read(primary, name), slots.read(standby, name)
+        live, copy = catalog.read_slot(primary, name), catalog.read_slot(standby, name)
         found.append(FailoverSlot(name, live, copy, offset.resume_at if offset else None, stopped))
     # The standby is read last: all positions advance, and it must not seem to be behind for that reason.
     first, second = _read(primary), _read(standby)
@@ -86,7 +84,7 @@ def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) 
         yield _no_go("slot-unusable", f"slot {slot.name} is missing or lost on the primary", step)
         return
     yield from _copy(standby, slot, slot.live)
-    known = (slot.offset, lsn.parsed(slot.live.confirmed_flush_lsn), primary.sent.get(slot.name))
+    known = (slot.offset, slot.live.confirmed_lsn, slot.live.sender.sent_lsn if slot.live.sender else None)
     ahead = max(position or 0 for position in known) - (standby.received or 0)
     if ahead > 0:
         yield _no_go(
@@ -107,7 +105,7 @@ def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) 
         )
 
 
-def _copy(standby: FailoverServer, slot: FailoverSlot, live: LiveSlot) -> Iterator[Finding]:
+def _copy(standby: FailoverServer, slot: FailoverSlot, live: Slot) -> Iterator[Finding]:
     copy, syncs = slot.copy, standby.major >= SYNCS_SLOTS
     if copy is None and syncs and not live.failover:
         problem = "is no failover slot, so the standby keeps no copy"
@@ -125,7 +123,7 @@ def _copy(standby: FailoverServer, slot: FailoverSlot, live: LiveSlot) -> Iterat
         )
     elif copy.temporary:
         problem, advice = "is still being copied to the standby", "wait until the slot has advanced"
-    elif copy.lost or not _follows(standby, slot.name, live, copy):
+    elif copy.lost or not _follows(live, copy):
         problem = "has a namesake on the standby that is lost or no copy of it"
         advice = "drop that slot on the standby; it is then copied again"
     else:
@@ -133,11 +131,11 @@ def _copy(standby: FailoverServer, slot: FailoverSlot, live: LiveSlot) -> Iterat
     yield _no_go("slot-not-synchronized", f"slot {slot.name} {problem}", NextStep(advice))
 
 
-def _follows(standby: FailoverServer, name: str, live: LiveSlot, copy: LiveSlot) -> bool:
+def _follows(live: Slot, copy: Slot) -> bool:
     """Return whether a slot of the standby still has all that the primary's slot has not confirmed."""
-    if name in standby.synced:
+    if copy.synced:
         return True
-    here, there = lsn.parsed(live.confirmed_flush_lsn), lsn.parsed(copy.confirmed_flush_lsn)
+    here, there = live.confirmed_lsn, copy.confirmed_lsn
     same = (copy.plugin, copy.database) == (live.plugin, live.database)
     return same and here is not None and there is not None and there <= here
 

@@ -27,7 +27,7 @@ from outbox_pipeline.provision import auxiliary, preflight, tables
 from outbox_pipeline.reconciliation import Reconciler, compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
-from outbox_pipeline.servers import Connection, Say, outbox_shape, publisher, shard_layout
+from outbox_pipeline.servers import Connection, Say, catalog, outbox_shape, publisher, shard_layout
 from outbox_pipeline.servers.outbox_shape import EVERY_ROW, OutboxShape
 from outbox_pipeline.servers.publisher import Publisher
 
@@ -268,10 +268,12 @@ def _check_snapshots(run: _Run) -> None:
     Raises Refused if this run has not removed anything yet. Otherwise it stores the reason for stopping in
     the run's result, `run.done.stopped`.
     """
-    age, who = run.conn.execute(statements.get("prune_read_oldest_snapshot")).fetchone() or (0.0, "")
-    if age < OLD_SNAPSHOT_SECONDS:
+    here = (one for one in catalog.read_transactions(run.conn) if one.database == run.conn.info.dbname)
+    oldest = next((one for one in here if one.prepared or one.backend_type == "client backend"), None)
+    if oldest is None or (oldest.seconds or 0) < OLD_SNAPSHOT_SECONDS:
         return
-    problem = f"{who} has held a snapshot for {age:.0f} s, so VACUUM could not reclaim deleted rows"
+    held = f"{oldest.title} has held a snapshot for {oldest.seconds:.0f} s"
+    problem = f"{held}, so VACUUM could not reclaim deleted rows"
     if run.done.rows or run.done.partitions:
         run.done.stopped = problem
         run.say(f"stopped: {problem}")

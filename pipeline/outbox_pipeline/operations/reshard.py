@@ -46,6 +46,7 @@ from outbox_pipeline.provision import (
 from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
 from outbox_pipeline.servers import (
     Connection,
+    catalog,
     gap_table,
     lsn,
     publisher,
@@ -71,7 +72,7 @@ class ReshardPlan:
     wanted: Definition
     abandoned: tuple[Definition, ...]  # shards left by an unfinished reshard to a different count
     retired: tuple[Definition, ...]  # old shards that remain after a completed cutover
-    open_transactions: tuple[restart_guard.OpenTransaction, ...]
+    open_transactions: tuple[catalog.OpenTransaction, ...]
 
     @property
     def cuts_over(self) -> bool:
@@ -169,7 +170,7 @@ def _check_old(live: Pipeline) -> None:
         if found.broken or lost:
             cause = found.cause if found.broken else lost
             raise Refused(f"the pipeline must be repaired first: {cause}", remedy=RECOVER)
-        publication = publications.read(live.conn, name)
+        publication = catalog.read_publication(live.conn, name)
         if publication and (not publication.ours or publications.other_tables(publication, shard.definition)):
             raise Refused(
                 "cannot be replaced: it belongs to another role, or publishes other tables too",
@@ -191,7 +192,7 @@ def _check_new(live: Pipeline, wanted: Definition) -> None:
     same time.
     """
     conn = live.conn
-    missing = sum(slots.read(conn, shard.postgres.slot) is None for shard in wanted.shards)
+    missing = sum(catalog.read_slot(conn, shard.postgres.slot) is None for shard in wanted.shards)
     more = max(0, wanted.postgres.shards - live.definition.postgres.shards)
     room = server.plan(server.read(conn), new_slots=missing, new_senders=more)
     objects = (
@@ -245,7 +246,7 @@ def prepare(wanted: Pipeline) -> None:
     conn = wanted.conn
     via_root = sql.Literal(publications.needs_root(wanted.definition))
     for shard in wanted.definition.shards:
-        if publications.read(conn, shard.postgres.publication) is None:
+        if catalog.read_publication(conn, shard.postgres.publication) is None:
             with conn.transaction():
                 _run(conn, shard, "reshard_create_publication", via_root=via_root)
                 _store_phase(conn, shard, ShardPhase.PREPARED)

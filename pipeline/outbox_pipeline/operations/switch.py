@@ -46,6 +46,7 @@ from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import (
     Connection,
+    catalog,
     gap_table,
     outbox_shape,
     publisher,
@@ -311,7 +312,7 @@ def to_cdc(pipeline: Pipeline) -> SwitchResult:
 
 
 def _lost_slots(pipeline: Pipeline) -> list[str]:
-    live = {shard.slot: slots.read(pipeline.conn, shard.slot) for shard in pipeline.shards}
+    live = {shard.slot: catalog.read_slot(pipeline.conn, shard.slot) for shard in pipeline.shards}
     return [name for name, slot in live.items() if slot is None or slot.lost]
 
 

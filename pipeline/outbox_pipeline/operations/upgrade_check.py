@@ -150,7 +150,7 @@ def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Find
 
 def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding | None:
     state = connector.state
-    confirmed = (state.slot.confirmed if state.slot else None) or 0
+    confirmed = (state.slot.confirmed_lsn if state.slot else None) or 0
     # This position was read before the events were counted, so advancing to it later cannot skip an event.
     end = max(server.flushed or 0, confirmed)
     arguments = sql.SQL(", ").join(map(sql.Literal, (state.slot_name, lsn.text(end)))).as_string(None)

@@ -19,11 +19,18 @@ from psycopg import sql
 from outbox_connectors.definition import Definition, Outbox, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import indexes, publications, tables
-from outbox_pipeline.provision.publications import LivePublication
+from outbox_pipeline.provision import indexes, tables
 from outbox_pipeline.provision.tables import LiveTable
-from outbox_pipeline.servers import Connection, Say, admin_rights, auxiliary_tables, wide_publications
+from outbox_pipeline.servers import (
+    Connection,
+    Say,
+    admin_rights,
+    auxiliary_tables,
+    catalog,
+    wide_publications,
+)
 from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers.catalog import Publication
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 from outbox_pipeline.servers.wide_publications import WidePublications
 
@@ -48,7 +55,7 @@ class LiveHeartbeat:
     """The heartbeat table (None if it does not exist), and who uses it or would receive its rows."""
 
     table: LiveTable | None
-    publications: Mapping[str, LivePublication | None]  # those of the pipeline, by name
+    publications: Mapping[str, Publication | None]  # those of the pipeline, by name
     privileges: Mapping[str, Sequence[str]]  # of the roles that need some and exist
     named_by: Sequence[str]  # the publications that list the table
     wide: WidePublications
@@ -67,7 +74,7 @@ def read_heartbeat(conn: Connection, definition: Definition) -> LiveHeartbeat:
     row = conn.execute(statements.get("heartbeat_read"), values).fetchone()
     assert row is not None  # the statement does not depend on the table
     own = [shard.postgres.publication for shard in definition.shards]
-    published = {one: publications.read(conn, one) for one in own}
+    published = {one: catalog.read_publication(conn, one) for one in own}
     wide = wide_publications.read(conn, definition.outbox.table, "heartbeat")
     return LiveHeartbeat(tables.read(conn, name), published, row[0], row[1], wide)
 

@@ -8,8 +8,8 @@ from outbox_connectors.connector.config_view import CapturedTable, TableColumn, 
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_connectors.shared.text.masking import holds_reference
 from outbox_pipeline import sql as statements
-from outbox_pipeline.provision import publications, tables
-from outbox_pipeline.servers import Connection
+from outbox_pipeline.provision import tables
+from outbox_pipeline.servers import Connection, catalog
 from outbox_pipeline.servers.positions import publication_of
 
 
@@ -32,7 +32,7 @@ def describe(conn: Connection, table: TableName, config: Mapping[str, str]) -> C
     live = tables.read(conn, table)
     if live is None:
         return None
-    publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
+    publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
     return CapturedTable(
         columns=tuple(
             TableColumn(column["name"], column["type"], not column["not_null"], column["default"] or "")
@@ -54,7 +54,7 @@ def captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
     filters apply.
     """
     found = _passing_filters(conn, config)
-    publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
+    publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
     if publication is None or publication.all_tables or publication_of(config) is None:
         return found
     named = {TableName(entry["schema"], entry["name"]) for entry in publication.tables}
@@ -64,7 +64,7 @@ def captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
 
 def _passing_filters(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
     """List the tables that pass the filters, by their own name or that of a published partition."""
-    publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
+    publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
     via_root = publication is not None and publication.via_root
     published = [(name, root) for name, root, _ in _tables(conn) if name == root or not via_root]
     heartbeats = {TableName(name.schema, name.name + HEARTBEAT_SUFFIX) for name, _ in published}

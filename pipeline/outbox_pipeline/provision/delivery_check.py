@@ -19,7 +19,7 @@ from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import debezium_connector
-from outbox_pipeline.servers import gap_table, slots, time_limits
+from outbox_pipeline.servers import catalog, gap_table, time_limits
 
 STEADY_SECONDS = 15.0
 TIMEOUT_SECONDS = 120.0
@@ -64,7 +64,7 @@ def check_delivery(
             debezium_connector.refuse_undone(shard, wanted)
             status = shard.client.status(shard.connector)
             _refuse_failed(status, shard)
-            slot = slots.read(shard.conn, shard.slot)
+            slot = catalog.read_slot(shard.conn, shard.slot)
             if slot is not None and slot.active_pid is not None and _running(status):
                 session = (shard.slot, slot.active_pid)
                 since[session] = before.get(session, clock())
@@ -114,7 +114,7 @@ def _refuse_failed(status: ConnectorStatus | None, shard: Pipeline) -> None:
 
 
 def _not_steady(
-    status: ConnectorStatus | None, slot: slots.LiveSlot | None, shard: Pipeline, seconds: float
+    status: ConnectorStatus | None, slot: catalog.Slot | None, shard: Pipeline, seconds: float
 ) -> Failed:
     tasks = ", ".join(task.state for task in status.tasks) if status is not None else ""
     state = "not registered" if status is None else f"{status.state}, task {tasks or 'not started'}"

@@ -29,7 +29,16 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import Connection, Say, admin_rights, publisher, shard_layout, slots, topics
+from outbox_pipeline.servers import (
+    Connection,
+    Say,
+    admin_rights,
+    catalog,
+    publisher,
+    shard_layout,
+    slots,
+    topics,
+)
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.relay_names import relay_names
 
@@ -106,7 +115,7 @@ def check(pipeline: Pipeline, removals: Iterable[Removal]) -> None:
     if slots.KIND in goes:
         preflight.slot_rights(conn, definition)
     named = (shard.postgres.publication for shard in _all_shards(conn, definition))
-    published = {name: publications.read(conn, name) for name in named}
+    published = {name: catalog.read_publication(conn, name) for name in named}
     table, heartbeat = (
         tables.read(conn, one) for one in (definition.outbox.table, definition.heartbeat_table)
     )
@@ -261,7 +270,7 @@ def _remove_connector(pipeline: Pipeline) -> None:
 
 def _plan_slot(conn: Connection, definition: Definition) -> Removal:
     name = definition.postgres.slot
-    live = slots.read(conn, name)
+    live = catalog.read_slot(conn, name)
     keep = ""
     if live is not None and (live.plugin, live.database) != (
         PLUGIN,
@@ -277,7 +286,7 @@ def _remove_slot(conn: Connection, definition: Definition) -> None:
 
 
 def _plan_publication(conn: Connection, definition: Definition) -> Removal:
-    live = publications.read(conn, definition.postgres.publication)
+    live = catalog.read_publication(conn, definition.postgres.publication)
     others = "" if live is None else publications.other_tables(live, definition)
     keep = f"it publishes {others} too" if others else ""
     return _removal(publications.KIND, definition.postgres.publication, live is not None, keep)

@@ -31,7 +31,15 @@ from outbox_pipeline.provision import (
     server,
     table_capture,
 )
-from outbox_pipeline.servers import Connection, captured_tables, gap_table, postgres, shard_layout, slots
+from outbox_pipeline.servers import (
+    Connection,
+    captured_tables,
+    catalog,
+    gap_table,
+    postgres,
+    shard_layout,
+    slots,
+)
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres import server_major
@@ -154,7 +162,7 @@ def _of_slot(definition: Definition) -> Iterator[Finding]:
     name = definition.postgres.slot
     with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
         yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
-        if (slot := slots.read(conn, name)) is None or slot.lost:
+        if (slot := catalog.read_slot(conn, name)) is None or slot.lost:
             yield Finding(
                 PositionCode.SLOT_LOST, Severity.CRITICAL, f"slot {name} is missing or lost", RECOVERY
             )
@@ -203,7 +211,7 @@ def _with_position_next_step(found: list[Finding]) -> list[Finding]:
 
 
 def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding]:
-    live = slots.read(conn, definition.postgres.slot)
+    live = catalog.read_slot(conn, definition.postgres.slot)
     if live is None or live.lost:
         return  # the plan reports it
     name, source = definition.postgres.slot, "PostgreSQL docs, pg_replication_slots"
@@ -244,7 +252,9 @@ def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Fi
 
 
 def _transaction_findings(conn: Connection) -> Iterator[Finding]:
-    old = [writer for writer in slots.open_writers(conn) if writer.age_seconds > LONG_TRANSACTION_SECONDS]
+    old = [
+        writer for writer in catalog.read_writers(conn) if (writer.seconds or 0) > LONG_TRANSACTION_SECONDS
+    ]
     if old:
         cause = f"{old[0]} has an open write transaction: the slot keeps all WAL since it began"
         remedy = "have its application, or its transaction manager, commit it or roll it back"

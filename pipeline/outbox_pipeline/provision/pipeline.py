@@ -37,6 +37,7 @@ from outbox_pipeline.servers import (
     Connection,
     Say,
     admin_rights,
+    catalog,
     publisher,
     shard_layout,
     slots,
@@ -443,7 +444,7 @@ def _after_open_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[
     try:
         yield
     except psycopg.errors.LockNotAvailable as error:
-        oldest = next(iter(slots.open_writers(conn)), "an older transaction")
+        oldest = next(iter(catalog.read_writers(conn)), "an older transaction")
         raise Failed(
             f"cannot be created while {oldest} is open",
             where=f"{planned.kind} {planned.name}",
@@ -465,7 +466,7 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
         slots.set_failover(pipeline.definition)
         return
     slots.record_publication_first(conn, pipeline.definition)
-    open_ones = slots.open_writers(conn)
+    open_ones = catalog.read_writers(conn)
     if open_ones:
         pipeline.say(
             f"slot {planned.name}: waiting for {len(open_ones)} open transactions, "
@@ -476,7 +477,7 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
 
 
 def _plan_server(conn: Connection, definition: Definition) -> ObjectPlan:
-    live = [slots.read(conn, shard.postgres.slot) for shard in definition.shards]
+    live = [catalog.read_slot(conn, shard.postgres.slot) for shard in definition.shards]
     unread = sum(slot is None or not slot.active for slot in live)
     return server.plan(server.read(conn), new_slots=live.count(None), new_senders=unread)
 
@@ -496,19 +497,19 @@ def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
 def _plan_publication(conn: Connection, definition: Definition) -> ObjectPlan:
     table = tables.read(conn, definition.outbox.table)
     return publications.plan(
-        publications.read(conn, definition.postgres.publication),
+        catalog.read_publication(conn, definition.postgres.publication),
         definition,
         admin_rights.read(conn, definition.outbox.table.schema),
         owns_table=table is None or table.ours,
-        slot=slots.read(conn, definition.postgres.slot),
+        slot=catalog.read_slot(conn, definition.postgres.slot),
         now=datetime.now(UTC),
     )
 
 
 def _plan_slot(shard: Pipeline) -> ObjectPlan:
     conn, definition = shard.conn, shard.definition
-    live = slots.read(conn, shard.slot)
-    published = publications.read(conn, definition.postgres.publication) is not None
+    live = catalog.read_slot(conn, shard.slot)
+    published = catalog.read_publication(conn, definition.postgres.publication) is not None
     obstacle = slots.undecodable(conn, live, definition) if published else ""
     rights = admin_rights.read(conn, definition.outbox.table.schema)
     return slots.plan(live, definition, rights, obstacle=obstacle)

@@ -6,68 +6,33 @@ rows sends nothing to the connector. Extra tables and operations in an existing 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
 from psycopg import sql
-from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.tables import identifier
-from outbox_pipeline.servers import Connection, shard_filter
+from outbox_pipeline.servers import lsn, shard_filter
 from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers.catalog import Publication, Slot
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.positions import PLUGIN
-from outbox_pipeline.servers.postgres import server_major
-from outbox_pipeline.servers.slots import LiveSlot, steps_past_publication
+from outbox_pipeline.servers.slots import steps_past_publication
 
 KIND = "publication"
 
 
-@dataclass(frozen=True, slots=True)
-class LivePublication:
-    """A publication as the server describes it."""
-
-    owner: str
-    ours: bool
-    all_tables: bool
-    inserts: bool
-    updates: bool
-    deletes: bool
-    truncates: bool
-    via_root: bool
-    tables: Sequence[Mapping[str, Any]]
-    schemas: Sequence[str]
-
-    def operations(self) -> tuple[str, ...]:
-        """Return the published operations, spelled as in the `publish` parameter."""
-        flags = {
-            "insert": self.inserts,
-            "update": self.updates,
-            "delete": self.deletes,
-            "truncate": self.truncates,
-        }
-        return tuple(name for name, on in flags.items() if on)
-
-
-def read(conn: Connection, name: str) -> LivePublication | None:
-    """Read a publication from the system catalogs in one query; return None if it does not exist."""
-    with conn.cursor(row_factory=class_row(LivePublication)) as cursor:
-        return cursor.execute(
-            statements.get("read_publication", server_major(conn)), {"name": name}
-        ).fetchone()
-
-
 def plan(
-    live: LivePublication | None,
+    live: Publication | None,
     definition: Definition,
     rights: Rights,
     *,
     owns_table: bool,
-    slot: LiveSlot | None,
+    slot: Slot | None,
     now: datetime,
 ) -> ObjectPlan:
     """Plan the changes that make the PostgreSQL publication match the definition. Performs no I/O.
@@ -114,7 +79,7 @@ def plan(
     return replace(planned, warnings=(*warnings, *late))
 
 
-def contains(live: LivePublication, definition: Definition) -> bool:
+def contains(live: Publication, definition: Definition) -> bool:
     """Return whether the publication contains the outbox table: by name, by schema or by FOR ALL TABLES."""
     return (
         live.all_tables
@@ -165,7 +130,7 @@ def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> O
 
 
 def _missed_rows_warnings(
-    planned: ObjectPlan, definition: Definition, major: int, slot: LiveSlot | None, now: datetime
+    planned: ObjectPlan, definition: Definition, major: int, slot: Slot | None, now: datetime
 ) -> Iterator[str]:
     """Yield a warning about rows that were written while the publication was missing or incomplete.
 
@@ -182,8 +147,8 @@ def _missed_rows_warnings(
     if planned.state is State.MISSING and major <= 17:
         yield (
             f"PostgreSQL {major} cannot decode {rows}. {period}. Slot {definition.postgres.slot} is older "
-            f"than the publication and has reached {slot.confirmed_flush_lsn}. If the connector stops with "
-            f"'publication does not exist', skip the rows with these commands: "
+            f"than the publication and has reached {lsn.shown(slot.confirmed_lsn)}. If the connector stops "
+            f"with 'publication does not exist', skip the rows with these commands: "
             f"{steps_past_publication(definition)}; then run outboxctl recover to publish the skipped rows"
         )
     else:
@@ -193,13 +158,13 @@ def _missed_rows_warnings(
         )
 
 
-def _entry(live: LivePublication, definition: Definition) -> Mapping[str, Any] | None:
+def _entry(live: Publication, definition: Definition) -> Mapping[str, Any] | None:
     table = definition.outbox.table
     found = (entry for entry in live.tables if (entry["schema"], entry["name"]) == (table.schema, table.name))
     return next(found, None)
 
 
-def _filter_on_outbox(live: LivePublication, definition: Definition) -> FieldChange | None:
+def _filter_on_outbox(live: Publication, definition: Definition) -> FieldChange | None:
     entry = _entry(live, definition)
     if not contains(live, definition):
         return None
@@ -215,9 +180,7 @@ def _filter_on_outbox(live: LivePublication, definition: Definition) -> FieldCha
     return None
 
 
-def _safe_changes(
-    live: LivePublication, definition: Definition
-) -> Iterator[tuple[FieldChange, sql.Composed]]:
+def _safe_changes(live: Publication, definition: Definition) -> Iterator[tuple[FieldChange, sql.Composed]]:
     publication = sql.Identifier(definition.postgres.publication)
     if not contains(live, definition):
         yield (
@@ -226,10 +189,10 @@ def _safe_changes(
                 publication=publication, table=member(definition)
             ),
         )
-    if not live.inserts:
-        operations = ", ".join(("insert", *live.operations()))
+    if "insert" not in live.operations:
+        operations = ", ".join(("insert", *live.operations))
         yield (
-            FieldChange("publish", ", ".join(live.operations()) or "nothing", operations),
+            FieldChange("publish", ", ".join(live.operations) or "nothing", operations),
             sql.SQL(statements.get("publish_operations")).format(
                 publication=publication, operations=sql.Literal(operations)
             ),
@@ -241,7 +204,7 @@ def _safe_changes(
         )
 
 
-def other_tables(live: LivePublication, definition: Definition) -> str:
+def other_tables(live: Publication, definition: Definition) -> str:
     """Return the published tables other than the outbox and its heartbeat table, separated by commas."""
     if live.all_tables:
         return "all tables"
@@ -251,15 +214,15 @@ def other_tables(live: LivePublication, definition: Definition) -> str:
     return ", ".join([*(name for name in named if name not in own), *schemas])
 
 
-def surplus(live: LivePublication, definition: Definition) -> Iterator[str]:
+def surplus(live: Publication, definition: Definition) -> Iterator[str]:
     """Yield warnings if the publication includes other tables, or operations other than insert."""
     name, table = definition.postgres.publication, definition.outbox.table
     more = other_tables(live, definition)
     if more:
         yield f"{name} publishes more than {table}: {more}; the slot decodes and sends all of it"
-    if live.inserts and len(live.operations()) > 1:
+    if "insert" in live.operations and len(live.operations) > 1:
         yield (
-            f"{name} publishes {', '.join(live.operations())}: only insert is needed, and the other "
+            f"{name} publishes {', '.join(live.operations)}: only insert is needed, and the other "
             "operations make the slot decode every pruned row"
         )
 

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import psycopg
-from psycopg.rows import class_row, dict_row
+from psycopg.rows import class_row
 
 from outbox_connectors.connector.config_view import passes_filters
 from outbox_pipeline import sql as statements
+from outbox_pipeline.servers import catalog
 from outbox_pipeline.servers.positions import publication_of
-from outbox_pipeline.servers.postgres import server_major
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,14 +62,11 @@ class CapturedTables:
 def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTables:
     """Read the catalogs for a connector's configuration; an empty one stands for all tables."""
     name = publication_of(config)
-    with conn.cursor(row_factory=dict_row) as cursor:
-        live = cursor.execute(
-            statements.get("read_publication", server_major(conn)), {"name": name}
-        ).fetchone()
-    values = {"publication": name, "schemas": live["schemas"] if live else []}
+    live = catalog.read_publication(conn, name)
+    values = {"publication": name, "schemas": list(live.schemas) if live else []}
     with conn.cursor(row_factory=class_row(SourceTable)) as rows:
         tables = tuple(rows.execute(statements.get("read_captured_tables"), values))
     if live is None:
         return CapturedTables(config, tables, name)
-    old_rows = live["updates"] or live["deletes"]
-    return CapturedTables(config, tables, name, True, live["all_tables"], live["via_root"], old_rows)
+    old_rows = "update" in live.operations or "delete" in live.operations
+    return CapturedTables(config, tables, name, True, live.all_tables, live.via_root, old_rows)

@@ -37,6 +37,6 @@ def text(position: int) -> str:
     return f"{position >> 32:X}/{position & 0xFFFFFFFF:X}"
 
 
-def parsed(written: str | None) -> int | None:
-    """Convert an optional `X/Y` string to an integer, passing None through."""
-    return None if written is None else parse(written)
+def shown(position: int | None) -> str | None:
+    """Like `text`, passing None through."""
+    return None if position is None else text(position)

@@ -10,14 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from ipaddress import ip_address
 
 from psycopg import sql
 
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.masking import holds_reference
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.catalog import Sender, Slot
 from outbox_pipeline.servers.plan import FieldChange
 from outbox_pipeline.servers.shell_commands import psql
-from outbox_pipeline.servers.slot_holder import DEBEZIUM, HolderKind, Process
 
 PLUGIN = "pgoutput"
 # recover stops the connector first: nothing may read the slot while slot and offset are rebuilt.
@@ -30,6 +32,8 @@ RECOVERY = NextStep(
 SET_UP = NextStep("create what is missing", (APPLY,))
 
 _SLOT = "SELECT * FROM pg_replication_slots WHERE slot_name = $1"
+_SESSION = "SELECT usename, application_name, client_addr, backend_start FROM pg_stat_activity WHERE pid = $1"
+_APPLICATION = "driver.ApplicationName"  # passed on to the JDBC driver
 _PLUGIN_OF_DEBEZIUM = "decoderbufs"  # Debezium's default for plugin.name
 _SNAPSHOTS_WITHOUT_OFFSET = frozenset({"initial", "always", "when_needed", "initial_only"})
 _UNCHECKED = frozenset({"trust_slot", "trust_greater_lsn"})
@@ -66,33 +70,12 @@ RECOVERABLE = frozenset(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class SlotHolder:
-    """The process that holds a slot, and whether it belongs to the connector."""
+class HolderKind(StrEnum):
+    """The kind of process that holds a slot."""
 
-    process: Process
-    kind: HolderKind = HolderKind.CONNECTOR
-    task_runs: bool = True  # whether the connector's task is known to be running
-
-    @property
-    def debezium(self) -> bool:
-        """Whether the process has Debezium's application name."""
-        return (self.process.application or "").startswith(DEBEZIUM)
-
-
-@dataclass(frozen=True, slots=True)
-class SlotState:
-    """The slot properties that `judge` evaluates. LSNs are integers, or None if the slot has none."""
-
-    kind: str
-    plugin: str | None
-    database: str | None
-    temporary: bool
-    lost: bool
-    invalidation_reason: str | None
-    restart: int | None
-    confirmed: int | None
-    holder: SlotHolder | None  # None: no process holds it
+    CONNECTOR = "connector"
+    OTHER = "other"
+    UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +96,7 @@ class SlotAndOffset:
 
     slot_name: str
     database: str
-    slot: SlotState | None
+    slot: Slot | None
     offset: StoredOffset | None
     log_end: int | None
     plugin: str = PLUGIN
@@ -121,6 +104,8 @@ class SlotAndOffset:
     mismatch_strategy: str = "no_validation"
     slot_existed: bool = False
     diverged: bool = False  # True if the offset is known to predate a restore or failover
+    holder: HolderKind = HolderKind.CONNECTOR  # of the slot, if a process holds it
+    task_runs: bool = True  # whether the connector's task is known to be running
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +142,57 @@ def publication_of(config: Mapping[str, str]) -> str | None:
     return config.get("publication.name", "dbz_publication") if expected_plugin(config) == PLUGIN else None
 
 
+def holder_kind(
+    process: Sender,
+    config: Mapping[str, str] | None,
+    *,
+    expected_user: str = "",
+    worker: str = "",
+    running: bool = True,
+) -> HolderKind:
+    """Classify the process that holds a slot as the connector, another client, or unknown.
+
+    `config` is the live connector's configuration, whose role can differ from the definition's. The first
+    rule that applies decides:
+
+    1. The process's application name is not visible: assume CONNECTOR.
+    2. `config` is None: CONNECTOR if the application is Debezium and the process's user is `expected_user` or
+       not visible, otherwise UNKNOWN.
+    3. The process's user is known to differ from the user in `config`: OTHER.
+    4. The application name is neither Debezium's nor the one in `config`: UNKNOWN.
+    5. The process's user is not visible: CONNECTOR if the connector's task is `running`, otherwise UNKNOWN.
+    6. The user in `config` is unset or a `${provider:...}` reference: UNKNOWN.
+    7. The task is not `running`, and the process connects from another machine than `worker`, the host:port
+       of the task's Connect worker: UNKNOWN.
+    8. In all other cases: CONNECTOR.
+
+    Only rule 7 compares addresses, because NAT and proxies can change them.
+    """
+    if not process.application:
+        return HolderKind.CONNECTOR
+    if config is None:
+        ours = process.debezium and process.user in (None, expected_user)
+        return HolderKind.CONNECTOR if ours else HolderKind.UNKNOWN
+    user = config.get("database.user", "")
+    known = bool(user) and not holds_reference(user)
+    if process.user is not None and known and process.user != user:
+        return HolderKind.OTHER
+    if process.application != config.get(_APPLICATION) and not process.debezium:
+        return HolderKind.UNKNOWN
+    if process.user is None or not known:
+        return HolderKind.CONNECTOR if running and process.user is None else HolderKind.UNKNOWN
+    return HolderKind.UNKNOWN if not running and _elsewhere(process.client, worker) else HolderKind.CONNECTOR
+
+
+def _elsewhere(client: str | None, worker: str) -> bool:
+    """Return whether two addresses definitely belong to different machines, without resolving host names."""
+    try:
+        here, there = ip_address(client or ""), ip_address(worker.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        return False
+    return here != there and not here.is_loopback and not there.is_loopback
+
+
 def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
     """Check whether the connector can safely start from its slot and stored offset. Pure.
 
@@ -181,7 +217,7 @@ def never_started(state: SlotAndOffset) -> bool:
     return state.slot is None and state.offset is None and not state.slot_existed
 
 
-def differences(slot: SlotState, plugin: str, database: str) -> tuple[FieldChange, ...]:
+def differences(slot: Slot, plugin: str, database: str) -> tuple[FieldChange, ...]:
     """Return the slot properties that differ from the connector's requirements.
 
     The connector needs a permanent logical slot with the given plug-in and database.
@@ -207,7 +243,7 @@ def _findings(state: SlotAndOffset) -> Iterator[Finding]:
     elif slot.lost:
         yield _lost(state.slot_name, slot)
     else:
-        yield from _taken(state.slot_name, slot)
+        yield from _taken(state, slot.sender)
     usable = slot if slot is not None and not slot.lost else None
     yield from _offset(state, usable)
 
@@ -249,7 +285,7 @@ def show_slot(name: str) -> str:
     return psql(_SLOT.replace("$1", sql.Literal(name).as_string(None).strip()))
 
 
-def _lost(name: str, slot: SlotState) -> Finding:
+def _lost(name: str, slot: Slot) -> Finding:
     return Finding(
         PositionCode.SLOT_LOST,
         Severity.CRITICAL,
@@ -259,34 +295,34 @@ def _lost(name: str, slot: SlotState) -> Finding:
     )
 
 
-def _taken(name: str, slot: SlotState) -> Iterator[Finding]:
-    holder = slot.holder
-    if holder is None or holder.kind is HolderKind.CONNECTOR:
+def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
+    name = state.slot_name
+    if holder is None or state.holder is HolderKind.CONNECTOR:
         return
-    unknown = holder.kind is HolderKind.UNKNOWN
-    if unknown and holder.debezium and holder.task_runs:
+    unknown = state.holder is HolderKind.UNKNOWN
+    if unknown and holder.debezium and state.task_runs:
         return
-    look = psql(holder.process.look)
+    look = psql(_SESSION.replace("$1", str(holder.pid)))
     if unknown and holder.debezium:
         yield Finding(
             PositionCode.SLOT_TAKEN,
             Severity.WARNING,
-            f"slot {name} is held by {holder.process}, which may or may not be the connector",
+            f"slot {name} is held by {holder}, which may or may not be the connector",
             NextStep(
                 "compare the process with the connector's database.user and its worker's address", (look,)
             ),
         )
         return
-    end = NextStep("end that session", (psql(f"SELECT pg_terminate_backend({holder.process.pid})"),))
+    end = NextStep("end that session", (psql(f"SELECT pg_terminate_backend({holder.pid})"),))
     yield Finding(
         PositionCode.SLOT_TAKEN,
         Severity.CRITICAL,
-        f"slot {name} is held by {holder.process}",
+        f"slot {name} is held by {holder}",
         NextStep("find out who runs it, and stop it there", (look,)) if unknown or holder.debezium else end,
     )
 
 
-def _offset(state: SlotAndOffset, slot: SlotState | None) -> Iterator[Finding]:
+def _offset(state: SlotAndOffset, slot: Slot | None) -> Iterator[Finding]:
     """Yield findings about the stored offset. `slot` is None if the slot is missing or lost."""
     if state.offset is None:
         if slot is not None and state.snapshot_mode in _SNAPSHOTS_WITHOUT_OFFSET:
@@ -338,18 +374,18 @@ def _diverged(stored: int) -> Finding:
     )
 
 
-def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
+def _behind(stored: int, slot: Slot) -> Iterator[Finding]:
     """Yield a finding if the WAL at the stored offset is gone.
 
     An offset below confirmed_flush_lsn alone is normal. It is the position of a row, not of its commit: a
     transaction writes at 100, another one moves confirmed_flush_lsn to 200, the first commits at 300, and
     the connector stores 100. A slot that was advanced by hand looks the same; only comparing rows tells.
     """
-    if slot.restart is not None and slot.restart > stored:
+    if slot.restart_lsn is not None and slot.restart_lsn > stored:
         yield Finding(
             PositionCode.OFFSET_BEHIND_SLOT,
             Severity.CRITICAL,
-            f"the slot keeps WAL starting at {lsn.text(slot.restart)}, but the stored offset is older: "
+            f"the slot keeps WAL starting at {lsn.text(slot.restart_lsn)}, but the stored offset is older: "
             "the slot was recreated, and the connector fails at its start with 'no longer available'",
             RECOVERY,
         )
@@ -359,7 +395,7 @@ def _resumes(state: SlotAndOffset) -> Finding:
     if state.offset is None:
         cause = "no offset is stored yet: the connector starts at the slot's position"
     else:
-        confirmed = state.slot.confirmed if state.slot else None
+        confirmed = state.slot.confirmed_lsn if state.slot else None
         start = max(state.offset.position or 0, confirmed or 0)
         cause = f"resumes at {lsn.text(start)}"
         if state.log_end is not None:

@@ -9,13 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from datetime import datetime
 
 import psycopg
 from psycopg import sql
 from psycopg.pq import DiagnosticField, ExecStatus
-from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding
@@ -23,110 +20,35 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import Connection, lsn, postgres, shard_layout, time_limits
 from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers.catalog import Sender, Slot, read_slot
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.positions import (
     PLUGIN,
+    HolderKind,
     PositionCode,
     SlotAndOffset,
-    SlotHolder,
-    SlotState,
     differences,
     judge,
 )
-from outbox_pipeline.servers.postgres import server_major
-from outbox_pipeline.servers.slot_holder import HolderKind, Process
 
 KIND = "slot"
 POLL_SECONDS = 0.2
 TICKER_APPLICATION = "outboxctl watch"  # application_name of the sessions that send ticks
 
 
-@dataclass(frozen=True, slots=True)
-class LiveSlot:
-    """A replication slot as reported by the server. LSNs are strings in PostgreSQL's `X/Y` format."""
-
-    plugin: str | None
-    kind: str
-    database: str | None
-    temporary: bool
-    active: bool
-    active_pid: int | None
-    active_user: str | None
-    active_application: str | None
-    wal_status: str | None
-    restart_lsn: str | None
-    confirmed_flush_lsn: str | None
-    safe_wal_size: int | None
-    conflicting: bool | None
-    invalidation_reason: str | None
-    failover: bool | None
-    inactive_since: datetime | None
-
-    @property
-    def lost(self) -> bool:
-        """Whether the slot has been invalidated and can never be read again."""
-        return self.wal_status == "lost" or self.invalidation_reason is not None
-
-
-@dataclass(frozen=True, slots=True)
-class OpenWriter:
-    """An open transaction that has written data.
-
-    Until it finishes, it blocks the creation of new slots and forces existing slots to retain WAL.
-    """
-
-    pid: int | None  # None: a prepared transaction belongs to no process
-    gid: str | None  # the name of a prepared transaction
-    user: str
-    application: str
-    age_seconds: float
-
-    def __str__(self) -> str:
-        application = f", {self.application}" if self.application else ""
-        who = f"pid {self.pid}" if self.gid is None else f"prepared transaction {self.gid!r}"
-        return f"{who} ({self.user}{application}, open for {self.age_seconds:.0f} s)"
-
-
-def read(conn: Connection, name: str) -> LiveSlot | None:
-    """Read a slot; None if it does not exist. One query."""
-    with conn.cursor(row_factory=class_row(LiveSlot)) as cursor:
-        return cursor.execute(statements.get("read_slot", server_major(conn)), {"name": name}).fetchone()
-
-
-def find_any(conn: Connection, definition: Definition) -> tuple[str, LiveSlot] | None:
+def find_any(conn: Connection, definition: Definition) -> tuple[str, Slot] | None:
     """Return the name and state of the pipeline's first existing slot, or None if it has no slot.
 
     Slots are found even if the number of shards on the server differs from the definition.
     """
     live = (one.definition(definition) for one in shard_layout.read(conn, definition).shards)
     for name in dict.fromkeys(shard.postgres.slot for shard in (*live, definition.whole)):
-        if slot := read(conn, name):
+        if slot := read_slot(conn, name):
             return name, slot
     return None
 
 
-def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> SlotState:
-    """Convert a LiveSlot to a SlotState, the input of `positions.judge`.
-
-    `task_runs` says whether the connector's task is known to be running. This matters when an
-    unidentified Debezium process is using the slot. If the task is running, that process is assumed to
-    be the connector. Otherwise `positions.judge` reports a warning.
-    """
-    process = Process(live.active_pid, live.active_user, live.active_application)
-    return SlotState(
-        kind=live.kind,
-        plugin=live.plugin,
-        database=live.database,
-        temporary=live.temporary,
-        lost=live.lost,
-        invalidation_reason=live.invalidation_reason,
-        restart=lsn.parsed(live.restart_lsn),
-        confirmed=lsn.parsed(live.confirmed_flush_lsn),
-        holder=SlotHolder(process, holder, task_runs) if live.active else None,
-    )
-
-
-def undecodable(conn: Connection, live: LiveSlot | None, definition: Definition) -> str:
+def undecodable(conn: Connection, live: Slot | None, definition: Definition) -> str:
     """Check whether a replication slot is unreadable because it is older than its publication.
 
     Peeks at the slot's first transaction without consuming it.
@@ -156,7 +78,7 @@ def undecodable(conn: Connection, live: LiveSlot | None, definition: Definition)
     return ""
 
 
-def plan(live: LiveSlot | None, definition: Definition, rights: Rights, *, obstacle: str = "") -> ObjectPlan:
+def plan(live: Slot | None, definition: Definition, rights: Rights, *, obstacle: str = "") -> ObjectPlan:
     """Compare a slot with the definition and return the plan for it. Pure.
 
     `obstacle` is the decoding error returned by `undecodable`, if any.
@@ -166,12 +88,12 @@ def plan(live: LiveSlot | None, definition: Definition, rights: Rights, *, obsta
         return _plan_missing(definition, rights)
     state = _state_under(live, definition)
     worst = judge(state)[0]
-    if worst.code == PositionCode.SLOT_FOREIGN and state.slot is not None:
-        return _plan_foreign(worst, state, state.slot)
+    if worst.code == PositionCode.SLOT_FOREIGN:
+        return _plan_foreign(worst, state, live)
     if worst.code == PositionCode.SLOT_LOST:
         return _plan_lost(live, worst, name)
-    if worst.code == PositionCode.SLOT_TAKEN:
-        return _plan_active(live, worst, definition)
+    if worst.code == PositionCode.SLOT_TAKEN and live.sender:
+        return _plan_active(live.sender, worst, definition)
     if obstacle:
         return _plan_too_old(live, definition, obstacle)
     if wants_failover(definition, rights.server_major) and not live.failover:
@@ -188,14 +110,8 @@ def plan(live: LiveSlot | None, definition: Definition, rights: Rights, *, obsta
 
 def is_lost(conn: Connection, name: str) -> bool:
     """Return whether the slot exists but has been invalidated, for example because its WAL was removed."""
-    live = read(conn, name)
+    live = read_slot(conn, name)
     return live is not None and live.lost
-
-
-def open_writers(conn: Connection) -> tuple[OpenWriter, ...]:
-    """Return all open transactions on the server that have written data, oldest first. One query."""
-    with conn.cursor(row_factory=class_row(OpenWriter)) as cursor:
-        return tuple(cursor.execute(statements.get("read_open_writers")).fetchall())
 
 
 def has_ticker(conn: Connection) -> bool:
@@ -257,12 +173,12 @@ def drop(
     """
     deadline = clock() + time_limits.SLOT_RELEASE
     statement = sql.SQL(statements.get("drop_slot")).format(slot=sql.Literal(name))
-    while (live := read(conn, name)) is not None:
+    while (live := read_slot(conn, name)) is not None:
         with suppress(psycopg.errors.ObjectInUse):
             conn.execute(statement)
             return
         if clock() >= deadline:
-            reader = live.active_user or "an unknown role"
+            reader = (live.sender and live.sender.user) or "an unknown role"
             raise Failed(
                 f"is still in use by {reader} (pid {live.active_pid})",
                 where=f"slot {name}",
@@ -318,23 +234,25 @@ def _plan_missing(definition: Definition, rights: Rights) -> ObjectPlan:
     return ObjectPlan(KIND, name, State.MISSING, statement=text_of(found), sql=found)
 
 
-def _state_under(live: LiveSlot, definition: Definition) -> SlotAndOffset:
+def _state_under(live: Slot, definition: Definition) -> SlotAndOffset:
     """Convert a replication slot's state into the input for `positions.judge`.
 
     Kafka Connect is not queried. If the process using the slot is logged in with the connector's database
     role, it is assumed to be the connector.
     """
-    ours = live.active_user == definition.postgres.connector.user
+    ours = live.sender is not None and live.sender.user == definition.postgres.connector.user
     return SlotAndOffset(
         definition.postgres.slot,
         definition.postgres.database,
-        state_of(live, HolderKind.CONNECTOR if ours else HolderKind.UNKNOWN, task_runs=False),
+        live,
         offset=None,
         log_end=None,
+        holder=HolderKind.CONNECTOR if ours else HolderKind.UNKNOWN,
+        task_runs=False,
     )
 
 
-def _plan_foreign(found: Finding, state: SlotAndOffset, slot: SlotState) -> ObjectPlan:
+def _plan_foreign(found: Finding, state: SlotAndOffset, slot: Slot) -> ObjectPlan:
     changes = differences(slot, state.plugin, state.database)
     change = changes[0]
     return blocked(
@@ -346,7 +264,7 @@ def _plan_foreign(found: Finding, state: SlotAndOffset, slot: SlotState) -> Obje
     )
 
 
-def _plan_lost(live: LiveSlot, found: Finding, name: str) -> ObjectPlan:
+def _plan_lost(live: Slot, found: Finding, name: str) -> ObjectPlan:
     reason = live.invalidation_reason or "wal_removed"
     return blocked(
         KIND,
@@ -357,13 +275,13 @@ def _plan_lost(live: LiveSlot, found: Finding, name: str) -> ObjectPlan:
     )
 
 
-def _plan_too_old(live: LiveSlot, definition: Definition, obstacle: str) -> ObjectPlan:
+def _plan_too_old(live: Slot, definition: Definition, obstacle: str) -> ObjectPlan:
     return blocked(
         KIND,
         definition.postgres.slot,
         f"is older than the publication and cannot be decoded: {obstacle}",
         f"{steps_past_publication(definition)}; then resend the rows of {definition.outbox.table} that "
-        f"were written since {live.confirmed_flush_lsn}",
+        f"were written since {lsn.shown(live.confirmed_lsn)}",
         changes=[FieldChange("created", "before the publication", "after the publication")],
     )
 
@@ -381,15 +299,14 @@ def steps_past_publication(definition: Definition) -> str:
     )
 
 
-def _plan_active(live: LiveSlot, found: Finding, definition: Definition) -> ObjectPlan:
+def _plan_active(sender: Sender, found: Finding, definition: Definition) -> ObjectPlan:
     name = definition.postgres.slot
-    user = live.active_user or "an unknown role"
-    application = f" ({live.active_application})" if live.active_application else ""
+    user = sender.user or "an unknown role"
+    application = f" ({sender.application})" if sender.application else ""
     return blocked(
         KIND,
         name,
-        f"is in use by {user}{application}, pid {live.active_pid}, "
-        f"not by {definition.postgres.connector.user}",
+        f"is in use by {user}{application}, pid {sender.pid}, not by {definition.postgres.connector.user}",
         f"{found.next_step}; if it is the connector, write its role into "
         "postgres.connector.user, otherwise choose another postgres.slot",
         changes=[FieldChange("active for", user, definition.postgres.connector.user)],

@@ -18,8 +18,8 @@ from psycopg.rows import class_row
 from outbox_connectors.definition import TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.servers.catalog import DEBEZIUM
 from outbox_pipeline.servers.postgres import server_major
-from outbox_pipeline.servers.slot_holder import DEBEZIUM
 
 _HIDDEN: Final = "<insufficient privilege>"
 REMEDY: Final = (

@@ -60,28 +60,52 @@ WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname NOT IN ('
 ORDER BY n.nspname, c.relname
 
 -- name: read_publication
--- Read a publication and its tables (PostgreSQL 14 has no row filters, column lists or schemas in publications).
-SELECT
-    pg_get_userbyid(p.pubowner) AS owner,
-    pg_has_role(p.pubowner, 'USAGE') AS ours,
-    p.puballtables AS all_tables,
-    p.pubinsert AS inserts,
-    p.pubupdate AS updates,
-    p.pubdelete AS deletes,
-    p.pubtruncate AS truncates,
-    p.pubviaroot AS via_root,
-    coalesce((
-        SELECT jsonb_agg(jsonb_build_object(
-            'schema', n.nspname, 'name', c.relname, 'filter', NULL, 'columns', NULL
-        ) ORDER BY n.nspname, c.relname)
+-- Read a publication, and whether it covers the outbox table (PostgreSQL 14 has no row filters, column lists or schemas in publications).
+WITH RECURSIVE publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s),
+members AS (
+    SELECT r.prrelid AS oid FROM pg_publication_rel AS r JOIN publication AS p ON p.oid = r.prpubid
+),
+tree AS (
+    SELECT c.oid, c.relkind, c.oid IN (SELECT oid FROM members) AS covered
+    FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = %(schema)s AND c.relname = %(table)s AND c.relkind IN ('r', 'p')
+    UNION
+    SELECT c.oid, c.relkind, t.covered OR c.oid IN (SELECT oid FROM members)
+    FROM tree AS t
+    JOIN pg_inherits AS i ON i.inhparent = t.oid
+    JOIN pg_class AS c ON c.oid = i.inhrelid
+)
+SELECT jsonb_build_object(
+    'owner', pg_get_userbyid(p.pubowner),
+    'ours', pg_has_role(p.pubowner, 'USAGE'),
+    'all_tables', p.puballtables,
+    'operations', array_remove(ARRAY[
+        CASE WHEN p.pubinsert THEN 'insert' END, CASE WHEN p.pubupdate THEN 'update' END,
+        CASE WHEN p.pubdelete THEN 'delete' END, CASE WHEN p.pubtruncate THEN 'truncate' END
+    ], NULL),
+    'via_root', p.pubviaroot,
+    'schemas', '[]'::jsonb,
+    'tables', ARRAY(
+        SELECT jsonb_build_object('schema', n.nspname, 'name', c.relname, 'filter', NULL, 'columns', NULL)
         FROM pg_publication_rel AS r
         JOIN pg_class AS c ON c.oid = r.prrelid
         JOIN pg_namespace AS n ON n.oid = c.relnamespace
-        WHERE r.prpubid = p.oid
-    ), '[]') AS tables,
-    '[]'::jsonb AS schemas
-FROM pg_publication AS p
-WHERE p.pubname = %(name)s
+        WHERE r.prpubid = p.oid AND %(members)s
+        ORDER BY n.nspname, c.relname
+    ),
+    'covers_table', p.puballtables OR coalesce(
+        (SELECT bool_and(covered) FROM tree WHERE relkind = 'r'), (SELECT bool_and(covered) FROM tree), FALSE
+    ),
+    'covers_heartbeat', EXISTS (
+        SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+        WHERE n.nspname = %(schema)s AND c.relname = %(heartbeat)s
+            AND (p.puballtables OR c.oid IN (SELECT oid FROM members))
+    ),
+    'row_filter', FALSE,
+    'column_list', FALSE
+) AS publication
+FROM publication AS p
 
 -- name: read_publication_after_slot
 -- Read whether a publication was created or changed after the slot's catalog_xmin. False if the slot may have inherited that value from another slot.
@@ -102,36 +126,64 @@ FROM pg_publication AS p, pg_replication_slots AS s
 WHERE p.pubname = %(publication)s AND s.slot_name = %(slot)s
 
 -- name: read_publication_pg15
--- Read a publication, its tables and schemas, and the row filters and column lists that restrict it.
-SELECT
-    pg_get_userbyid(p.pubowner) AS owner,
-    pg_has_role(p.pubowner, 'USAGE') AS ours,
-    p.puballtables AS all_tables,
-    p.pubinsert AS inserts,
-    p.pubupdate AS updates,
-    p.pubdelete AS deletes,
-    p.pubtruncate AS truncates,
-    p.pubviaroot AS via_root,
-    coalesce((
-        SELECT jsonb_agg(jsonb_build_object(
-            'schema', n.nspname,
-            'name', c.relname,
-            'filter', pg_get_expr(r.prqual, r.prrelid),
-            'columns', r.prattrs::text
-        ) ORDER BY n.nspname, c.relname)
+-- Read a publication, whether it covers the outbox table, and the row filters and column lists that restrict it.
+-- The view pg_publication_tables would lock the tables (from PostgreSQL 16 on).
+WITH RECURSIVE publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s),
+members AS (
+    SELECT r.prrelid AS oid, r.prqual IS NOT NULL AS filtered, r.prattrs IS NOT NULL AS narrowed
+    FROM pg_publication_rel AS r JOIN publication AS p ON p.oid = r.prpubid
+    UNION ALL
+    SELECT c.oid, FALSE, FALSE
+    FROM pg_publication_namespace AS s
+    JOIN publication AS p ON p.oid = s.pnpubid
+    JOIN pg_class AS c ON c.relnamespace = s.pnnspid
+),
+tree AS (
+    SELECT c.oid, c.relkind, c.oid IN (SELECT oid FROM members) AS covered
+    FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = %(schema)s AND c.relname = %(table)s AND c.relkind IN ('r', 'p')
+    UNION
+    SELECT c.oid, c.relkind, t.covered OR c.oid IN (SELECT oid FROM members)
+    FROM tree AS t
+    JOIN pg_inherits AS i ON i.inhparent = t.oid
+    JOIN pg_class AS c ON c.oid = i.inhrelid
+)
+SELECT jsonb_build_object(
+    'owner', pg_get_userbyid(p.pubowner),
+    'ours', pg_has_role(p.pubowner, 'USAGE'),
+    'all_tables', p.puballtables,
+    'operations', array_remove(ARRAY[
+        CASE WHEN p.pubinsert THEN 'insert' END, CASE WHEN p.pubupdate THEN 'update' END,
+        CASE WHEN p.pubdelete THEN 'delete' END, CASE WHEN p.pubtruncate THEN 'truncate' END
+    ], NULL),
+    'via_root', p.pubviaroot,
+    'schemas', ARRAY(
+        SELECT n.nspname FROM pg_publication_namespace AS s JOIN pg_namespace AS n ON n.oid = s.pnnspid
+        WHERE s.pnpubid = p.oid ORDER BY 1
+    ),
+    'tables', ARRAY(
+        SELECT jsonb_build_object('schema', n.nspname, 'name', c.relname, 'filter', pg_get_expr(r.prqual, r.prrelid), 'columns', r.prattrs::text)
         FROM pg_publication_rel AS r
         JOIN pg_class AS c ON c.oid = r.prrelid
         JOIN pg_namespace AS n ON n.oid = c.relnamespace
-        WHERE r.prpubid = p.oid
-    ), '[]') AS tables,
-    coalesce((
-        SELECT jsonb_agg(n.nspname ORDER BY n.nspname)
-        FROM pg_publication_namespace AS s
-        JOIN pg_namespace AS n ON n.oid = s.pnnspid
-        WHERE s.pnpubid = p.oid
-    ), '[]') AS schemas
-FROM pg_publication AS p
-WHERE p.pubname = %(name)s
+        WHERE r.prpubid = p.oid AND %(members)s
+        ORDER BY n.nspname, c.relname
+    ),
+    'covers_table', p.puballtables OR coalesce(
+        (SELECT bool_and(covered) FROM tree WHERE relkind = 'r'), (SELECT bool_and(covered) FROM tree), FALSE
+    ),
+    'covers_heartbeat', EXISTS (
+        SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+        WHERE n.nspname = %(schema)s AND c.relname = %(heartbeat)s
+            AND (p.puballtables OR c.oid IN (SELECT oid FROM members))
+    ),
+    'row_filter', NOT p.puballtables
+        AND EXISTS (SELECT FROM members AS m JOIN tree AS t ON t.oid = m.oid WHERE m.filtered),
+    'column_list', NOT p.puballtables
+        AND EXISTS (SELECT FROM members AS m JOIN tree AS t ON t.oid = m.oid WHERE m.narrowed)
+) AS publication
+FROM publication AS p
 
 -- name: read_publication_version
 -- Read the id of the transaction that last changed a publication. Returns no row if another role owns it or somebody else has set its comment.

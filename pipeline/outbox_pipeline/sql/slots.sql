@@ -23,15 +23,7 @@ SELECT
     array_remove(
         regexp_split_to_array(coalesce(current_setting('synchronized_standby_slots', true), ''), '[\s,"]+'), ''
     ) AS waits_for,
-    ARRAY(SELECT slot_name::text FROM pg_replication_slots WHERE slot_type = 'physical' AND active) AS standbys,
-    ARRAY(
-        SELECT slot_name::text FROM pg_replication_slots AS s WHERE (to_jsonb(s) ->> 'synced')::boolean
-    ) AS synced,
-    (
-        SELECT coalesce(jsonb_object_agg(s.slot_name, r.sent_lsn - '0/0'), '{}')
-        FROM pg_replication_slots AS s
-        JOIN pg_stat_replication AS r ON r.pid = s.active_pid
-    ) AS sent
+    ARRAY(SELECT slot_name::text FROM pg_replication_slots WHERE slot_type = 'physical' AND active) AS standbys
 
 -- name: peek_removed_event
 -- Find an event that an idle slot holds and the outbox does not, without consuming it. Needs REPLICATION; decodes all WAL that the slot keeps.
@@ -129,7 +121,7 @@ SELECT
     NULL::text AS gid,
     coalesce(a.usename::text, '') AS "user",
     coalesce(a.application_name, '') AS application,
-    coalesce(extract(epoch FROM clock_timestamp() - a.xact_start), 0)::float8 AS age_seconds
+    coalesce(extract(epoch FROM clock_timestamp() - a.xact_start), 0)::float8 AS seconds
 FROM writer AS w
 JOIN pg_stat_activity AS a ON a.pid = w.pid
 WHERE a.pid <> pg_backend_pid()
@@ -148,88 +140,65 @@ FROM writer AS w
 JOIN pg_locks AS x ON x.virtualtransaction = w.virtualtransaction AND x.pid IS NULL
 JOIN pg_prepared_xacts AS p ON p.transaction = x.transactionid
 WHERE w.pid IS NULL AND x.locktype = 'transactionid'
-ORDER BY age_seconds DESC
+ORDER BY seconds DESC
 
--- name: read_open_writers
--- Read the open and prepared transactions that have written, oldest first: a new slot waits for them, an existing slot keeps their WAL.
+-- name: read_slots
+-- Read every replication slot, its statistics and the process that holds it. Columns that only newer versions have are taken from the row as JSON.
 SELECT
-    pid,
-    NULL AS gid,
-    coalesce(usename, 'an unknown role') AS "user",
-    coalesce(application_name, '') AS application,
-    extract(epoch FROM clock_timestamp() - xact_start)::float8 AS age_seconds
+    s.slot_name::text AS name,
+    s.slot_type AS kind,
+    s.plugin::text,
+    s.database::text,
+    s.temporary,
+    CASE WHEN s.active THEN jsonb_build_object(
+        'pid', s.active_pid,
+        'backend_type', a.backend_type,
+        'user', a.usename,
+        'application', a.application_name,
+        'client', host(a.client_addr),
+        'state', r.state,
+        'sent_lsn', r.sent_lsn - '0/0',
+        'flush_lag', extract(epoch FROM r.flush_lag),
+        'reply_at', extract(epoch FROM r.reply_time),
+        'wait_event', a.wait_event
+    ) END AS sender,
+    (s.restart_lsn - '0/0')::bigint AS restart_lsn,
+    (s.confirmed_flush_lsn - '0/0')::bigint AS confirmed_lsn,
+    s.wal_status,
+    s.safe_wal_size AS safe_wal_bytes,
+    age(s.xmin) AS xmin_age,
+    age(s.catalog_xmin) AS catalog_xmin_age,
+    s.catalog_xmin::text::bigint,
+    newer.invalidation_reason,
+    newer.conflicting,
+    CASE WHEN newer.inactive_since IS NOT NULL
+        THEN greatest(extract(epoch FROM clock_timestamp() - newer.inactive_since), 0)::float8
+    END AS inactive_seconds,
+    newer.failover IS TRUE AS failover,
+    newer.synced IS TRUE AS synced,
+    coalesce(d.spill_bytes, 0) AS spill_bytes,
+    coalesce(d.total_txns, 0) AS total_txns
+FROM pg_replication_slots AS s
+CROSS JOIN jsonb_to_record(to_jsonb(s)) AS newer (
+    invalidation_reason text, conflicting boolean, inactive_since timestamptz, failover boolean, synced boolean
+)
+LEFT JOIN pg_stat_replication_slots AS d ON d.slot_name = s.slot_name
+LEFT JOIN pg_stat_activity AS a ON a.pid = s.active_pid
+LEFT JOIN pg_stat_replication AS r ON r.pid = s.active_pid
+
+-- name: read_transactions
+-- Read the open and the prepared transactions that have written or hold a snapshot, in all databases.
+SELECT
+    pid, NULL AS gid, usename::text AS "user", application_name AS application,
+    extract(epoch FROM clock_timestamp() - xact_start)::float8 AS seconds,
+    datname::text AS database, backend_type, state,
+    backend_xid::text::bigint AS xid, age(backend_xid) AS xid_age, age(backend_xmin) AS xmin_age
 FROM pg_stat_activity
-WHERE backend_xid IS NOT NULL AND xact_start IS NOT NULL AND pid <> pg_backend_pid()
+WHERE (backend_xid IS NOT NULL OR backend_xmin IS NOT NULL)
+    AND pid <> pg_backend_pid()
+    AND backend_type IS DISTINCT FROM 'walsender'
 UNION ALL
-SELECT NULL, gid, coalesce(owner, 'an unknown role'), '', extract(epoch FROM clock_timestamp() - prepared)::float8
+SELECT
+    NULL, gid, owner::text, NULL, extract(epoch FROM clock_timestamp() - prepared)::float8,
+    database::text, NULL, NULL, transaction::text::bigint, age(transaction), NULL
 FROM pg_prepared_xacts
-ORDER BY age_seconds DESC
-
--- name: read_slot
--- Read a replication slot and who uses it (PostgreSQL 14 and 15).
-SELECT
-    s.plugin,
-    s.slot_type AS kind,
-    s.database,
-    s.temporary,
-    s.active,
-    s.active_pid,
-    a.usename AS active_user,
-    a.application_name AS active_application,
-    s.wal_status,
-    s.restart_lsn::text,
-    s.confirmed_flush_lsn::text,
-    s.safe_wal_size,
-    NULL::boolean AS conflicting,
-    NULL::text AS invalidation_reason,
-    NULL::boolean AS failover,
-    NULL::timestamptz AS inactive_since
-FROM pg_replication_slots AS s
-LEFT JOIN pg_stat_activity AS a ON a.pid = s.active_pid
-WHERE s.slot_name = %(name)s
-
--- name: read_slot_pg16
--- Read a replication slot and who uses it (PostgreSQL 16).
-SELECT
-    s.plugin,
-    s.slot_type AS kind,
-    s.database,
-    s.temporary,
-    s.active,
-    s.active_pid,
-    a.usename AS active_user,
-    a.application_name AS active_application,
-    s.wal_status,
-    s.restart_lsn::text,
-    s.confirmed_flush_lsn::text,
-    s.safe_wal_size,
-    s.conflicting,
-    NULL::text AS invalidation_reason,
-    NULL::boolean AS failover,
-    NULL::timestamptz AS inactive_since
-FROM pg_replication_slots AS s
-LEFT JOIN pg_stat_activity AS a ON a.pid = s.active_pid
-WHERE s.slot_name = %(name)s
-
--- name: read_slot_pg17
--- Read a replication slot and who uses it (PostgreSQL 17 and later).
-SELECT
-    s.plugin,
-    s.slot_type AS kind,
-    s.database,
-    s.temporary,
-    s.active,
-    s.active_pid,
-    a.usename AS active_user,
-    a.application_name AS active_application,
-    s.wal_status,
-    s.restart_lsn::text,
-    s.confirmed_flush_lsn::text,
-    s.safe_wal_size,
-    s.conflicting,
-    s.invalidation_reason,
-    s.failover,
-    s.inactive_since
-FROM pg_replication_slots AS s
-LEFT JOIN pg_stat_activity AS a ON a.pid = s.active_pid
-WHERE s.slot_name = %(name)s

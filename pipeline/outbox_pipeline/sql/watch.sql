@@ -32,80 +32,6 @@ SELECT extract(epoch FROM clock_timestamp() - occurred_at) AS seconds FROM {tabl
 SELECT CASE WHEN {ordered} THEN extract(epoch FROM clock_timestamp() - {occurred_at}) END AS seconds
 FROM {table} ORDER BY {id} LIMIT 1
 
--- name: watch_publication
--- Read whether the publication covers the outbox table, by itself or through all of its partitions. Catalogs only:
--- the view pg_publication_tables would lock the tables (from PostgreSQL 16 on).
-WITH RECURSIVE publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s),
-members AS (
-    SELECT r.prrelid AS oid FROM pg_publication_rel AS r JOIN publication AS p ON p.oid = r.prpubid
-),
-tree AS (
-    SELECT c.oid, c.relkind, c.oid IN (SELECT oid FROM members) AS covered
-    FROM pg_class AS c
-    JOIN pg_namespace AS n ON n.oid = c.relnamespace
-    WHERE n.nspname = %(schema)s AND c.relname = %(table)s AND c.relkind IN ('r', 'p')
-    UNION
-    SELECT c.oid, c.relkind, t.covered OR c.oid IN (SELECT oid FROM members)
-    FROM tree AS t
-    JOIN pg_inherits AS i ON i.inhparent = t.oid
-    JOIN pg_class AS c ON c.oid = i.inhrelid
-)
-SELECT jsonb_build_object(
-    'publishes_insert', p.pubinsert,
-    'covers_table', p.puballtables OR coalesce(
-        (SELECT bool_and(covered) FROM tree WHERE relkind = 'r'), (SELECT bool_and(covered) FROM tree), FALSE
-    ),
-    'covers_heartbeat', EXISTS (
-        SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
-        WHERE n.nspname = %(schema)s AND c.relname = %(heartbeat)s
-            AND (p.puballtables OR c.oid IN (SELECT oid FROM members))
-    ),
-    'row_filter', FALSE,
-    'column_list', FALSE
-) AS publication
-FROM publication AS p
-
--- name: watch_publication_pg15
--- Read whether the publication covers the outbox table, by itself, its schema, or through all of its partitions, and
--- whether a row filter restricts it. Catalogs only: the view pg_publication_tables would lock the tables.
-WITH RECURSIVE publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s),
-members AS (
-    SELECT r.prrelid AS oid, r.prqual IS NOT NULL AS filtered, r.prattrs IS NOT NULL AS narrowed
-    FROM pg_publication_rel AS r JOIN publication AS p ON p.oid = r.prpubid
-    UNION ALL
-    SELECT c.oid, FALSE, FALSE
-    FROM pg_publication_namespace AS s
-    JOIN publication AS p ON p.oid = s.pnpubid
-    JOIN pg_class AS c ON c.relnamespace = s.pnnspid
-),
-tree AS (
-    SELECT c.oid, c.relkind, c.oid IN (SELECT oid FROM members) AS covered
-    FROM pg_class AS c
-    JOIN pg_namespace AS n ON n.oid = c.relnamespace
-    WHERE n.nspname = %(schema)s AND c.relname = %(table)s AND c.relkind IN ('r', 'p')
-    UNION
-    SELECT c.oid, c.relkind, t.covered OR c.oid IN (SELECT oid FROM members)
-    FROM tree AS t
-    JOIN pg_inherits AS i ON i.inhparent = t.oid
-    JOIN pg_class AS c ON c.oid = i.inhrelid
-)
-SELECT jsonb_build_object(
-    'publishes_insert', p.pubinsert,
-    'covers_table', p.puballtables OR coalesce(
-        (SELECT bool_and(covered) FROM tree WHERE relkind = 'r'), (SELECT bool_and(covered) FROM tree), FALSE
-    ),
-    'covers_heartbeat', EXISTS (
-        SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
-        WHERE n.nspname = %(schema)s AND c.relname = %(heartbeat)s
-            AND (p.puballtables OR c.oid IN (SELECT oid FROM members))
-    ),
-    'row_filter', NOT p.puballtables
-        AND EXISTS (SELECT FROM members AS m JOIN tree AS t ON t.oid = m.oid WHERE m.filtered),
-    'column_list', NOT p.puballtables
-        AND EXISTS (SELECT FROM members AS m JOIN tree AS t ON t.oid = m.oid WHERE m.narrowed)
-) AS publication
-FROM publication AS p
-
 -- name: watch_publisher
 -- Read the stored publisher of the outbox, and why it was stored.
 SELECT jsonb_build_object('publisher', publisher, 'why', why, 'at', extract(epoch FROM since)) AS stored FROM {publisher}
@@ -204,7 +130,6 @@ totals AS (
     FROM tree
     WHERE relkind = 'r'
 ),
-activity AS (SELECT * FROM pg_stat_activity),
 position AS (
     SELECT CASE
         WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn()
@@ -234,61 +159,10 @@ SELECT jsonb_build_object(
         SELECT jsonb_object_agg(name, jsonb_build_array(setting, unit))
         FROM pg_settings WHERE name = ANY(%(settings)s)
     ),
-    'slots', (
-        SELECT coalesce(jsonb_agg(jsonb_build_object(
-            'row', to_jsonb(s),
-            'restart', pg_wal_lsn_diff(s.restart_lsn, '0/0'),
-            'confirmed', pg_wal_lsn_diff(s.confirmed_flush_lsn, '0/0'),
-            'xmin_age', age(s.xmin),
-            'catalog_xmin_age', age(s.catalog_xmin),
-            'spill_bytes', d.spill_bytes,
-            'total_txns', d.total_txns
-        )), '[]')
-        FROM pg_replication_slots AS s
-        LEFT JOIN pg_stat_replication_slots AS d ON d.slot_name = s.slot_name
-    ),
-    'senders', (
-        SELECT coalesce(jsonb_agg(jsonb_build_object(
-            'pid', a.pid,
-            'backend_type', a.backend_type,
-            'user', a.usename,
-            'application', a.application_name,
-            'client', host(a.client_addr),
-            'state', r.state,
-            'sent', pg_wal_lsn_diff(r.sent_lsn, '0/0'),
-            'flush_lag', extract(epoch FROM r.flush_lag),
-            'reply_at', extract(epoch FROM r.reply_time),
-            'wait_event', a.wait_event
-        )), '[]')
-        FROM activity AS a
-        LEFT JOIN pg_stat_replication AS r ON r.pid = a.pid
-        WHERE r.pid IS NOT NULL OR a.pid IN (SELECT active_pid FROM pg_replication_slots)
-    ),
-    'holders', (
-        SELECT coalesce(jsonb_agg(to_jsonb(h) ORDER BY greatest(h.xid_age, h.xmin_age) DESC), '[]')
-        FROM (
-            SELECT * FROM (
-                SELECT
-                    'backend' AS kind, a.pid, NULL AS gid, CAST(a.datname AS text) AS database,
-                    CAST(a.usename AS text) AS "user", a.application_name AS application, a.state,
-                    CAST(CAST(a.backend_xid AS text) AS bigint) AS xid,
-                    age(a.backend_xid) AS xid_age, age(a.backend_xmin) AS xmin_age,
-                    extract(epoch FROM clock_timestamp() - a.xact_start) AS seconds
-                FROM activity AS a
-                WHERE
-                    (a.backend_xid IS NOT NULL OR a.backend_xmin IS NOT NULL)
-                    AND a.pid <> pg_backend_pid()
-                    AND a.backend_type IS DISTINCT FROM 'walsender'
-                UNION ALL
-                SELECT
-                    'prepared', NULL, p.gid, CAST(p.database AS text), CAST(p.owner AS text), NULL, NULL,
-                    CAST(CAST(p.transaction AS text) AS bigint), age(p.transaction), NULL,
-                    extract(epoch FROM clock_timestamp() - p.prepared)
-                FROM pg_prepared_xacts AS p
-            ) AS every_holder
-            ORDER BY greatest(xid_age, xmin_age) DESC
-            LIMIT 20
-        ) AS h
+    'slots', (SELECT coalesce(jsonb_agg(s), '[]') FROM ({read_slots}) AS s),
+    'transactions', (
+        SELECT coalesce(jsonb_agg(t ORDER BY greatest(t.xid_age, t.xmin_age) DESC), '[]')
+        FROM (SELECT * FROM ({read_transactions}) AS every ORDER BY greatest(xid_age, xmin_age) DESC LIMIT 20) AS t
     ),
     'outbox', (
         SELECT jsonb_build_object(
@@ -310,7 +184,7 @@ SELECT jsonb_build_object(
         FROM outbox AS o, totals AS t
     ),
     'tickers', (
-        SELECT count(*) FROM activity
+        SELECT count(*) FROM pg_stat_activity
         WHERE application_name = %(ticker)s AND %(ticker)s <> '' AND datname = current_database()
     )
 ) AS sample

@@ -23,7 +23,7 @@ from local_stack.layout import Layout
 from outbox_connectors.definition import Connect, ConnectAuth
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
-from outbox_pipeline.servers import slots, topics
+from outbox_pipeline.servers import catalog, topics
 from support.crash_pipelines import (
     ALL_MESSAGES,
     CrashPipelines,
@@ -189,7 +189,7 @@ def _restarted(client: ConnectClient, pipeline: ProvisionedPipeline, case: Case)
     """Restart one connector through the REST API, and return the events that arrive."""
 
     def reader() -> int | None:
-        slot = slots.read(pipeline.conn, pipeline.definition.postgres.slot)
+        slot = catalog.read_slot(pipeline.conn, pipeline.definition.postgres.slot)
         return slot.active_pid if slot else None
 
     before = reader()

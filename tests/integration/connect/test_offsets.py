@@ -174,7 +174,7 @@ def test_open_transactions_that_wrote_the_outbox_are_found(new_pipeline: NewPipe
         assert found.pid == writer.info.backend_pid
         assert found.application == "slow writer"
         assert found.user == "postgres"
-        assert 0 <= found.age_seconds < 60
+        assert 0 <= (found.seconds or 0) < 60
         assert f"pid {found.pid} (user postgres, application slow writer, open for" in str(found)
         assert restart_guard.open_transactions(other.conn, other.definition.postgres.publication) == ()
         writer.rollback()

@@ -14,7 +14,6 @@ import pytest
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.clients import table_locks
-from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
@@ -152,14 +151,11 @@ def test_an_old_transaction_is_waited_for(
     delivered_by_a_connector(relayed, 50)
     age(relayed, "8 days", 50)
     monkeypatch.setattr(prune, "OLD_SNAPSHOT_SECONDS", 0.0)
-    with confirmed(relayed), relayed.connect() as other, relayed.connect() as conn:
+    with confirmed(relayed), relayed.connect() as other:
         open_transaction(other, kind)
-        # Sessions of the test's own helpers must not be taken for it.
-        found = conn.execute(statements.get("prune_read_oldest_snapshot")).fetchone()
-        assert found is not None
-        assert ("prepared transaction" in found[1]) is (kind == "prepared")
-        with pytest.raises(Refused, match="has held a snapshot"):
+        with pytest.raises(Refused, match="has held a snapshot") as refused:
             run(relayed)
+        assert ("prepared transaction" in refused.value.problem) is (kind == "prepared")
         other.execute("ROLLBACK" if kind != "prepared" else "ROLLBACK PREPARED 'old'")
     assert relayed.left() == 50
 

@@ -15,7 +15,7 @@ from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import auxiliary, event_topics
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import heartbeats, lsn, slots, topics, wide_publications
+from outbox_pipeline.servers import catalog, heartbeats, lsn, topics, wide_publications
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -131,8 +131,8 @@ def test_a_publication_of_all_tables_is_named_and_its_subscriber_protected(place
 
 def await_confirmed(conn: psycopg.Connection, definition: Definition, position: int) -> None:
     def confirmed() -> int:
-        slot = slots.read(conn, definition.postgres.slot)
-        return lsn.parse(slot.confirmed_flush_lsn or "0/0") if slot else 0
+        slot = catalog.read_slot(conn, definition.postgres.slot)
+        return (slot.confirmed_lsn or 0) if slot else 0
 
     until(lambda: confirmed() >= position)
 

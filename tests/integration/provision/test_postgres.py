@@ -17,8 +17,8 @@ from outbox_connectors import record
 from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations.maintenance import create_partitions
-from outbox_pipeline.provision import publications, tables
-from outbox_pipeline.servers import admin_rights, slots
+from outbox_pipeline.provision import tables
+from outbox_pipeline.servers import admin_rights, catalog, slots
 from outbox_pipeline.servers.plan import State, text_of
 from outbox_pipeline.watch.rules import quoting
 
@@ -93,7 +93,7 @@ def test_the_connector_may_log_in_replicate_and_read_and_no_more(applied: Site) 
             insert(conn)
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             conn.execute("CREATE ROLE somebody")
-        slot = slots.read(conn, applied.definition.postgres.slot)
+        slot = catalog.read_slot(conn, applied.definition.postgres.slot)
         assert slot is not None
         assert (slot.plugin, slot.database) == ("pgoutput", applied.database.name)
     with pytest.raises(psycopg.OperationalError, match="password authentication failed"):
@@ -169,7 +169,7 @@ def test_daily_partitions(server: Stack, new_site: NewSite) -> None:
         provision.apply_postgres(Pipeline(conn, site.definition))
         for moment in ("2001-02-03 00:00:00+00", "2026-11-29 12:00:00+00", "infinity"):
             insert(conn, occurred_at=moment)
-        publication = publications.read(conn, site.definition.postgres.publication)
+        publication = catalog.read_publication(conn, site.definition.postgres.publication)
         live = tables.read(conn, site.definition.outbox.table)
     assert publication is not None
     assert publication.via_root

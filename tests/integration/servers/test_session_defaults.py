@@ -25,7 +25,7 @@ from outbox_consumers.handlers.session import ConsumerSession, Database
 from outbox_pipeline import outbox
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover
-from outbox_pipeline.servers import postgres, slots
+from outbox_pipeline.servers import catalog, postgres
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from support.durable_workers import JobDatabase, finish, new_inbox, write_effect
@@ -97,7 +97,7 @@ def test_an_inactive_slot_can_be_read(relayed: Relayed) -> None:
         spoil(conn)
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (name,))
     with postgres.as_admin(relayed.definition, "test") as conn:
-        found = slots.read(conn, name)
+        found = catalog.read_slot(conn, name)
         time.sleep(1.5)  # twice the time after which the database ends an idle session
         conn.execute("SELECT pg_drop_replication_slot(%s)", (name,))
     assert found is not None

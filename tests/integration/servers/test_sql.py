@@ -61,6 +61,7 @@ BYTEA = TableName("public", "outbox_bytea")
 LITERALS = {"slot", "verifier", "first", "behind", "operations", "aggregate_type_pattern", "comment"}
 LITERALS |= {"dotted", "underscored"}
 WORDS = {
+    **{name: sql.SQL(statements.get(name)) for name in ("read_slots", "read_transactions")},
     "dedup": sql.SQL("outbox_dedup"),
     "webhook_status": sql.SQL("inbox_webhook_status"),
     "partition_by": sql.SQL("PARTITION BY RANGE (occurred_at)"),

@@ -17,7 +17,7 @@ from fixtures.stack import Database, Stack
 from outbox_connectors.definition import CaptureShard, TableName
 from outbox_pipeline import sql
 from outbox_pipeline.errors import Unreachable
-from outbox_pipeline.watch.sources.postgres import SETTINGS, PostgresSource
+from outbox_pipeline.watch.sources.postgres import SETTINGS, PostgresSource, sample_statement
 from outbox_pipeline.watch.sources.sample import PostgresSample, WatchedNames
 from support.waiting import until
 
@@ -131,7 +131,8 @@ def test_a_sample_is_complete(place: Place) -> None:
     assert sample.outbox.oldest_seconds is not None
     assert 0 <= sample.outbox.oldest_seconds < 60
     assert sample.publication is not None
-    assert (sample.publication.publishes_insert, sample.publication.covers_table) == (True, True)
+    assert "insert" in sample.publication.operations
+    assert sample.publication.covers_table
     slot = next(slot for slot in sample.slots if slot.name == place.names.slot)
     assert (slot.kind, slot.plugin, slot.database) == ("logical", "pgoutput", place.names.database)
     assert slot.restart_lsn is not None
@@ -150,7 +151,7 @@ def test_the_sample_takes_no_lock_above_access_share(place: Place) -> None:
             "ticker": "",
             "settings": list(SETTINGS),
         }
-        conn.execute(sql.get("watch_sample", place.major), parameters)
+        conn.execute(sample_statement(), parameters)
         locks = conn.execute(
             "SELECT DISTINCT mode FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'"
         ).fetchall()
@@ -201,7 +202,7 @@ def test_holders_are_seen_across_databases_and_without_rights(
             source = place.source(**login)
             sample = source.look()
             source.close()
-            holder = next(holder for holder in sample.holders if holder.pid == pid)
+            holder = next(holder for holder in sample.transactions if holder.pid == pid)
             assert holder.database == other.name
             assert holder.xid is not None
             assert holder.xmin_age is None

@@ -10,28 +10,11 @@ import pytest
 from outbox_connectors.definition_file import loading
 from outbox_pipeline.connect.canary import PathState, explain_failure
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskStatus
-from outbox_pipeline.servers.slots import LiveSlot
+from support import watch_samples
 
 DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
 POSITION = 0x16B3748
-SLOT = LiveSlot(
-    plugin="pgoutput",
-    kind="logical",
-    database="shop",
-    temporary=False,
-    active=True,
-    active_pid=1,
-    active_user="shop_cdc",
-    active_application="Debezium Streaming",
-    wal_status="reserved",
-    restart_lsn="0/16B3700",
-    confirmed_flush_lsn="0/16B3740",
-    safe_wal_size=None,
-    conflicting=False,
-    invalidation_reason=None,
-    failover=True,
-    inactive_since=None,
-)
+SLOT = replace(watch_samples.SLOT, restart_lsn=0x16B3700, confirmed_lsn=0x16B3740, failover=True)
 OFFSET = SourceOffset("shop", POSITION, POSITION, POSITION, "INSERT", False, {})
 RUNNING = ConnectorStatus("shop", "RUNNING", "w:8083", (TaskStatus(0, "RUNNING", "w:8083"),))
 FAILED_TASK = TaskStatus(0, "FAILED", "w:8083", "org.apache.kafka.ConnectException: no publication\n\tat x")
@@ -57,12 +40,12 @@ HEALTHY = PathState(slot=SLOT, connect_problem="", connector=RUNNING, topic_exis
         ),
         (replace(HEALTHY, connector=replace(RUNNING, state="PAUSED", tasks=())), "is PAUSED", "status"),
         (
-            replace(HEALTHY, slot=replace(SLOT, active=False)),
+            replace(HEALTHY, slot=replace(SLOT, sender=None)),
             "no process reads slot shop_outbox",
             "worker's log",
         ),
         (
-            replace(HEALTHY, slot=replace(SLOT, confirmed_flush_lsn="0/16B3800")),
+            replace(HEALTHY, slot=replace(SLOT, confirmed_lsn=0x16B3800)),
             "Debezium has read past the canary at 0/16B3748 without delivering it",
             "table.include.list",
         ),
@@ -73,7 +56,7 @@ HEALTHY = PathState(slot=SLOT, connect_problem="", connector=RUNNING, topic_exis
         ),
         (HEALTHY, "confirmed only up to 0/16B3740; the canary is at 0/16B3748", "backlog"),
         (
-            replace(HEALTHY, slot=replace(SLOT, confirmed_flush_lsn=None)),
+            replace(HEALTHY, slot=replace(SLOT, confirmed_lsn=None)),
             "confirmed only up to 0/0",
             "backlog",
         ),

@@ -19,7 +19,9 @@ from outbox_pipeline.connect.offsets import (
     verdicts,
 )
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.servers.slots import LiveSlot
+from outbox_pipeline.servers.catalog import Slot
+from support import watch_samples
+from support.watch_samples import SENDER
 
 CONFIG = {
     "database.dbname": "shop",
@@ -28,24 +30,7 @@ CONFIG = {
     "slot.name": "shop_outbox",
 }
 SNAPSHOT = {**CONFIG, "snapshot.mode": "initial"}
-SLOT = LiveSlot(
-    plugin="pgoutput",
-    kind="logical",
-    database="shop",
-    temporary=False,
-    active=True,
-    active_pid=7,
-    active_user="shop_cdc",
-    active_application="Debezium Streaming",
-    wal_status="reserved",
-    restart_lsn="0/100",
-    confirmed_flush_lsn="0/200",
-    safe_wal_size=None,
-    conflicting=None,
-    invalidation_reason=None,
-    failover=None,
-    inactive_since=None,
-)
+SLOT = replace(watch_samples.SLOT, restart_lsn=0x100, confirmed_lsn=0x200)
 
 
 def stored(position: int | None, commit: int | None = None) -> SourceOffset:
@@ -53,14 +38,14 @@ def stored(position: int | None, commit: int | None = None) -> SourceOffset:
 
 
 def positions(
-    offset: SourceOffset | None = None, slot: LiveSlot | None = SLOT, config: Mapping[str, str] = CONFIG
+    offset: SourceOffset | None = None, slot: Slot | None = SLOT, config: Mapping[str, str] = CONFIG
 ) -> Positions:
     return Positions("shop_outbox", config, offset, slot, 0x1000)
 
 
-LOST = replace(SLOT, wal_status="lost", restart_lsn=None, active=False, active_application=None)
+LOST = replace(SLOT, wal_status="lost", restart_lsn=None, sender=None)
 IDLE = replace(SLOT, invalidation_reason="idle_timeout")
-OTHER = replace(SLOT, active_application="pg_recvlogical")
+OTHER = replace(SLOT, sender=replace(SENDER, application="pg_recvlogical"))
 DECODERBUFS = replace(SLOT, plugin="decoderbufs")
 ELSEWHERE = replace(SLOT, database="billing")
 
@@ -97,7 +82,7 @@ def test_each_state_has_its_verdict(seen: Positions, code: str, severity: Severi
 
 
 def test_the_worst_comes_first() -> None:
-    seen = positions(None, replace(SLOT, active_application="other"), SNAPSHOT)
+    seen = positions(None, replace(SLOT, sender=replace(SENDER, application="other")), SNAPSHOT)
     assert [v.code for v in verdicts(seen)] == ["slot_taken", "snapshot_ahead"]
 
 

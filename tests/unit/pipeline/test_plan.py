@@ -17,13 +17,13 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.client import ConnectorStatus, TaskStatus
 from outbox_pipeline.provision import debezium_connector, event_topics, publications, roles, server, tables
-from outbox_pipeline.provision.publications import LivePublication
 from outbox_pipeline.provision.server import LiveServer
 from outbox_pipeline.servers import slots
 from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers.catalog import Publication, Slot
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, Plan, State, blocked, text_of
-from outbox_pipeline.servers.slots import LiveSlot
 from outbox_pipeline.servers.topics import TopicState
+from support.watch_samples import PUBLICATION, SENDER, SLOT
 
 NOW = datetime(2026, 11, 29, 12, tzinfo=UTC)
 ADMIN = Rights("admin", True, True, True, True, True, True, True, True, server_major=18)
@@ -148,14 +148,8 @@ def test_a_standby_slot_that_is_active_is_fine() -> None:
 # -- slot and publication ----------------------------------------------------------------------------
 
 
-def live_slot(**changed: Any) -> LiveSlot:
-    sound: dict[str, Any] = {
-        "plugin": "pgoutput", "kind": "logical", "database": "shop", "temporary": False, "active": True,
-        "active_pid": 7, "active_user": "shop_cdc", "active_application": "Debezium Streaming",
-        "wal_status": "reserved", "restart_lsn": "0/1", "confirmed_flush_lsn": "0/2", "safe_wal_size": None,
-        "conflicting": False, "invalidation_reason": None, "failover": True, "inactive_since": None,
-    }  # fmt: skip
-    return LiveSlot(**{**sound, **changed})
+def live_slot(**changed: Any) -> Slot:
+    return replace(SLOT, **{"failover": True, **changed})
 
 
 @pytest.mark.parametrize(
@@ -169,8 +163,8 @@ def live_slot(**changed: Any) -> LiveSlot:
         ({"temporary": True}, State.BLOCKED, "temporary"),
         ({"wal_status": "lost", "restart_lsn": None}, State.BLOCKED, "is lost (wal_removed)"),
         ({"invalidation_reason": "idle_timeout"}, State.BLOCKED, "is lost (idle_timeout)"),
-        ({"active_user": "rival"}, State.BLOCKED, "in use by rival"),
-        ({"active": False, "active_user": None, "active_pid": None}, State.PRESENT, ""),
+        ({"sender": replace(SENDER, user="rival")}, State.BLOCKED, "in use by rival"),
+        ({"sender": None}, State.PRESENT, ""),
     ],
 )
 def test_slot(changed: dict[str, Any], state: State, text: str) -> None:
@@ -180,22 +174,11 @@ def test_slot(changed: dict[str, Any], state: State, text: str) -> None:
 
 
 def test_failover_is_wanted_from_17_on() -> None:
-    live = live_slot(failover=None)
+    live = live_slot(failover=False)
     assert slots.plan(live, definition(), replace(ADMIN, server_major=16)).state is State.PRESENT
 
 
-def live_publication(**changed: Any) -> LivePublication:
-    outbox = {"schema": "public", "name": "outbox", "filter": None, "columns": None}
-    sound: dict[str, Any] = {
-        "owner": "admin", "ours": True, "all_tables": False, "inserts": True, "updates": False,
-        "deletes": False, "truncates": False, "via_root": False, "tables": [outbox], "schemas": [],
-    }  # fmt: skip
-    return LivePublication(**{**sound, **changed})
-
-
-def planned_publication(
-    live: LivePublication | None, major: int = 18, slot: LiveSlot | None = None
-) -> ObjectPlan:
+def planned_publication(live: Publication | None, major: int = 18, slot: Slot | None = None) -> ObjectPlan:
     rights = replace(ADMIN, server_major=major)
     return publications.plan(live, definition(), rights, owns_table=True, slot=slot, now=NOW)
 
@@ -207,12 +190,12 @@ def planned_publication(
         ({"tables": []}, State.DIFFERENT, ["tables"]),
         ({"tables": [], "schemas": ["public"]}, State.PRESENT, []),
         ({"tables": [], "all_tables": True}, State.PRESENT, []),
-        ({"inserts": False, "updates": True}, State.DIFFERENT, ["publish"]),
-        ({"inserts": False, "ours": False}, State.BLOCKED, ["publish"]),
+        ({"operations": ["update"]}, State.DIFFERENT, ["publish"]),
+        ({"operations": [], "ours": False}, State.BLOCKED, ["publish"]),
     ],
 )
 def test_publication(changed: dict[str, Any], state: State, fields: list[str]) -> None:
-    found = planned_publication(live_publication(**changed))
+    found = planned_publication(replace(PUBLICATION, **changed))
     assert found.state is state
     assert [change.field for change in found.changes] == fields
 

@@ -16,8 +16,9 @@ from outbox_pipeline.connect.offset_changes import plan_reset
 from outbox_pipeline.connect.offsets import Positions, refuse_unsafe_start
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import doctor
-from outbox_pipeline.servers import lsn, slots
+from outbox_pipeline.servers import slots
 from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.positions import (
@@ -26,10 +27,9 @@ from outbox_pipeline.servers.positions import (
     RECOVERABLE,
     PositionCode,
 )
-from outbox_pipeline.servers.slots import LiveSlot
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.rules import Setup, declared, rules_in
-from outbox_pipeline.watch.sources.sample import Sample, Slot
+from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import (
     HEALTHY,
@@ -49,34 +49,17 @@ ADMIN = Rights("admin", True, True, True, True, True, True, True, True, server_m
 RESTART, CONFIRMED = WAL - 90_000, WAL - 50_000
 REASONS = ("wal_removed", "rows_removed", "wal_level_insufficient", "idle_timeout")
 
-ACTIVE = LiveSlot(
-    plugin="pgoutput",
-    kind="logical",
-    database="shop",
-    temporary=False,
-    active=True,
-    active_pid=SENDER.pid,
-    active_user="shop_cdc",
-    active_application="Debezium Streaming",
-    wal_status="reserved",
-    restart_lsn=lsn.text(RESTART),
-    confirmed_flush_lsn=lsn.text(CONFIRMED),
-    safe_wal_size=None,
-    conflicting=None,
-    invalidation_reason=None,
-    failover=False,
-    inactive_since=None,
-)
-FREE = replace(ACTIVE, active=False, active_pid=None, active_user=None, active_application=None)
-SLOTS: dict[str, LiveSlot | None] = {
+ACTIVE = replace(SLOT, restart_lsn=RESTART, confirmed_lsn=CONFIRMED)
+FREE = replace(ACTIVE, sender=None)
+SLOTS: dict[str, Slot | None] = {
     "missing": None,
     **{f"lost by {why}": replace(FREE, wal_status="lost", invalidation_reason=why) for why in REASONS},
     "lost before 17": replace(FREE, wal_status="lost", restart_lsn=None),
     "foreign plug-in": replace(FREE, plugin="wal2json"),
     "foreign database": replace(FREE, database="billing"),
     "physical": replace(FREE, kind="physical", plugin=None, database=None),
-    "held by another": replace(ACTIVE, active_user="rival", active_application="pg_recvlogical"),
-    "held by another Debezium": replace(ACTIVE, active_user="rival"),
+    "held by another": replace(ACTIVE, sender=replace(SENDER, user="rival", application="pg_recvlogical")),
+    "held by another Debezium": replace(ACTIVE, sender=replace(SENDER, user="rival")),
     "idle": FREE,
     "active": ACTIVE,
 }
@@ -159,14 +142,9 @@ def test_status_and_watch_agree(slot: str, offset: str, mode: str) -> None:
 def watched(slot: str, offset: str, mode: str) -> Finding | None:
     """The first finding of the watch about slot and offset, in its own order."""
     live, at = SLOTS[slot], OFFSETS[offset]
-    there = () if live is None else (sampled(live),)
-    senders = (
-        (replace(SENDER, user=live.active_user, application=live.active_application),)
-        if live is not None and live.active
-        else ()
-    )
+    there = () if live is None else (live,)
     sample: Sample = with_connect(
-        with_postgres(HEALTHY, slots=there, senders=senders),
+        with_postgres(HEALTHY, slots=there),
         offset_lsn=at[0] if at else None,
         offset_type="INSERT" if at else None,
         offset_unreadable=at == (None,),
@@ -180,20 +158,6 @@ def watched(slot: str, offset: str, mode: str) -> Finding | None:
     found.sort(key=lambda finding: -list(Severity).index(finding.severity))
     keys = {code.value for code in PositionCode} & set(declared())
     return next((finding for finding in found if finding.code in keys), None)
-
-
-def sampled(live: LiveSlot) -> Slot:
-    return replace(
-        SLOT,
-        kind=live.kind,
-        plugin=live.plugin,
-        database=live.database,
-        active_pid=live.active_pid,
-        wal_status=live.wal_status,
-        invalidation_reason=live.invalidation_reason,
-        restart_lsn=lsn.parsed(live.restart_lsn),
-        confirmed_lsn=lsn.parsed(live.confirmed_flush_lsn),
-    )
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)

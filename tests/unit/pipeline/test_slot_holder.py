@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from outbox_pipeline.servers.slot_holder import HolderKind, Process, holder_kind
+from outbox_pipeline.servers.catalog import Sender
+from outbox_pipeline.servers.positions import HolderKind, holder_kind
+from support.watch_samples import SENDER
 
 LIVE = {"database.user": "their_cdc"}
 
 
-def process(user: str | None = "their_cdc", application: str | None = "Debezium Streaming") -> Process:
-    return Process(100, user, application, "10.0.0.7")
+def process(user: str | None = "their_cdc", application: str | None = "Debezium Streaming") -> Sender:
+    return replace(SENDER, user=user, application=application)
 
 
 @pytest.mark.parametrize(
@@ -29,7 +33,7 @@ def process(user: str | None = "their_cdc", application: str | None = "Debezium 
         (process(application=""), LIVE, HolderKind.CONNECTOR),
     ],
 )
-def test_the_live_login_decides(found: Process, config: dict[str, str] | None, expected: HolderKind) -> None:
+def test_the_live_login_decides(found: Sender, config: dict[str, str] | None, expected: HolderKind) -> None:
     assert holder_kind(found, config, expected_user="shop_cdc") is expected
 
 

@@ -13,10 +13,11 @@ from outbox_pipeline.operations.upgrade_check import (
     connector_before,
     server_before,
 )
-from outbox_pipeline.servers.positions import RECOVER, SlotAndOffset, SlotState, StoredOffset
+from outbox_pipeline.servers.positions import RECOVER, SlotAndOffset, StoredOffset
+from support import watch_samples
 
 SERVER = UpgradeServer(16, "shop", 0x300, [], 0, [], False, [], [])
-SLOT = SlotState("logical", "pgoutput", "shop", False, False, None, 0x100, 0x200, None)
+SLOT = replace(watch_samples.SLOT, sender=None, restart_lsn=0x100, confirmed_lsn=0x200)
 STORED = SlotAndOffset("shop_outbox", "shop", SLOT, StoredOffset(0x200), 0x400)
 RESET = replace(STORED, offset=None)
 
@@ -34,7 +35,7 @@ def stopped(state: SlotAndOffset, undelivered: int | None = 0) -> UpgradeConnect
         (17, stopped(RESET, 1), "events-in-slot"),
         (17, stopped(STORED), "offset-stored"),
         (17, stopped(RESET), "slot-not-at-end"),
-        (17, stopped(replace(RESET, slot=replace(SLOT, confirmed=0x300))), None),
+        (17, stopped(replace(RESET, slot=replace(SLOT, confirmed_lsn=0x300))), None),
         (17, stopped(replace(STORED, snapshot_mode="initial")), "snapshot-mode"),
         (17, stopped(replace(STORED, offset=StoredOffset(1))), "offset_behind_slot"),
     ],

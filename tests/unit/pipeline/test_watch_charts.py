@@ -98,7 +98,7 @@ def test_a_relay_has_no_chart_of_a_slot() -> None:
     [
         with_settings(HEALTHY, slot_cap_bytes=0),
         with_slot(HEALTHY, wal_status="lost", restart_lsn=None),
-        with_slot(HEALTHY, wal_status="unreserved", safe_wal_bytes=-MIB, restart_lsn=0, active_pid=None),
+        with_slot(HEALTHY, wal_status="unreserved", safe_wal_bytes=-MIB, restart_lsn=0, sender=None),
         replace(HEALTHY, kafka=None, connect=None, disk_free_bytes=0),
     ],
 )

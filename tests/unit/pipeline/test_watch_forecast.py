@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.estimates.forecast import (
@@ -21,7 +22,6 @@ from outbox_pipeline.watch.estimates.forecast import (
 from outbox_pipeline.watch.estimates.wal_pattern import WalPattern
 from outbox_pipeline.watch.past.history import BUCKET_SECONDS, DAY_SECONDS, Bucket, remember
 from outbox_pipeline.watch.past.points import Point
-from outbox_pipeline.watch.sources.sample import Slot
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft
 from support.watch_samples import (
@@ -34,6 +34,7 @@ from support.watch_samples import (
     history_of,
     later,
     postgres_of,
+    with_sender,
     with_server,
     with_settings,
     with_slot,
@@ -216,7 +217,7 @@ def still(seconds: int, rate: int, **changes: object) -> SecondsLeft:
     for second in range(0, seconds + 1, 5):
         sample = later(HEALTHY, second, wal=rate * second)
         safe = 2000 * MIB - rate * second
-        samples.append(with_slot(sample, active_pid=None, safe_wal_bytes=safe))
+        samples.append(with_slot(sample, sender=None, safe_wal_bytes=safe))
     *past, present = samples
     present = with_server(present, **changes) if changes else present
     facts = facts_of(history_of([*past, present]), present, Thresholds())
@@ -245,7 +246,7 @@ def test_without_wal_nothing_is_lost() -> None:
 
 
 def test_the_nearer_end_is_shown() -> None:
-    samples = [with_slot(later(HEALTHY, s, wal=10 * MIB * s), active_pid=None) for s in range(0, 60, 5)]
+    samples = [with_slot(later(HEALTHY, s, wal=10 * MIB * s), sender=None) for s in range(0, 60, 5)]
     *past, present = samples
     history = history_of(past)
     full = replace(present, disk_free_bytes=500 * MIB)
@@ -282,10 +283,8 @@ def test_a_standby_shows_a_wrong_constant_and_is_not_believed() -> None:
 
 
 def test_an_idle_timeout_is_an_end_of_its_own() -> None:
-    sample = with_settings(
-        with_slot(HEALTHY, active_pid=None, inactive_seconds=100.0), idle_slot_timeout=600.0
-    )
+    sample = with_settings(with_slot(HEALTHY, sender=None, inactive_seconds=100.0), idle_slot_timeout=600.0)
     ends = forecasts((), (), sample, postgres_of(sample).slots[0])
     assert any(end.earliest == pytest.approx(500) and end.end is End.INVALIDATION for end in ends)
-    used = with_slot(sample, active_pid=100)
+    used = with_sender(sample)
     assert not any(end.earliest == 500 for end in forecasts((), (), used, postgres_of(used).slots[0]))

@@ -89,7 +89,7 @@ def test_a_position_that_the_log_had_not_reached_is_of_another_history(
 def test_a_restored_log_that_has_passed_the_offset() -> None:
     """Seen once before it had passed, or only to have gone backwards: 13 kB of WAL wait then."""
     offset = WAL - 1000
-    seen = with_slot(with_postgres(HEALTHY, senders=()), active_pid=None, confirmed_lsn=WAL - 9000)
+    seen = with_slot(HEALTHY, sender=None, confirmed_lsn=WAL - 9000)
     behind = with_server(later(seen, 20), wal_position=WAL - 5000)
     passed = with_server(later(seen, 40), wal_position=WAL + 4000)
     assert history_diverged(facts(seen, behind, passed)) is not None

@@ -107,17 +107,15 @@ def test_what_alerts_use_is_there_even_when_the_slot_is_gone_or_lost() -> None:
         name for expr in rules(alerting.OWN).values() for name in re.findall(r"outbox_\w+(?=\{)", expr)
     } - {"outbox_commit_to_kafka_seconds"}  # not measured is not slow
     used -= names_of_processes()
-    lost = with_slot(HEALTHY, active_pid=None, wal_status="lost", invalidation_reason="wal_removed")
-    gone = with_postgres(HEALTHY, slots=(), senders=())
+    lost = with_slot(HEALTHY, sender=None, wal_status="lost", invalidation_reason="wal_removed")
+    gone = with_postgres(HEALTHY, slots=())
     blind = replace(HEALTHY, postgres=Unseen("postgres", "x"), kafka=Unseen("kafka", "x"))
     for sample in (lost, gone, blind):
         assert used <= names(answer_of(sample))
 
 
 def test_bytes_that_mean_nothing_are_not_exported() -> None:
-    lost = answer_of(
-        with_slot(HEALTHY, wal_status="lost", invalidation_reason="idle_timeout", active_pid=None)
-    )
+    lost = answer_of(with_slot(HEALTHY, wal_status="lost", invalidation_reason="idle_timeout", sender=None))
     standby = answer_of(with_server(HEALTHY, in_recovery=True))
     for answer in (lost, standby):
         assert not names(answer) & {"outbox_slot_retained_bytes", "outbox_slot_safe_wal_bytes"}

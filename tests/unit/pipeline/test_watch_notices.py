@@ -21,7 +21,7 @@ FINE = verdict(HEALTHY)
 PAUSED = verdict(with_connect(HEALTHY, state="PAUSED"))
 STOPPED = verdict(with_connect(HEALTHY, state="STOPPED"))
 LOST = verdict(with_slot(HEALTHY, wal_status="lost", invalidation_reason="wal_removed"))
-MISSING = verdict(with_postgres(HEALTHY, slots=(), senders=()))
+MISSING = verdict(with_postgres(HEALTHY, slots=()))
 
 
 def told(*steps: tuple[float, Verdict], repeat: float = 3600.0) -> list[tuple[float, str, bool]]:

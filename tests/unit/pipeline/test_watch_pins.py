@@ -8,10 +8,11 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.findings import Severity
+from outbox_pipeline.servers.catalog import OpenTransaction, Slot
 from outbox_pipeline.watch.assessment.assess import assess
 from outbox_pipeline.watch.estimates.pins import standing_limit, usual_step
 from outbox_pipeline.watch.past.history import History, remember
-from outbox_pipeline.watch.sources.sample import Holder, Sample, Slot
+from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft, Verdict
 from support.watch_samples import (
@@ -34,7 +35,9 @@ STEP = 2.0
 QUIET = 240.0  # seconds before the pin
 
 
-def looks(rate: float, cap: int, holder: Holder | None, *, confirms: bool = True) -> Iterator[Sample]:
+def looks(
+    rate: float, cap: int, holder: OpenTransaction | None, *, confirms: bool = True
+) -> Iterator[Sample]:
     """Write `rate` MiB/s; restart_lsn moves each 15 s until QUIET, and never after it."""
     second = -QUIET
     while True:
@@ -48,7 +51,7 @@ def looks(rate: float, cap: int, holder: Holder | None, *, confirms: bool = True
         safe = restart + cap + 16 * MIB - WAL - written
         sample = with_slot(sample, restart_lsn=restart, confirmed_lsn=confirmed, safe_wal_bytes=safe)
         if holder is not None and second >= 0:
-            sample = with_postgres(sample, holders=(replace(holder, seconds=second),))
+            sample = with_postgres(sample, transactions=(replace(holder, seconds=second),))
         yield sample
         second += STEP
 
@@ -71,11 +74,13 @@ def alarm(samples: Iterator[Sample], keys: set[str]) -> tuple[float, Verdict, fl
     raise AssertionError
 
 
-@pytest.mark.parametrize("holder", [WRITER, replace(WRITER, kind="prepared", gid="order-17", pid=None)])
+@pytest.mark.parametrize("holder", [WRITER, replace(WRITER, gid="order-17", pid=None)])
 @pytest.mark.parametrize(
     ("rate", "cap"), [(2.0, 300 * MIB), (2.0, 1024 * MIB), (2.0, 64 * MIB), (20.0, 900 * MIB)]
 )
-def test_a_young_pin_is_named_with_half_of_the_time_left(rate: float, cap: int, holder: Holder) -> None:
+def test_a_young_pin_is_named_with_half_of_the_time_left(
+    rate: float, cap: int, holder: OpenTransaction
+) -> None:
     second, answer, safe = alarm(looks(rate, cap, holder), {"pinned_by_transaction"})
     print(f"named after {second:.0f} of {safe / rate / MIB:.0f} s: {answer.cause}")
     assert second <= safe / rate / MIB / 2
@@ -113,7 +118,7 @@ def test_short_transactions_pin_nothing() -> None:
     """There is always an open writer on a busy server; each of them is young."""
     history = History()
     for sample in (s for _, s in zip(range(118), looks(2.0, 300 * MIB, None), strict=False)):
-        busy = with_postgres(sample, holders=(replace(WRITER, seconds=2.0),))
+        busy = with_postgres(sample, transactions=(replace(WRITER, seconds=2.0),))
         answer = assess(history, busy, Thresholds())
         history = remember(history, busy)
         assert answer.severity is Severity.OK, answer.cause
@@ -143,7 +148,7 @@ OTHER = replace(
     kind="physical",
     plugin=None,
     database=None,
-    active_pid=None,
+    sender=None,
     restart_lsn=WAL - 5000 * MIB,
     confirmed_lsn=None,
 )

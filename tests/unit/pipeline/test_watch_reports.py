@@ -12,10 +12,12 @@ from outbox_pipeline.watch.sources.sample import Sample
 from support.watch_samples import (
     HEALTHY,
     MIB,
+    SENDER,
     SLOT,
     WAL,
     WRITER,
     later,
+    postgres_of,
     verdict,
     with_outbox,
     with_postgres,
@@ -47,8 +49,8 @@ def idle_managed_server() -> list[Sample]:
 
 def many_quiet_streams() -> list[Sample]:
     """pgjdbc 2941: keepalives are not confirmed, each quiet stream stands still."""
-    others = tuple(replace(SLOT, name=f"stream_{n}", active_pid=200 + n) for n in range(5))
-    return [with_postgres(s, slots=(SLOT, *others)) for s in quiet_outbox_busy_server()]
+    others = tuple(replace(SLOT, name=f"stream_{n}", sender=replace(SENDER, pid=200 + n)) for n in range(5))
+    return [with_postgres(s, slots=(*postgres_of(s).slots, *others)) for s in quiet_outbox_busy_server()]
 
 
 def restart_lsn_stands_still() -> list[Sample]:
@@ -58,7 +60,7 @@ def restart_lsn_stands_still() -> list[Sample]:
         step = later(HEALTHY, second, wal=second * 5 * MIB)
         head = WAL + second * 5 * MIB
         step = with_slot(step, confirmed_lsn=head - 1000, restart_lsn=WAL - 100 * MIB)
-        steps.append(replace(with_postgres(step, holders=(WRITER,)), connect=None))
+        steps.append(replace(with_postgres(step, transactions=(WRITER,)), connect=None))
     return steps
 
 
@@ -75,9 +77,9 @@ def standby_feedback_bloats_the_table() -> list[Sample]:
 
 def replicas_that_cannot_connect() -> list[Sample]:
     """KBVE PR 7795: certificates expired, inactive slots, no cap: 40 GB of WAL for 57 MB of data."""
-    free = with_postgres(with_settings(HEALTHY, slot_cap_bytes=None), senders=())
+    free = with_settings(HEALTHY, slot_cap_bytes=None)
     slot = {
-        "active_pid": None,
+        "sender": None,
         "safe_wal_bytes": None,
         "wal_status": "extended",
         "inactive_seconds": 86_400.0,
@@ -93,8 +95,8 @@ def lost_and_nobody_notices() -> list[Sample]:
 
 def orphan_on_the_demoted_node() -> list[Sample]:
     """cloudnative-pg 9969: synced is false on the standby, the failover slot is not copied."""
-    standby = with_postgres(with_server(HEALTHY, in_recovery=True), senders=())
-    return [with_slot(standby, active_pid=None, failover=True, synced=False)]
+    standby = with_server(HEALTHY, in_recovery=True)
+    return [with_slot(standby, sender=None, failover=True, synced=False)]
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,7 @@ BLIND = answer_of(
         HEALTHY, postgres=Unseen("postgres", "x"), connect=Unseen("connect", "y"), kafka=Unseen("kafka", "z")
     )
 )
-WRONG = answer_of(*(with_connect(with_slot(s, active_pid=None), state="STOPPED", tasks=()) for s in STEPS))
+WRONG = answer_of(*(with_connect(with_slot(s, sender=None), state="STOPPED", tasks=()) for s in STEPS))
 ANSWERS = [SEEN, BLIND, WRONG]
 
 

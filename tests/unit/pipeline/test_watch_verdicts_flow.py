@@ -82,9 +82,7 @@ def test_a_long_wal_sender_timeout_makes_silence_normal() -> None:
 
 def test_spilling_again_and_again_is_a_decode_loop() -> None:
     rounds = [
-        with_sender(
-            with_slot(later(HEALTHY, 20 * n), spill_bytes=n * 50 * MIB, active_pid=100 + n), pid=100 + n
-        )
+        with_sender(with_slot(later(HEALTHY, 20 * n), spill_bytes=n * 50 * MIB), pid=100 + n)
         for n in range(4)
     ]
     answer = verdict(*rounds)
@@ -113,7 +111,7 @@ def killed(every: int, times: int, lasts: int, until: int) -> list[Sample]:
         step = with_connect(step, offset_lsn=WAL + second * 1000)
         up = second % every < lasts or number == times
         pid = 100 + number
-        steps.append(with_sender(with_slot(step, active_pid=pid), pid=pid) if up else down(step))
+        steps.append(with_sender(step, pid=pid) if up else down(step))
     return steps
 
 

@@ -41,7 +41,7 @@ from support.watch_samples import (
 
 def pinned(**holder: Any) -> Sample:
     sample = with_slot(HEALTHY, restart_lsn=WAL - 200 * MIB)
-    return with_postgres(sample, holders=(replace(WRITER, **holder),))
+    return with_postgres(sample, transactions=(replace(WRITER, **holder),))
 
 
 def test_a_writer_in_another_database_pins_the_slot() -> None:
@@ -55,7 +55,7 @@ def test_a_writer_in_another_database_pins_the_slot() -> None:
 
 
 def test_a_prepared_transaction_pins_the_slot() -> None:
-    answer = verdict(pinned(kind="prepared", gid="order-17", pid=None, application=None, state=None))
+    answer = verdict(pinned(gid="order-17", pid=None, application=None, state=None))
     assert answer.key == "pinned_by_transaction"
     command, _, advice = str(answer.next_step).partition("  # ")
     assert "pg_prepared_xacts" in command
@@ -105,7 +105,7 @@ def test_wal_that_a_slot_explains() -> None:
 
 def bloated(**holder: Any) -> Sample:
     here = replace(WRITER, **{"database": "shop", **holder})
-    return with_postgres(with_outbox(HEALTHY, dead=200_000, live=10), holders=(here,))
+    return with_postgres(with_outbox(HEALTHY, dead=200_000, live=10), transactions=(here,))
 
 
 def test_dead_rows_and_a_holder_in_the_same_database() -> None:
@@ -116,7 +116,7 @@ def test_dead_rows_and_a_holder_in_the_same_database() -> None:
 
 
 def test_a_prepared_transaction_that_keeps_dead_rows_is_not_rolled_back() -> None:
-    answer = verdict(bloated(kind="prepared", gid="order's 17", pid=None, application=None, state=None))
+    answer = verdict(bloated(gid="order's 17", pid=None, application=None, state=None))
     assert answer.key == "outbox_not_vacuumable"
     assert shlex.split(answer.next_step.command_line, comments=True)[2].endswith("gid = 'order''s 17'")
     assert "ROLLBACK" not in str(answer.next_step)
@@ -146,7 +146,7 @@ def test_an_old_catalog_xmin(age: int, severity: Severity) -> None:
 
 
 def test_slots_nearly_full_names_the_unused() -> None:
-    others = tuple(replace(SLOT, name=f"old_{n}", active_pid=None) for n in range(8))
+    others = tuple(replace(SLOT, name=f"old_{n}", sender=None) for n in range(8))
     answer = verdict(with_postgres(HEALTHY, slots=(SLOT, *others)))
     assert answer.key == "slots_nearly_full"
     assert "old_0" in answer.cause
@@ -161,10 +161,10 @@ def standby(**slot: object) -> Sample:
 
 
 def test_a_standby_with_a_synced_copy_is_healthy() -> None:
-    assert verdict(standby(failover=True, synced=True, active_pid=None)).key == "healthy"
+    assert verdict(standby(failover=True, synced=True, sender=None)).key == "healthy"
     # While it is copied, a worker of the server's own holds it.
     worker = replace(SENDER, pid=77, backend_type="slotsync worker", application="", reply_at=None)
-    copied = with_postgres(standby(failover=True, synced=True, active_pid=77), senders=(worker,))
+    copied = standby(failover=True, synced=True, sender=worker)
     assert verdict(copied).key == "healthy"
 
 
@@ -181,7 +181,7 @@ def test_a_standby_whose_copy_is_of_no_use(slot: dict[str, object]) -> None:
 
 
 def test_a_standby_without_a_copy() -> None:
-    sample = with_postgres(with_server(HEALTHY, in_recovery=True), slots=(), senders=())
+    sample = with_postgres(with_server(HEALTHY, in_recovery=True), slots=())
     assert verdict(sample).key == "failover_not_ready"
 
 

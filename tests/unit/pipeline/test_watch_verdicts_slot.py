@@ -7,11 +7,13 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.sources.sample import ConnectSample, Publication, TaskSample
+from outbox_pipeline.servers.catalog import Publication
+from outbox_pipeline.watch.sources.sample import ConnectSample, TaskSample
 from support.watch_samples import (
     CONNECT_GONE,
     HEALTHY,
     MIB,
+    PUBLICATION,
     WAL,
     down,
     later,
@@ -80,9 +82,7 @@ def test_an_idle_timeout_keeps_restart_lsn_and_retains_nothing() -> None:
 
 
 def test_a_missing_slot_outranks_a_failed_task() -> None:
-    sample = with_connect(
-        with_postgres(HEALTHY, slots=(), senders=()), tasks=(TaskSample(0, "FAILED", "M1"),)
-    )
+    sample = with_connect(with_postgres(HEALTHY, slots=()), tasks=(TaskSample(0, "FAILED", "M1"),))
     answer = verdict(HEALTHY, later(sample, 5))
     assert (answer.key, answer.severity) == ("slot_missing", Severity.CRITICAL)
     assert "a moment ago" in answer.cause
@@ -112,9 +112,9 @@ def test_a_missing_publication_is_critical_at_once(version: int, words: str) -> 
 @pytest.mark.parametrize(
     ("publication", "words"),
     [
-        (Publication(True, False, False), "is not in publication"),
-        (Publication(False, True, False), "does not publish inserts"),
-        (Publication(True, True, True), "only some rows"),
+        (replace(PUBLICATION, covers_table=False), "is not in publication"),
+        (replace(PUBLICATION, operations=["update"]), "does not publish inserts"),
+        (replace(PUBLICATION, row_filter=True), "only some rows"),
     ],
 )
 def test_a_table_that_is_not_published_is_critical_at_once(publication: Publication, words: str) -> None:
@@ -125,7 +125,9 @@ def test_a_table_that_is_not_published_is_critical_at_once(publication: Publicat
 
 
 def test_a_missing_table_is_named() -> None:
-    answer = verdict(with_postgres(HEALTHY, outbox=None, publication=Publication(True, False, False)))
+    answer = verdict(
+        with_postgres(HEALTHY, outbox=None, publication=replace(PUBLICATION, covers_table=False))
+    )
     assert answer.key == "table_missing"
 
 

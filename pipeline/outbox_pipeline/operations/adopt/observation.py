@@ -25,7 +25,7 @@ from outbox_pipeline.operations.adopt import survey
 from outbox_pipeline.operations.adopt.access import ServerAccess, access_from
 from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE, AdoptionChoices, describe
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import Connection, Say, postgres, slots, time_limits
+from outbox_pipeline.servers import Connection, Say, catalog, postgres, time_limits
 from outbox_pipeline.servers.shell_commands import POSSIBLE
 
 # A query of the outbox can run code of the table's owner, whom nobody has declared to be trusted here.
@@ -170,7 +170,7 @@ class Observer:
             raise UsageError(f"{self.command} needs more than --slot", remedy="give --connector and --url")
         admin = self.environ.get(ADMIN_VARIABLE, "")
         with _session(admin, None) as conn:
-            live, server = slots.read(conn, slot), f"{conn.info.host}:{conn.info.port}"
+            live, server = catalog.read_slot(conn, slot), f"{conn.info.host}:{conn.info.port}"
             database = (live and live.database) or conn.info.dbname
         return replace(
             _bare(slot, admin, slot, database), source=f"/{server}/{slot}", selected_by=("--slot", slot)
@@ -189,7 +189,7 @@ class Observer:
         for place, login in enumerate(_own_logins(connector, urlsplit(access.connect.url).hostname or "")):
             try:
                 with _session(login, view.get("database.dbname") or None) as conn:
-                    if place == 0 or slots.read(conn, view.get("slot.name")):
+                    if place == 0 or catalog.read_slot(conn, view.get("slot.name")):
                         self.say(f"{connector.name}: using the connector's own login, at {conn.info.host}")
                         return login
             except OutboxError as error:
@@ -242,7 +242,7 @@ def _session(admin: str, database: str | None) -> Connection:
 
 def _database_of(admin: str, slot: str) -> str:
     with _session(admin, None) as conn:
-        live = slots.read(conn, slot)
+        live = catalog.read_slot(conn, slot)
         return (live and live.database) or conn.info.dbname
 
 

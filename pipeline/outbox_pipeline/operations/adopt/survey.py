@@ -14,9 +14,9 @@ from outbox_connectors.definition import CaptureShard, Kafka, TableName
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused, UsageError
-from outbox_pipeline.provision import captured_table, publications
-from outbox_pipeline.provision.publications import LivePublication
-from outbox_pipeline.servers import Connection, outbox_shape, record_sample, slots, topics, trust
+from outbox_pipeline.provision import captured_table
+from outbox_pipeline.servers import Connection, catalog, outbox_shape, record_sample, topics, trust
+from outbox_pipeline.servers.catalog import Publication
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.topic_reader import Arrival, Reader, topic_pattern
 from outbox_pipeline.servers.topics import TopicState
@@ -89,7 +89,7 @@ class Survey:
     table: CapturedTable
     untrusted_owner: str  # the table's owner, unless it is trusted anyway
     captured: Sequence[TableName]
-    publication: LivePublication | None
+    publication: Publication | None
     failover_slot: bool
     used_topics: Sequence[str]  # every topic the connector has written to, if topic tracking is on
     topics: Sequence[TopicState] = ()  # the topics that hold events
@@ -157,7 +157,7 @@ def read(
     captured = captured_table.captured_by(conn, config)
     name = _outbox_among(conn, connector, captured, table)
     described = captured_table.describe(conn, name, config) or CapturedTable(())
-    slot = slots.read(conn, config["slot.name"])
+    slot = catalog.read_slot(conn, config["slot.name"])
     return Survey(
         connector=connector,
         debezium=client.debezium_version(),
@@ -166,7 +166,7 @@ def read(
         table=replace(described, columns=tuple(outbox_shape.read_columns(conn, name).values())),
         untrusted_owner=untrusted_owner(conn, name),
         captured=captured,
-        publication=publications.read(conn, config["publication.name"]),
+        publication=catalog.read_publication(conn, config["publication.name"]),
         failover_slot=slot is not None and bool(slot.failover),
         used_topics=client.used_topics(connector.name),
     )

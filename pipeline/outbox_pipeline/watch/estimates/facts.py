@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise, takewhile
 
 from outbox_connectors.definition import CaptureShard
+from outbox_pipeline.servers.catalog import Sender, Slot
 from outbox_pipeline.servers.unread_records import COUNTED, Unread
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts
@@ -20,8 +21,6 @@ from outbox_pipeline.watch.sources.sample import (
     KafkaSample,
     PostgresSample,
     Sample,
-    Sender,
-    Slot,
     WatchedNames,
 )
 from outbox_pipeline.watch.thresholds import Thresholds
@@ -172,7 +171,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     slot = sender = None
     if postgres is not None:
         slot = next((s for s in postgres.slots if s.name == sample.names.slot), None)
-        sender = next((s for s in postgres.senders if slot and s.pid == slot.active_pid), None)
+        sender = slot.sender if slot else None
     still_from = standing_since(points, lambda p: p.confirmed)
     flush_lag = _flush_lag(points, still_from, sender)
     counted_from = _counted_from(points, still_from, flush_lag)

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
 
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.wal_pattern import WalPattern, interpolated, period_of
 from outbox_pipeline.watch.past.history import (
@@ -36,7 +37,7 @@ from outbox_pipeline.watch.past.history import (
     Bucket,
 )
 from outbox_pipeline.watch.past.points import Point
-from outbox_pipeline.watch.sources.sample import PostgresSample, Sample, ServerSample, Slot
+from outbox_pipeline.watch.sources.sample import PostgresSample, Sample, ServerSample
 from outbox_pipeline.watch.verdict import End, SecondsLeft
 
 RECENT_SECONDS = 120.0

@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median
 
+from outbox_pipeline.servers.catalog import OpenTransaction, Slot
 from outbox_pipeline.watch.past.points import Point
-from outbox_pipeline.watch.sources.sample import Holder, PostgresSample, Slot
+from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft
 
@@ -31,7 +32,7 @@ STEPS = 1.25  # restart_lsn counts as stuck after this multiple of its usual int
 class Pin:
     """An open transaction that has made a slot keep WAL for at least `seconds`."""
 
-    holder: Holder
+    holder: OpenTransaction
     seconds: float
 
 
@@ -40,12 +41,12 @@ def nearest(ends: Sequence[SecondsLeft]) -> SecondsLeft | None:
     return min(ends, key=lambda end: (end.earliest is None, end.earliest or 0.0), default=None)
 
 
-def oldest_writer(postgres: PostgresSample) -> Holder | None:
+def oldest_writer(postgres: PostgresSample) -> OpenTransaction | None:
     """Find the open or prepared transaction with the oldest xid.
 
     It holds back restart_lsn (measured on PostgreSQL 13 to 18).
     """
-    writers = [holder for holder in postgres.holders if holder.xid is not None]
+    writers = [holder for holder in postgres.transactions if holder.xid is not None]
     return max(writers, key=lambda holder: holder.xid_age or 0, default=None)
 
 

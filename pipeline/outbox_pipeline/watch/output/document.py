@@ -10,10 +10,11 @@ from dataclasses import asdict
 from typing import Any
 
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unconfirmed_bytes
 from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed
-from outbox_pipeline.watch.sources.sample import PostgresSample, Slot, WebhooksSample
+from outbox_pipeline.watch.sources.sample import PostgresSample, WebhooksSample
 from outbox_pipeline.watch.verdict import SecondsLeft, Verdict
 
 
@@ -122,8 +123,8 @@ def _slot(facts: Facts) -> dict[str, Any] | None:
         "active_pid": slot.active_pid,
         "wal_status": slot.wal_status,
         "invalidation_reason": slot.invalidation_reason,
-        "restart_lsn": _position(slot.restart_lsn),
-        "confirmed_flush_lsn": _position(slot.confirmed_lsn),
+        "restart_lsn": lsn.shown(slot.restart_lsn),
+        "confirmed_flush_lsn": lsn.shown(slot.confirmed_lsn),
         "retained_bytes": facts.retained,
         "unconfirmed_bytes": facts.unconfirmed,
         "safe_wal_size_bytes": None if facts.retained is None else slot.safe_wal_bytes,
@@ -135,10 +136,6 @@ def _slot(facts: Facts) -> dict[str, Any] | None:
     }
 
 
-def _position(position: int | None) -> str | None:
-    return None if position is None else lsn.text(position)
-
-
 def _connector(facts: Facts) -> dict[str, Any] | None:
     connect = facts.connect
     if connect is None:
@@ -148,7 +145,7 @@ def _connector(facts: Facts) -> dict[str, Any] | None:
         "state": connect.state,
         "worker": connect.worker,
         "tasks": [asdict(task) for task in connect.tasks],
-        "offset_lsn": _position(connect.offset_lsn),
+        "offset_lsn": lsn.shown(connect.offset_lsn),
         "offset_type": connect.offset_type,
         "made_by_apply": None if facts.sample.foreign is None else not facts.sample.foreign,
         "why_foreign": facts.sample.foreign or "",
@@ -255,7 +252,6 @@ def slot_row(
     until the slot is invalidated or the disk is full. The forecast is copied to the `seconds_left`
     field.
     """
-    holder = next((s for s in postgres.senders if s.pid == slot.active_pid), None)
     return {
         "name": slot.name,
         "ours": ours,
@@ -264,7 +260,7 @@ def slot_row(
         "database": slot.database,
         "temporary": slot.temporary,
         "active_pid": slot.active_pid,
-        "held_by": (holder.application or holder.user) if holder else None,
+        "held_by": (slot.sender.application or slot.sender.user) if slot.sender else None,
         "wal_status": slot.wal_status,
         "invalidation_reason": slot.invalidation_reason,
         "retained_bytes": retained_bytes(postgres, slot),

@@ -11,6 +11,7 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts
 from outbox_pipeline.watch.estimates.pins import nearest
@@ -21,7 +22,7 @@ from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, rec
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
-from outbox_pipeline.watch.sources.sample import ConnectSample, Slot, WebhooksSample
+from outbox_pipeline.watch.sources.sample import ConnectSample, WebhooksSample
 from outbox_pipeline.watch.verdict import Unseen, rank
 
 TOPICS_SHOWN = 12

@@ -110,8 +110,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
     slot = next((slot for slot in postgres.slots if slot.name == slot_name), None)
     if slot is None:
         return point
-    sender = next((s for s in postgres.senders if s.pid == slot.active_pid), None)
-    reply_at = sender.reply_at if sender else None
+    reply_at = slot.sender.reply_at if slot.sender else None
     return replace(
         point,
         confirmed=slot.confirmed_lsn,

@@ -11,9 +11,10 @@ from importlib import import_module
 from typing import TypeAlias
 
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size, span
-from outbox_pipeline.watch.sources.sample import PostgresSample, Slot
+from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft, rank
 
@@ -207,14 +208,12 @@ def kept_by(slot: Slot, postgres: PostgresSample) -> int:
     return max(0, postgres.server.wal_position - (slot.restart_lsn or postgres.server.wal_position))
 
 
-def slot_title(slot: Slot, postgres: PostgresSample) -> str:
+def slot_title(slot: Slot) -> str:
     """Describe a slot and the process using it, so that an operator can identify its owner."""
-    sender = next((found for found in postgres.senders if found.pid == slot.active_pid), None)
+    sender = slot.sender
     whose = f"of database {slot.database}" if slot.database else "of a standby or a backup"
-    if slot.active_pid is None:
+    if sender is None:
         used = "not in use"
-    elif sender is None:
-        used = f"used by process {slot.active_pid}"
     else:
         used = f"used by process {sender.pid}, {sender.application or sender.user or 'unknown'}"
         used += f", from {sender.client or 'this host'}"

@@ -6,8 +6,7 @@ from itertools import pairwise
 
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep, Severity
-from outbox_pipeline.servers.positions import SET_UP, PositionCode, SlotHolder
-from outbox_pipeline.servers.slot_holder import HolderKind
+from outbox_pipeline.servers.positions import SET_UP, HolderKind, PositionCode
 from outbox_pipeline.watch.estimates.facts import Facts, standing_since
 from outbox_pipeline.watch.past.sessions import restarts_of
 from outbox_pipeline.watch.rules import (
@@ -26,13 +25,7 @@ from outbox_pipeline.watch.rules import (
 from outbox_pipeline.watch.rules.formatting import count, duration, size
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, change_setting, look_at_connector
 from outbox_pipeline.watch.rules.server import still_delivers
-from outbox_pipeline.watch.rules.slot_and_offset import (
-    holder,
-    position,
-    process_of,
-    snapshot_session,
-    task_runs,
-)
+from outbox_pipeline.watch.rules.slot_and_offset import holder, position, snapshot_session, task_runs
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
 RESUME = NextStep("unless somebody is still working on it, resume it", ("outboxctl connectors resume",))
@@ -64,7 +57,7 @@ def slot_taken(facts: Facts) -> Diagnosis | None:
     found = position(facts, PositionCode.SLOT_TAKEN)
     if slot is None or sender is None or found is None:
         return None
-    held = f"slot {slot.name} is held by {process_of(sender)}"
+    held = f"slot {slot.name} is held by {sender}"
     return Diagnosis(
         f"{held}; the connector cannot use it, and events which that process consumes never reach Kafka"
         if found.severity is Severity.CRITICAL
@@ -87,15 +80,12 @@ def unknown_holder(facts: Facts) -> str:
     Returns "" if there is nothing to note.
     """
     sender = facts.sender
-    found = (
-        None if sender is None else SlotHolder(process_of(sender), holder(facts), task_runs(facts.connect))
-    )
-    if found is None or facts.is_copy or not found.debezium or found.kind is not HolderKind.UNKNOWN:
+    if sender is None or facts.is_copy or not sender.debezium or holder(facts) is not HolderKind.UNKNOWN:
         return ""
-    if not found.task_runs:
+    if not task_runs(facts.connect):
         return ""  # a finding reports it
     return (
-        f"slot {facts.names.slot} is read by {found.process}: it is not known whether that process is "
+        f"slot {facts.names.slot} is read by {sender}: it is not known whether that process is "
         f"connector {facts.names.connector}; to find out, compare its user with the connector's database.user"
     )
 

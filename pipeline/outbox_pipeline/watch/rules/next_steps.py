@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from outbox_connectors.findings import NextStep
+from outbox_pipeline.servers.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.positions import APPLY, RECOVER, show_slot
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.rules.quoting import quoted
-from outbox_pipeline.watch.sources.sample import Holder, Slot
 
 RECREATE_TOPIC: Final = NextStep(
     "create the topic, then publish its events again from the table", (APPLY, RECOVER)
@@ -17,14 +17,14 @@ _PREPARED: Final = "SELECT * FROM pg_prepared_xacts WHERE gid = $1"
 _SESSION: Final = "SELECT * FROM pg_stat_activity WHERE pid = $1"
 
 
-def look_at(holder: Holder) -> NextStep:
+def look_at(holder: OpenTransaction) -> NextStep:
     """Return a command that shows who owns an open transaction, with advice on ending the transaction.
 
     The command is read-only, because the operator must decide whether a rollback is safe. A rollback
     loses the session's work. For a prepared transaction, it may also undo one part of a distributed
     transaction whose other parts have committed.
     """
-    if holder.kind == "prepared":
+    if holder.prepared:
         return NextStep(
             "see who prepared it, and when. Let its transaction manager commit it or roll it back: a "
             "rollback by hand can undo one part of a distributed transaction whose other parts are committed",

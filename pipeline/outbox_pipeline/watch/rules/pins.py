@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import (
     Diagnosis,
@@ -22,7 +23,6 @@ from outbox_pipeline.watch.rules import (
 from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.rules.next_steps import look_at, look_at_connector, look_at_slot
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
-from outbox_pipeline.watch.sources.sample import Slot
 from outbox_pipeline.watch.verdict import End, SecondsLeft, rank
 
 
@@ -101,7 +101,7 @@ def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
     if severity is Severity.OK:
         return None
     return Diagnosis(
-        f"{slot_title(other, postgres)} keeps {size(kept_by(other, postgres))} of WAL and does not move"
+        f"{slot_title(other)} keeps {size(kept_by(other, postgres))} of WAL and does not move"
         f"{worded(end)}; a full disk stops every database on this server, including this pipeline's",
         look_at_slot(other),
         evidence={"slot": other.name, "retained": kept_by(other, postgres), "pid": other.active_pid},
@@ -167,7 +167,7 @@ def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, Ne
         age = f", open for {duration(holder.seconds)}" if holder.seconds is not None else ""
         yield f"{holder.title}{age}", look_at(holder)
     if left.end is End.DISK and facts.other is not None:
-        yield slot_title(facts.other, postgres), look_at_slot(facts.other)
+        yield slot_title(facts.other), look_at_slot(facts.other)
     if not slot.active:
         yield "nobody uses the slot", look_at_connector("find out why the connector does not run")
     elif facts.unconfirmed:

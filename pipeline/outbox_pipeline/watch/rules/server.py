@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from outbox_connectors.findings import NextStep, Severity
+from outbox_pipeline.servers.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import (
@@ -20,7 +21,7 @@ from outbox_pipeline.watch.rules import (
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size
 from outbox_pipeline.watch.rules.next_steps import change_setting, look_at, look_at_connector
 from outbox_pipeline.watch.rules.quoting import identifier, quoted, table
-from outbox_pipeline.watch.sources.sample import Holder, PostgresSample, Slot
+from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.verdict import Unseen
 
 ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confirmed this much later
@@ -136,7 +137,7 @@ def _kept_most(facts: Facts) -> str:
     if facts.other is None or facts.postgres is None:
         return ""
     other, postgres = facts.other, facts.postgres
-    return f"; the most WAL is kept by {slot_title(other, postgres)}, {size(kept_by(other, postgres))}"
+    return f"; the most WAL is kept by {slot_title(other)}, {size(kept_by(other, postgres))}"
 
 
 @VerdictKind(
@@ -236,8 +237,8 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
     (from hot_standby_feedback). Sessions in other databases do not block this vacuum (measured). Neither does
     a logical slot's catalog_xmin.
     """
-    found: list[tuple[int, Holder | Slot]] = []
-    for holder in postgres.holders:
+    found: list[tuple[int, OpenTransaction | Slot]] = []
+    for holder in postgres.transactions:
         age = max(holder.xid_age or 0, holder.xmin_age or 0)
         old = holder.seconds is None or holder.seconds >= facts.thresholds.vacuum_holder
         if holder.database == facts.names.database and old:
@@ -275,7 +276,7 @@ def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
     age = slot.catalog_xmin_age
     if age < limits.catalog_xmin_warn:
         return None
-    holders = facts.postgres.holders if facts.postgres else ()
+    holders = facts.postgres.transactions if facts.postgres else ()
     holder = next((one for one in holders if (one.xid_age or 0) >= limits.catalog_xmin_warn), None)
     return Diagnosis(
         f"the catalog_xmin of slot {slot.name} is {number(age / 1e6)} million transactions old: the system "

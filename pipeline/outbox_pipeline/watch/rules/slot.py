@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from outbox_connectors.findings import NextStep, Severity
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.positions import APPLY, RECOVER, SET_UP, PositionCode
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.estimates import checkpoints
@@ -13,7 +14,7 @@ from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.rules.next_steps import change_setting
 from outbox_pipeline.watch.rules.quoting import add_table, identifier, quoted, table
 from outbox_pipeline.watch.rules.slot_and_offset import confirmed_before, position, seen_before
-from outbox_pipeline.watch.sources.sample import PostgresSample, ServerSettings, Slot, WatchedNames
+from outbox_pipeline.watch.sources.sample import PostgresSample, ServerSettings, WatchedNames
 
 _TABLES_WITH_COLUMN = "SELECT table_schema, table_name FROM information_schema.columns WHERE column_name = $1"
 _REASONS = {
@@ -269,7 +270,7 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     elif not publication.covers_table:
         problem = f"table {names.table} is not in publication {names.publication}"
         mend = add_table(names)
-    elif not publication.publishes_insert:
+    elif "insert" not in publication.operations:
         problem = f"publication {names.publication} does not publish inserts"
         mend = f"ALTER PUBLICATION {name} SET (publish = 'insert')"
     elif publication.row_filter:

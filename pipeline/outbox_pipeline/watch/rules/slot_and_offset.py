@@ -9,21 +9,23 @@ Nothing is reported for a standby's synchronized copy of a failover slot.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding
+from outbox_pipeline.servers.catalog import DEBEZIUM, OpenTransaction, Slot
 from outbox_pipeline.servers.positions import (
+    HolderKind,
     PositionCode,
     SlotAndOffset,
-    SlotHolder,
-    SlotState,
     StoredOffset,
     expected_plugin,
+    holder_kind,
     judge,
 )
-from outbox_pipeline.servers.slot_holder import DEBEZIUM, HolderKind, Process, holder_kind
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.divergence import diverged
-from outbox_pipeline.watch.sources.sample import ConnectSample, Holder, PostgresSample, Sender, Slot
+from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
@@ -53,6 +55,8 @@ def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
         expected_plugin(config),
         slot_existed=seen_before(facts),
         diverged=diverged(facts),
+        holder=holder(facts),
+        task_runs=task_runs(facts.connect),
     )
 
 
@@ -83,7 +87,7 @@ def holder(facts: Facts) -> HolderKind:
     if not sender.application and sender.backend_type not in (None, "walsender"):
         return HolderKind.UNKNOWN
     return holder_kind(
-        process_of(sender),
+        sender,
         connect.config if connect else None,
         expected_user=facts.names.connector_user,
         worker=connect.tasks[0].worker if connect and connect.tasks else "",
@@ -91,17 +95,12 @@ def holder(facts: Facts) -> HolderKind:
     )
 
 
-def process_of(sender: Sender) -> Process:
-    """Convert `sender`, the PostgreSQL process that is using a replication slot, to a Process."""
-    return Process(sender.pid, sender.user, sender.application, sender.client)
-
-
 def task_runs(connect: ConnectSample | None) -> bool:
     """Return whether any task of the connector is running."""
     return connect is not None and any(task.state == "RUNNING" for task in connect.tasks)
 
 
-def snapshot_session(facts: Facts) -> Holder | None:
+def snapshot_session(facts: Facts) -> OpenTransaction | None:
     """Return the transaction in which the connector takes a snapshot before it reads the slot, if any."""
     if facts.postgres is None or facts.slot is None or facts.slot.active or not task_runs(facts.connect):
         return None
@@ -112,28 +111,18 @@ def snapshot_session(facts: Facts) -> Holder | None:
     user = facts.names.connector_user
     ours = (
         one
-        for one in facts.postgres.holders
+        for one in facts.postgres.transactions
         if one.database == facts.names.database and user in ("", one.user)
     )
     return next((one for one in ours if (one.application or "").startswith(DEBEZIUM)), None)
 
 
-def _slot(facts: Facts, slot: Slot) -> SlotState:
-    sender, before = facts.sender, confirmed_before(facts)
+def _slot(facts: Facts, slot: Slot) -> Slot:
+    before = confirmed_before(facts)
     restart = slot.restart_lsn
     if restart is not None and before is not None:
         restart = min(restart, before)
-    return SlotState(
-        kind=slot.kind,
-        plugin=slot.plugin,
-        database=slot.database,
-        temporary=slot.temporary,
-        lost=slot.lost,
-        invalidation_reason=slot.invalidation_reason,
-        restart=restart,
-        confirmed=before,
-        holder=SlotHolder(process_of(sender), holder(facts), task_runs(facts.connect)) if sender else None,
-    )
+    return replace(slot, restart_lsn=restart, confirmed_lsn=before)
 
 
 def _offset(connect: ConnectSample | None) -> StoredOffset | None:

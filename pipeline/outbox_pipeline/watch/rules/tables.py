@@ -95,7 +95,7 @@ def _reader_stands(key: str, facts: Facts) -> Finding | None:
             "give its reader a heartbeat that writes to this database",
         ),
     }[key]
-    cause = f"{slot_title(facts.slot, facts.postgres)} {words}{waiting(facts)}{time_left(facts)}"
+    cause = f"{slot_title(facts.slot)} {words}{waiting(facts)}{time_left(facts)}"
     return replace(found, cause=cause, next_step=NextStep(advice, (show_slot(facts.slot.name),)))
 
 

@@ -4,31 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from datetime import datetime
+from functools import cache
 from typing import Any, LiteralString
 
 import psycopg
 from psycopg import errors
 from psycopg import sql as composed
 
-from outbox_connectors.definition import HEARTBEAT_SUFFIX, OutboxColumns, TableName
+from outbox_connectors.definition import OutboxColumns, TableName
 from outbox_pipeline import sql
 from outbox_pipeline.errors import AccessDenied, Refused, Unreachable
-from outbox_pipeline.servers import gap_table, outbox_shape, shard_filter, shard_layout, trust
+from outbox_pipeline.servers import catalog, gap_table, outbox_shape, shard_filter, shard_layout, trust
+from outbox_pipeline.servers.catalog import OpenTransaction, Publication
 from outbox_pipeline.servers.gaps import read_gap
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.relay_names import RelayNames
 from outbox_pipeline.watch.sources.relay import RelaySource, first
 from outbox_pipeline.watch.sources.sample import (
     GapTable,
-    Holder,
     OutboxSample,
     PostgresSample,
-    Publication,
-    Sender,
     ServerSample,
     ServerSettings,
-    Slot,
     WatchedNames,
 )
 
@@ -78,10 +75,7 @@ class PostgresSource:
         self._table, self._columns = table, columns
         self._shape = OutboxShape(table)
         self._parameters = {
-            "schema": table.schema,
-            "table": table.name,
-            "heartbeat": table.name + HEARTBEAT_SUFFIX,
-            "publication": names.publication,
+            **catalog.publication_values(names.publication, table, members=False),
             "ticker": names.ticker,
             "settings": list(SETTINGS),
             "slot": names.slot,
@@ -162,8 +156,8 @@ class PostgresSource:
         layout, row_filter = psycopg.Cursor(conn), psycopg.Cursor(conn)
         try:
             with conn.pipeline() as pipeline:
-                main.execute(sql.get("watch_sample", major), self._parameters, prepare=True)
-                publication.execute(sql.get("watch_publication", major), self._parameters, prepare=True)
+                main.execute(sample_statement(), self._parameters, prepare=True)
+                publication.execute(sql.get("read_publication", major), self._parameters, prepare=True)
                 layout.execute(sql.get("read_shard_layout"), self._base_names, prepare=True)
                 found.execute(sql.get("gap_find"), self._parameters, prepare=True)
                 self._relay.send_objects(conn)
@@ -252,14 +246,20 @@ def _completed(sample: PostgresSample, wal: Any, oldest: Any) -> PostgresSample:
     return sample
 
 
+@cache
+def sample_statement() -> bytes:
+    """Return the statement `watch_sample`, with those of the catalog in it."""
+    parts = {name: composed.SQL(sql.get(name)) for name in ("read_slots", "read_transactions")}
+    return composed.SQL(sql.get("watch_sample")).format(**parts).as_bytes(None)
+
+
 def read(document: Mapping[str, Any], publication: Mapping[str, Any] | None) -> PostgresSample:
     """Build a `PostgresSample` from the JSON results of the sampling queries."""
     outbox = document["outbox"]
     return PostgresSample(
         server=_server(document["server"], _settings(document["settings"])),
-        slots=tuple(_slot(raw, document["server"]["clock"]) for raw in document["slots"]),
-        senders=tuple(_sender(raw) for raw in document["senders"]),
-        holders=tuple(Holder(**raw) for raw in document["holders"]),
+        slots=tuple(catalog.slot_of(raw) for raw in document["slots"]),
+        transactions=tuple(OpenTransaction(**raw) for raw in document["transactions"]),
         outbox=_outbox(outbox) if outbox else None,
         publication=Publication(**publication) if publication else None,
         tickers=document["tickers"],
@@ -303,61 +303,6 @@ def _server(raw: Mapping[str, Any], settings: ServerSettings) -> ServerSample:
         archive_failing=raw["archive_failing"],
         settings=settings,
         monitor=raw["monitor"],
-    )
-
-
-def _slot(raw: Mapping[str, Any], clock: float) -> Slot:
-    """Build a `Slot` from a pg_replication_slots row, allowing for columns that older versions lack."""
-    row = raw["row"]
-    return Slot(
-        name=row["slot_name"],
-        kind=row["slot_type"],
-        plugin=row["plugin"],
-        database=row["database"],
-        temporary=row["temporary"],
-        active_pid=row["active_pid"] if row["active"] else None,
-        restart_lsn=_whole(raw["restart"]),
-        confirmed_lsn=_whole(raw["confirmed"]),
-        wal_status=row["wal_status"],
-        safe_wal_bytes=_whole(row["safe_wal_size"]),
-        xmin_age=raw["xmin_age"],
-        catalog_xmin_age=raw["catalog_xmin_age"],
-        catalog_xmin=_whole(row["catalog_xmin"]),
-        invalidation_reason=row.get("invalidation_reason"),
-        conflicting=row.get("conflicting"),
-        inactive_seconds=_seconds_since(row.get("inactive_since"), clock),
-        failover=bool(row.get("failover")),
-        synced=bool(row.get("synced")),
-        spill_bytes=raw["spill_bytes"] or 0,
-        total_txns=raw["total_txns"] or 0,
-    )
-
-
-def _whole(value: Any) -> int | None:
-    return int(value) if value is not None else None
-
-
-def _seconds_since(moment: Any, clock: float) -> float | None:
-    return None if moment is None else max(0.0, clock - datetime_epoch(moment))
-
-
-def datetime_epoch(text: str) -> float:
-    """Convert a timestamp in the format of to_jsonb to epoch seconds."""
-    return datetime.fromisoformat(text).timestamp()
-
-
-def _sender(raw: Mapping[str, Any]) -> Sender:
-    return Sender(
-        pid=raw["pid"],
-        backend_type=raw["backend_type"],
-        user=raw["user"],
-        application=raw["application"],
-        client=raw["client"],
-        state=raw["state"],
-        sent_lsn=_whole(raw["sent"]),
-        flush_lag=raw["flush_lag"],
-        reply_at=raw["reply_at"],
-        wait_event=raw["wait_event"],
     )
 
 

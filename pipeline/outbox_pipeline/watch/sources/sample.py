@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
 from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot
 from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
 from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.servers.shard_layout import ShardLayout
@@ -97,96 +98,6 @@ class ServerSample:
 
 
 @dataclass(frozen=True, slots=True)
-class Slot:
-    """A row of pg_replication_slots, with its statistics."""
-
-    name: str
-    kind: str  # logical or physical
-    plugin: str | None
-    database: str | None
-    temporary: bool
-    active_pid: int | None
-    restart_lsn: int | None
-    confirmed_lsn: int | None
-    wal_status: str | None  # None: the slot never reserved WAL
-    safe_wal_bytes: int | None
-    xmin_age: int | None
-    catalog_xmin_age: int | None
-    catalog_xmin: int | None = None
-    invalidation_reason: str | None = None  # PostgreSQL 17
-    conflicting: bool | None = None  # PostgreSQL 16
-    inactive_seconds: float | None = None  # PostgreSQL 17; restarts with the server
-    failover: bool = False  # PostgreSQL 17
-    synced: bool = False  # PostgreSQL 17
-    spill_bytes: int = 0
-    total_txns: int = 0
-
-    @property
-    def active(self) -> bool:
-        """Whether a process holds the slot."""
-        return self.active_pid is not None
-
-    @property
-    def lost(self) -> bool:
-        """Whether the slot has been invalidated and can never be used again.
-
-        The column `conflicting` is not a reliable sign of this. It is true for every lost slot on PostgreSQL
-        16, but false for some on 17 (measured).
-        """
-        return self.wal_status == "lost" or self.invalidation_reason is not None
-
-
-@dataclass(frozen=True, slots=True)
-class Sender:
-    """A PostgreSQL process that is using a replication slot.
-
-    This is usually a WAL sender. It can also be an ordinary session that reads the slot through SQL.
-    """
-
-    pid: int
-    backend_type: str | None
-    user: str | None
-    application: str | None
-    client: str | None
-    state: str | None
-    sent_lsn: int | None
-    flush_lag: float | None  # seconds, the server's clock; None: idle, or the client never answers
-    reply_at: float | None  # epoch, the client's clock
-    wait_event: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Holder:
-    """An open transaction that keeps PostgreSQL from removing old WAL or dead rows.
-
-    If it has written data (it has an `xid`), it holds back both WAL and dead rows. If it only holds a
-    snapshot, it holds back only dead rows.
-    """
-
-    kind: str  # backend or prepared
-    pid: int | None
-    gid: str | None
-    database: str | None
-    user: str | None
-    application: str | None
-    state: str | None
-    xid: int | None
-    xid_age: int | None
-    xmin_age: int | None
-    seconds: float | None  # since the transaction began or was prepared; None: no right to see it
-
-    @property
-    def title(self) -> str:
-        """Describe the transaction so that an operator can find it."""
-        name = f"prepared transaction {self.gid!r}" if self.kind == "prepared" else f"backend {self.pid}"
-        details = [f"database {self.database}"] if self.database else []
-        details += [f"user {self.user}"] if self.user else []
-        details += [f"application {self.application!r}"] if self.application else []
-        details += [self.state] if self.state else []
-        return f"{name} ({', '.join(details)})"
-
-
-@dataclass(frozen=True, slots=True)
 class OutboxSample:
     """The statistics of the outbox table; for a partitioned table, the sum over its partitions."""
 
@@ -204,17 +115,6 @@ class OutboxSample:
 
 
 @dataclass(frozen=True, slots=True)
-class Publication:
-    """The publication, and whether it covers the outbox table."""
-
-    publishes_insert: bool
-    covers_table: bool
-    row_filter: bool  # PostgreSQL 15: the filter is not the definition's, so rows may be left out
-    column_list: bool = False  # PostgreSQL 15: some columns are left out
-    covers_heartbeat: bool = True  # whether it has the heartbeat table too
-
-
-@dataclass(frozen=True, slots=True)
 class GapTable:
     """The table of gaps (see `servers.gaps`), and those of the slot that are open."""
 
@@ -228,8 +128,7 @@ class PostgresSample:
 
     server: ServerSample
     slots: tuple[Slot, ...]
-    senders: tuple[Sender, ...]
-    holders: tuple[Holder, ...]  # oldest first
+    transactions: tuple[OpenTransaction, ...]  # oldest first
     outbox: OutboxSample | None  # None: no such table
     publication: Publication | None  # None: no such publication
     tickers: int  # sessions of the ticker

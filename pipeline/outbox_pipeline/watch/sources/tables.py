@@ -12,9 +12,15 @@ import psycopg
 
 from outbox_pipeline import sql
 from outbox_pipeline.errors import Unreachable
-from outbox_pipeline.servers import captured_tables
+from outbox_pipeline.servers import captured_tables, catalog
 from outbox_pipeline.servers.positions import publication_of
-from outbox_pipeline.watch.sources.postgres import LOCK_TIMEOUT, SETTINGS, STATEMENT_TIMEOUT, read
+from outbox_pipeline.watch.sources.postgres import (
+    LOCK_TIMEOUT,
+    SETTINGS,
+    STATEMENT_TIMEOUT,
+    read,
+    sample_statement,
+)
 from outbox_pipeline.watch.sources.relay import first
 from outbox_pipeline.watch.sources.sample import PostgresSample
 
@@ -57,12 +63,10 @@ class TablesSource:
             self._tables = [table.oid for table in captured_tables.read(conn, self._config).captured]
             self._listed_at = time.monotonic()
         major = conn.info.server_version // 10000
-        no_outbox = dict.fromkeys(("schema", "table", "heartbeat", "ticker"), "")
-        values = {**no_outbox, "settings": list(SETTINGS), "publication": publication_of(self._config)}
-        document = first(conn.execute(sql.get("watch_sample", major), values, prepare=True))
-        sample = read(
-            document, first(conn.execute(sql.get("watch_publication", major), values, prepare=True))
-        )
+        no_outbox = catalog.publication_values(publication_of(self._config), None, members=False)
+        values = {**no_outbox, "settings": list(SETTINGS), "ticker": ""}
+        document = first(conn.execute(sample_statement(), values, prepare=True))
+        sample = read(document, first(conn.execute(sql.get("read_publication", major), values, prepare=True)))
         if document["server"]["may_list_wal"]:
             wal = int(first(conn.execute(sql.get("watch_wal_size"), prepare=True)))
             sample = replace(sample, server=replace(sample.server, wal_dir_bytes=wal))

@@ -1,0 +1,200 @@
+"""Slots, open transactions and publications as PostgreSQL describes them: one model and one statement each.
+
+The watch embeds the same statements in its sample. WAL positions are integers, see `lsn`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from psycopg.rows import class_row, dict_row
+
+from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
+from outbox_pipeline import sql
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import server_major
+
+DEBEZIUM = "Debezium"  # application_name of its sessions: "Debezium Streaming" and the like
+
+
+@dataclass(frozen=True, slots=True)
+class Sender:
+    """The process that holds a slot: a WAL sender, or a session that reads the slot through SQL.
+
+    A field is None or empty if the current role is not allowed to see it.
+    """
+
+    pid: int
+    backend_type: str | None
+    user: str | None
+    application: str | None
+    client: str | None
+    state: str | None
+    sent_lsn: int | None
+    flush_lag: float | None  # seconds, the server's clock; None: idle, or the client never answers
+    reply_at: float | None  # epoch, the client's clock
+    wait_event: str | None = None
+
+    def __str__(self) -> str:
+        parts = [f"process {self.pid}" + (f" of user {self.user}" if self.user else "")]
+        parts += [f"application {self.application!r}"] if self.application else []
+        parts += [f"from {self.client}"] if self.client else []
+        return ", ".join(parts)
+
+    @property
+    def debezium(self) -> bool:
+        """Whether the process has Debezium's application name."""
+        return (self.application or "").startswith(DEBEZIUM)
+
+
+@dataclass(frozen=True, slots=True)
+class Slot:
+    """A row of pg_replication_slots, with its statistics."""
+
+    name: str
+    kind: str  # logical or physical
+    plugin: str | None
+    database: str | None
+    temporary: bool
+    sender: Sender | None  # None: no process holds it
+    restart_lsn: int | None
+    confirmed_lsn: int | None
+    wal_status: str | None  # None: the slot never reserved WAL
+    safe_wal_bytes: int | None
+    xmin_age: int | None
+    catalog_xmin_age: int | None
+    catalog_xmin: int | None = None
+    invalidation_reason: str | None = None  # PostgreSQL 17
+    conflicting: bool | None = None  # PostgreSQL 16
+    inactive_seconds: float | None = None  # PostgreSQL 17; restarts with the server
+    failover: bool = False  # PostgreSQL 17
+    synced: bool = False  # PostgreSQL 17
+    spill_bytes: int = 0
+    total_txns: int = 0
+
+    @property
+    def active(self) -> bool:
+        """Whether a process holds the slot."""
+        return self.sender is not None
+
+    @property
+    def active_pid(self) -> int | None:
+        """The process that holds the slot."""
+        return self.sender.pid if self.sender else None
+
+    @property
+    def lost(self) -> bool:
+        """Whether the slot has been invalidated and can never be used again.
+
+        The column `conflicting` is not a reliable sign of this. It is true for every lost slot on PostgreSQL
+        16, but false for some on 17 (measured).
+        """
+        return self.wal_status == "lost" or self.invalidation_reason is not None
+
+
+@dataclass(frozen=True, slots=True)
+class OpenTransaction:
+    """A transaction that is open, or prepared for two-phase commit.
+
+    If it has written data (it has an `xid`), it holds back WAL and dead rows, and blocks the creation of
+    slots. If it only holds a snapshot, it holds back only dead rows.
+    """
+
+    pid: int | None  # None: a prepared transaction belongs to no process
+    gid: str | None  # the name of a prepared transaction
+    user: str | None
+    application: str | None
+    seconds: float | None  # since it began or was prepared; None: no right to see it
+    database: str | None = None
+    backend_type: str | None = None
+    state: str | None = None
+    xid: int | None = None
+    xid_age: int | None = None
+    xmin_age: int | None = None
+
+    def __str__(self) -> str:
+        who = f"prepared transaction {self.gid!r}" if self.prepared else f"pid {self.pid}"
+        application = f", application {self.application}" if self.application else ""
+        return f"{who} (user {self.user or 'unknown'}{application}, open for {self.seconds or 0:.0f} s)"
+
+    @property
+    def prepared(self) -> bool:
+        """Whether it waits for its transaction manager."""
+        return self.gid is not None
+
+    @property
+    def title(self) -> str:
+        """Describe the transaction, without its age, so that an operator can find it."""
+        name = f"prepared transaction {self.gid!r}" if self.prepared else f"backend {self.pid}"
+        details = [f"database {self.database}"] if self.database else []
+        details += [f"user {self.user}"] if self.user else []
+        details += [f"application {self.application!r}"] if self.application else []
+        details += [self.state] if self.state else []
+        return f"{name} ({', '.join(details)})"
+
+
+@dataclass(frozen=True, slots=True)
+class Publication:
+    """A publication. The last four fields are about the outbox of `publication_values`, if one was named."""
+
+    owner: str
+    ours: bool
+    all_tables: bool
+    operations: Sequence[str]  # spelled as in the `publish` parameter
+    via_root: bool
+    schemas: Sequence[str]  # PostgreSQL 15
+    tables: Sequence[Mapping[str, Any]]  # the members by name; empty unless asked for
+    covers_table: bool  # by its name, by its schema, or through all of its partitions
+    covers_heartbeat: bool
+    row_filter: bool  # PostgreSQL 15: rows may be left out
+    column_list: bool  # PostgreSQL 15: some columns are left out
+
+
+def slot_of(row: Mapping[str, Any]) -> Slot:
+    """Convert a row of the statement `read_slots`."""
+    return Slot(**{**row, "sender": row["sender"] and Sender(**row["sender"])})
+
+
+def read_slots(conn: Connection) -> dict[str, Slot]:
+    """Read all slots of the server, by name."""
+    with conn.cursor(row_factory=dict_row) as cursor:
+        return {row["name"]: slot_of(row) for row in cursor.execute(sql.get("read_slots"))}
+
+
+def read_slot(conn: Connection, name: str) -> Slot | None:
+    """Read a slot; None if it does not exist."""
+    return read_slots(conn).get(name)
+
+
+def read_transactions(conn: Connection) -> list[OpenTransaction]:
+    """Read the server's transactions that have written or hold a snapshot, oldest first.
+
+    Those whose age the current role may not see are left out.
+    """
+    with conn.cursor(row_factory=class_row(OpenTransaction)) as cursor:
+        found = [one for one in cursor.execute(sql.get("read_transactions")) if one.seconds is not None]
+    return sorted(found, key=lambda one: -(one.seconds or 0))
+
+
+def read_writers(conn: Connection) -> list[OpenTransaction]:
+    """Return those of `read_transactions` that have written."""
+    return [one for one in read_transactions(conn) if one.xid is not None]
+
+
+def publication_values(name: str | None, outbox: TableName | None, *, members: bool) -> dict[str, object]:
+    """Return the parameters of the statement `read_publication`.
+
+    Listing the `members` takes an ACCESS SHARE lock on each that has a row filter.
+    """
+    schema, table = (outbox.schema, outbox.name) if outbox else ("", "")
+    names = {"schema": schema, "table": table, "heartbeat": table and table + HEARTBEAT_SUFFIX}
+    return {"publication": name, "members": members, **names}
+
+
+def read_publication(conn: Connection, name: str | None) -> Publication | None:
+    """Read a publication with its members; None if it does not exist."""
+    statement = sql.get("read_publication", server_major(conn))
+    row = conn.execute(statement, publication_values(name, None, members=True)).fetchone()
+    return Publication(**row[0]) if row else None
