@@ -392,11 +392,6 @@ class Definition:
             raise self.needs_kafka("this command", "")
         return self.destination
 
-    @property
-    def rabbitmq(self) -> RabbitMQ | None:
-        """The RabbitMQ settings."""
-        return self.destination if isinstance(self.destination, RabbitMQ) else None
-
     def needs_kafka(self, what: str, remedy: str) -> UsageError:
         """Build the error for a command or an option that the destination does not support."""
         problem = f"{what} is for pipelines to Kafka, but relay.destination is {self.destination.name}"

@@ -1,32 +1,49 @@
 """The protocol of a destination: the broker, or whatever else the relay publishes to.
 
 The implementation for `relay.destination: NAME` is `DESTINATION` in the module
-`outbox_pipeline.destinations.NAME`. It is found by that name, so it may use the relay and the watch.
+`outbox_pipeline.destinations.NAME`. It is found by that name, so it may use the relay and the watch. It
+declares its verdicts as the modules of `watch.rules` do.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
 from enum import StrEnum
 from importlib import import_module
 from threading import Event
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.record import Row
+from outbox_connectors.findings import Finding, NextStep
+from outbox_connectors.record import OutboxEvent, Row
 from outbox_pipeline.errors import OutboxError, Unreachable
 
 if TYPE_CHECKING:
-    from outbox_pipeline.provision.pipeline import ProvisioningStep
     from outbox_pipeline.servers import Connection, Say
+    from outbox_pipeline.servers.plan import ProvisioningStep, RemovalStep
     from outbox_pipeline.servers.row_format import RowFormat
 
 # If the broker returns a message because no queue takes it, the dead letter's cause starts with this word.
 UNROUTABLE: Final = "unroutable"
 _SLOWEST_WITH_PROGRESS: Final = 5  # attempts; the pause is then 1.6 s
 _DELIVERED_PER_REJECTED: Final = 4
+
+_NO_CONNECTOR: Final = (
+    "there is no connector or slot: outboxctl relay publishes, outboxctl status shows its state"
+)
+# The commands and options that need Kafka or Kafka Connect, each with what to do instead.
+NEED_KAFKA: Final[Mapping[str, str]] = {
+    **dict.fromkeys(("render", "connectors", "recover", "reshard", "failover-check"), _NO_CONNECTOR),
+    **dict.fromkeys(("--postgres-exporter", "--tick-only"), "leave it out"),
+    "--topic": "name the consumer's event types with --type",
+    "switch": "if a connector still reads this outbox, run switch with the connector's definition file",
+    "write-off": "to give up rows that are refused, see outboxctl dead-letters outbox discard --help",
+    "tail": "look at the destination with its own tools",
+    "replay": "to publish dead letters again, see outboxctl dead-letters outbox requeue --help",
+}
 
 
 class Abandoned(OutboxError):
@@ -117,6 +134,59 @@ class Producer(ABC):
         return
 
 
+@dataclass(frozen=True, slots=True)
+class DestinationNames:
+    """How the watch speaks of a destination. The defaults are Kafka's."""
+
+    name: str = "kafka"
+    servers: tuple[str, ...] = ("connect", "kafka")  # those that are sampled besides PostgreSQL
+    holder: str = "topic"  # what a published event is in
+    parts: tuple[tuple[str, str], ...] = ()  # kind and name of what is shown when there is no sample
+    why_behind: tuple[str, NextStep] | None = None  # if the watch cannot tell from its samples
+
+    @property
+    def only_relay(self) -> bool:
+        """Whether no connector can publish to it."""
+        return "connect" not in self.servers
+
+
+class Part(NamedTuple):
+    """A line of `outboxctl status`."""
+
+    kind: str
+    name: str
+    state: str
+    numbers: str = ""
+
+
+class Gauge(NamedTuple):
+    """A metric with one value for each value of `label`."""
+
+    name: str
+    meaning: str
+    label: str
+    values: Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class DestinationSample:
+    """What `status`, `watch` and `doctor` have read of a destination."""
+
+    parts: tuple[Part, ...] = ()  # the destination itself, then what is behind it
+    faults: tuple[Finding, ...] = ()  # with the keys of its verdicts as codes
+    notes: tuple[str, ...] = ()  # what could not be read
+    gauges: tuple[Gauge, ...] = ()
+    document: Mapping[str, object] = field(default_factory=dict)  # under its name in `status --json`
+
+
+class DestinationSource(Protocol):
+    """Samples a destination, and may keep connections between samples. `look` raises Unreachable."""
+
+    def look(self) -> DestinationSample: ...
+
+    def close(self) -> None: ...
+
+
 class Destination(ABC):
     """What the relay and the commands need of a destination. Creating it contacts no server.
 
@@ -124,12 +194,18 @@ class Destination(ABC):
     `transactions` is the relay's option; a destination that has none ignores it.
     """
 
+    unsupported: ClassVar[Mapping[str, str]] = NEED_KAFKA  # some or all of them
+
     def __init__(self, definition: Definition) -> None:
         self.definition = definition
 
     @abstractmethod
     def steps(self, stripes: int) -> Iterable[ProvisioningStep]:
         """Return the steps that create its objects, after the relay's objects in PostgreSQL."""
+
+    @abstractmethod
+    def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterable[tuple[str, str, RemovalStep]]:
+        """Return kind, name and step of each object for `destroy`. Only with `data` may events be removed."""
 
     def check_definition(self) -> None:
         """Raise Refused if the relay cannot produce what the definition asks for. Contacts no server."""
@@ -151,12 +227,32 @@ class Destination(ABC):
     def producers(self, say: Say, *, transactions: bool) -> AbstractContextManager[NewProducer]:
         """Open what the stripes of a worker share, and give the function that creates a stripe's producer."""
 
+    @abstractmethod
+    def route(self, event: OutboxEvent) -> dict[str, str]:
+        """Say where an event would be published, for `outboxctl send`."""
+
+    @abstractmethod
+    def names(self) -> DestinationNames:
+        """Return how the watch speaks of it."""
+
+    def risks(self) -> Iterable[Finding]:
+        """Judge its section of the definition for `outboxctl doctor`. Pure."""
+        return ()
+
+    def source(self) -> DestinationSource | None:
+        """Return what samples it, if the watch has no source of its own for it."""
+        return None
+
 
 NewProducer = Callable[[int, "RowFormat"], Producer]
 
 
+def implementation(name: str) -> type[Destination]:
+    """Import the implementation of a destination."""
+    kind: type[Destination] = import_module(f"outbox_pipeline.destinations.{name}").DESTINATION
+    return kind
+
+
 def destination_of(definition: Definition) -> Destination:
     """Return the destination of a definition."""
-    module = import_module(f"outbox_pipeline.destinations.{definition.destination.name}")
-    kind: type[Destination] = module.DESTINATION
-    return kind(definition)
+    return implementation(definition.destination.name)(definition)

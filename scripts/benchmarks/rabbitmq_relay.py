@@ -17,14 +17,14 @@ from benchmarks.figures import Figure, Goal
 from benchmarks.rounds import Log
 from benchmarks.servers import running
 from local_stack.rabbitmq import PROGRAM
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, RabbitMQ
 from outbox_connectors.definition_file import starting_file
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import Failed
 from outbox_pipeline import relay
+from outbox_pipeline.destinations.rabbitmq.client import parameters
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import postgres
-from outbox_pipeline.servers.rabbitmq.connecting import parameters
 
 RATE, RATIO = "relay to a quorum queue", "the same, next to the textbook"
 OURS, TEXTBOOK = "pipelined confirms", "publish, confirm, update"
@@ -55,9 +55,9 @@ def measure(name: str, rounds: int, events: int, log: Log) -> list[Figure]:
 
 def _round(definition: Definition, conn: psycopg.Connection[Any], events: int) -> tuple[float, float]:
     """Return the events per second of the relay and of the textbook loop, with a new queue."""
-    assert definition.rabbitmq is not None
+    assert isinstance(definition.destination, RabbitMQ)
     events -= events % EVENTS_PER_TRANSACTION
-    settings = parameters(definition.rabbitmq, "bench")
+    settings = parameters(definition.destination, "bench")
     settings.heartbeat = 0
     with pika.BlockingConnection(settings) as connection:
         channel = connection.channel()

@@ -12,12 +12,12 @@ from outbox_consumers.durable.job_application import MonitoredWorker
 from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
+from outbox_pipeline.destinations.rabbitmq.client import BoundQueue, sample_of
 from outbox_pipeline.relay.health import MonitoredRelay
 from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
 from outbox_pipeline.watch.assessment.long_running import WatchCounts
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output.metrics import exposition
-from outbox_pipeline.watch.sources.rabbitmq_sample import BoundQueue, RabbitMQSample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import HEALTHY, MIB, WAL, history_of, later, relayed, with_slot
 
@@ -41,8 +41,8 @@ def _of_the_watch() -> Iterator[Metric]:
     """
     first = replace(HEALTHY, disk_free_bytes=10**12, canary_seconds=0.025)
     second = with_slot(later(first, 10, wal=MIB), confirmed_lsn=WAL + 1)
-    queues = RabbitMQSample(queues=(BoundQueue("queue", 0, 0),))
-    for samples in ([replace(relayed(first), rabbitmq=queues)], [first, second]):
+    queues = sample_of("exchange", "writable", [], [BoundQueue("queue", 0, 0)])
+    for samples in ([replace(relayed(first), destination=queues)], [first, second]):
         facts = facts_of(history_of(samples), samples[-1], Thresholds())
         text = exposition(Assessment(facts, verdict_of(facts)), WatchCounts())
         yield from text_string_to_metric_families(text.decode())

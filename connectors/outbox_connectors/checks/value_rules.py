@@ -427,7 +427,7 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
 
     `prefix` is prepended to the setting names in the warning.
     """
-    if mode.lower() != "verify-full" and ("." in host or ":" in host) and not _is_local(host):
+    if mode.lower() != "verify-full" and ("." in host or ":" in host) and not is_local(host):
         cause = (
             f"with {prefix}sslmode={mode}, the password is sent to {host} without verifying that server's "
             "identity"
@@ -443,7 +443,7 @@ def plain_http_findings(connect: Connect) -> Iterator[Finding]:
     if (
         (connect.auth.bearer or connect.auth.user)
         and url.scheme == "http"
-        and not _is_local(url.hostname or "")
+        and not is_local(url.hostname or "")
     ):
         secret = "token" if connect.auth.bearer else "password"
         cause = f"the {secret} of connect.auth is sent to {url.hostname} without encryption"
@@ -453,7 +453,8 @@ def plain_http_findings(connect: Connect) -> Iterator[Finding]:
         )
 
 
-def _is_local(host: str) -> bool:
+def is_local(host: str) -> bool:
+    """Return whether a host is this machine."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:

@@ -84,18 +84,6 @@ COMMANDS = {name: command for group in _GROUPS.values() for name, command in gro
 _OF_A_CLUSTER = ("status", "watch")  # with --url alone, these show all of its connectors
 _OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have their own --file option
 
-# The commands that need Kafka or Kafka Connect, each with the hint shown for a RabbitMQ pipeline.
-_NO_CONNECTOR = "there is no connector or slot: outboxctl relay publishes, outboxctl status shows its state"
-KAFKA_ONLY = {
-    **dict.fromkeys(("render", "connectors", "recover", "reshard", "failover-check"), _NO_CONNECTOR),
-    "switch": "if a connector still reads this outbox, run switch with the connector's definition file",
-    "doctor": "run outboxctl plan and outboxctl status",
-    "destroy": "stop the relay, then manually remove the objects that outboxctl plan lists",
-    "write-off": "to give up rows that RabbitMQ refuses, see outboxctl dead-letters outbox discard --help",
-    "tail": "look at a queue in RabbitMQ's management UI",
-    "replay": "to publish dead letters again, see outboxctl dead-letters outbox requeue --help",
-}
-
 
 @dataclass(slots=True)
 class Invocation:
@@ -143,7 +131,7 @@ class Invocation:
         """Return the pipeline definition, loading and caching it on first use.
 
         With --connector, --url or --slot, the definition is derived from the servers instead of a file.
-        Raises UsageError if the command requires Kafka and the pipeline publishes to RabbitMQ.
+        Raises UsageError if the destination does not support the command.
         """
         if self._definition is None and self.observes:
             self._definition = self.observer().one(self.connector, self.slot)
@@ -151,8 +139,7 @@ class Invocation:
             from outbox_connectors.definition_file import loading
 
             self._definition = loading.load(self.file, os.environ)
-        if self._definition.rabbitmq is not None and self.command in KAFKA_ONLY:
-            raise self.needs_kafka(self.command, KAFKA_ONLY[self.command])
+        _refuse_unsupported(self._definition, str(self.command))
         return self._definition
 
     def pipeline(self) -> AbstractContextManager[Pipeline]:
@@ -192,10 +179,17 @@ class Invocation:
 
         return Observer(self.url, str(self.command), os.environ, output.progress)
 
-    def needs_kafka(self, what: str, remedy: str = "leave it out") -> UsageError:
-        """Build the error for a command or an option that does not apply to RabbitMQ."""
-        problem = f"{what} is for pipelines to Kafka, but relay.destination is rabbitmq"
-        return UsageError(problem, where=str(self.file), remedy=remedy)
+    def require(self, option: str, given: object = True) -> None:
+        """Raise UsageError if an option was given that the destination does not support."""
+        if given:
+            _refuse_unsupported(self.definition(), option)
+
+
+def _refuse_unsupported(definition: Definition, what: str) -> None:
+    from outbox_pipeline.destination import NEED_KAFKA, destination_of
+
+    if what in NEED_KAFKA and (remedy := destination_of(definition).unsupported.get(what)):
+        raise definition.needs_kafka(what, remedy)
 
 
 _DEBUG = "--debug shows the traceback"

@@ -23,8 +23,7 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> Result:
 
     Example: outboxctl alerts > outbox-alerts.yml && promtool check rules outbox-alerts.yml
     """
-    if postgres_exporter and invocation.definition().rabbitmq is not None:
-        raise invocation.needs_kafka("--postgres-exporter")
+    invocation.require("--postgres-exporter", postgres_exporter)
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
     text = alerting.rules(invocation.definition(), file)
     return Result({"file": file, "rules": text}, text.rstrip("\n").split("\n"))

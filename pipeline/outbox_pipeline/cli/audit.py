@@ -83,13 +83,12 @@ def audit_(
         raise UsageError("the options that describe a consumer need --inbox", remedy="add --inbox DSN")
     consumer = None if reference is None else audited_consumer(reference, **of_inbox)
     definition = invocation.definition()
-    if definition.rabbitmq is not None and of_inbox["topics"]:
-        raise invocation.needs_kafka("--topic", "name the consumer's event types with --type")
+    invocation.require("--topic", of_inbox["topics"])
     begin = None if since is None else moment(since)
     with ExitStack() as opened:
         pipeline = opened.enter_context(invocation.pipeline())
         inbox = None if consumer is None else _open_inbox(consumer, opened)
-        if definition.rabbitmq is None:
+        if definition.has_kafka:
             report = audit.audit(pipeline, since=begin, inbox=inbox, settle_seconds=settle)
         else:
             report = audit_confirms(

@@ -13,7 +13,7 @@ from outbox_connectors.errors import Unreachable
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.provision import systems
+from outbox_pipeline.cli.provision import set_up_relay, systems
 from outbox_pipeline.cli.secret_options import connection_string
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations import failover_check as failover
@@ -43,7 +43,10 @@ def doctor(invocation: Invocation, everything: bool) -> int:
     definition = invocation.definition()
     if definition.ownership.has_outbox:
         with systems(definition) as pipeline:
-            report = examination.examine(pipeline)
+            if definition.has_kafka:
+                report = examination.examine(pipeline)
+            else:
+                report = examination.examine_relayed(pipeline, set_up_relay(pipeline, dry_run=True))
     else:
         report = examination.examine_without_outbox(definition)
     if invocation.json:

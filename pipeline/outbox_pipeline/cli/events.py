@@ -17,14 +17,14 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors import event as contract
 from outbox_connectors.connector.record_format import headers_of
-from outbox_connectors.definition import Definition, Payload, RabbitMQ
+from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.errors import AccessDenied, ExitCode, Failed, Refused, UsageError
 from outbox_connectors.record import HEADERS, WRITTEN, JsonText, OutboxEvent
 from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.destinations.rabbitmq.message import routing_key_of
+from outbox_pipeline.destination import destination_of
 from outbox_pipeline.outbox_table import OutboxTable, parameters
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import outbox_shape, postgres, topic_reader
@@ -103,10 +103,10 @@ def send(
         return _send_elsewhere(invocation, definition, event, dry_run=dry_run, own_id=event_id is not None)
     if not dry_run:
         _write(definition, event)
-    if definition.rabbitmq is None:
+    if definition.has_kafka:
         _show(invocation, definition, event, dry_run)
     else:
-        _show_route(invocation, definition.rabbitmq, event, dry_run)
+        _show_route(invocation, definition, event, dry_run)
     return ExitCode.OK
 
 
@@ -189,11 +189,13 @@ def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -
     return Failed(problem, where=place)
 
 
-def _show_route(invocation: Invocation, broker: RabbitMQ, event: OutboxEvent, dry_run: bool) -> None:
-    key = routing_key_of(event, broker.routing_key)
-    route = f"be published to exchange {broker.exchange}, routing key {key}"
+def _show_route(invocation: Invocation, definition: Definition, event: OutboxEvent, dry_run: bool) -> None:
+    place = destination_of(definition).route(event)
+    route = "be published to " + ", ".join(
+        f"{name.replace('_', ' ')} {value}" for name, value in place.items()
+    )
     if invocation.json:
-        shown = {"id": str(event.id), "written": not dry_run, "exchange": broker.exchange, "routing_key": key}
+        shown = {"id": str(event.id), "written": not dry_run, **place}
         output.json_document(shown)
     elif dry_run:
         output.line(f"nothing was written; the event would {route}")

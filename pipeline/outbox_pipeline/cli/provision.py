@@ -25,7 +25,7 @@ from outbox_pipeline.provision import delivery_check, event_topics
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits
-from outbox_pipeline.servers.plan import ObjectPlan, Plan, State, text_of
+from outbox_pipeline.servers.plan import ObjectPlan, Plan, Removal, State, text_of
 
 APPLICATION_NAME = "outboxctl"
 
@@ -91,9 +91,9 @@ def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: b
 
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
-    if definition.rabbitmq is not None:
+    if not definition.has_kafka:
         with systems(definition) as pipeline:
-            return _set_up_relay(pipeline, dry_run=True)
+            return set_up_relay(pipeline, dry_run=True)
     with systems(definition, only_look=True) as pipeline:
         return provision.plan(pipeline, add_partitions=add_partitions)
 
@@ -135,8 +135,8 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     """
     definition = invocation.definition()
     with systems(definition) as pipeline:
-        if definition.rabbitmq is not None:
-            return _print_relay_set_up(invocation, _set_up_relay(pipeline, dry_run=dry_run), dry_run)
+        if not definition.has_kafka:
+            return _print_relay_set_up(invocation, set_up_relay(pipeline, dry_run=dry_run), dry_run)
         if dry_run:
             found = provision.plan(pipeline, add_partitions=add_partitions)
             if not invocation.json:
@@ -153,7 +153,8 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     return ExitCode.OK
 
 
-def _set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
+def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
+    """Plan or create the objects of a pipeline that only the relay can publish."""
     from outbox_pipeline.relay import relay_objects  # imports the whole relay
 
     conn, definition = pipeline.conn, pipeline.definition
@@ -237,7 +238,7 @@ def ddl(invocation: Invocation) -> None:
 @click.option("--dry-run", is_flag=True, help="Show what would be removed and change nothing.")
 @click.option(
     "--skip",
-    type=click.Choice([destruction.CONNECT, destruction.KAFKA]),
+    type=click.Choice(destruction.SKIPPABLE),
     multiple=True,
     help="Do not contact this system, and keep its objects. Repeatable.",
 )
@@ -266,7 +267,7 @@ def destroy(invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: 
     return ExitCode.OK
 
 
-def _print_removals(invocation: Invocation, removals: tuple[destruction.Removal, ...], *, done: bool) -> None:
+def _print_removals(invocation: Invocation, removals: tuple[Removal, ...], *, done: bool) -> None:
     if invocation.json:
         output.json_document({"objects": [removal.document() for removal in removals], "done": done})
         return

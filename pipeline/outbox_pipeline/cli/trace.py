@@ -9,7 +9,6 @@ from typing import Any
 
 import click
 
-from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.failures import administration
@@ -17,7 +16,7 @@ from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invo
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment
 from outbox_pipeline.cli.output import Lines, Result
-from outbox_pipeline.operations.trace import Trace, Traces, Wanted, trace
+from outbox_pipeline.operations.trace import Trace, Wanted, trace
 from outbox_pipeline.reconciliation import Outcome
 from outbox_pipeline.servers import outbox_shape, postgres
 from outbox_pipeline.servers.topic_reader import text
@@ -101,7 +100,7 @@ def trace_(
         notes = [
             output.hint("not every record was read, so there may be more: narrow --since or raise --timeout")
         ]
-    lines = _lines(events, _why_no_record(definition, found))
+    lines = _lines(events, found.no_record)
     return Result({"events": events, "complete": found.complete}, lines, code, notes)
 
 
@@ -144,14 +143,6 @@ def _document(event: Trace, inbox: list[Document] | None) -> Document:
 
 def _time(at: datetime | None) -> str | None:
     return at.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z") if at else None
-
-
-def _why_no_record(definition: Definition, found: Traces) -> str:
-    if definition.rabbitmq is not None:
-        return ""
-    if found.unreachable:
-        return "unknown: Kafka cannot be read"
-    return "no record" if found.complete else "unknown: not among the records that were read in time"
 
 
 def _lines(events: Sequence[Document], no_record: str) -> Lines:

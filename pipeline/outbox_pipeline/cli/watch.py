@@ -170,8 +170,7 @@ def _check_options(
 def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> int:
     invocation.refuse_for_several({"--tick-only": True})
     definition = invocation.definition()
-    if definition.rabbitmq is not None:
-        raise invocation.needs_kafka("--tick-only")
+    invocation.require("--tick-only")
     if definition.watch.ticker is None:
         raise UsageError(
             "watch.ticker is off: the connector sends its own heartbeat",

@@ -101,7 +101,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     run = _Run(conn, definition, relay_names(definition), shape, before, dry_run, pipeline.say, PruneResult())
     live = relay_objects.read(conn, run.names)
     current = publisher.read_current(conn, definition)
-    relayed = bool(definition.rabbitmq) or current is Publisher.RELAY or (current is None and live.settings)
+    relayed = current is Publisher.RELAY or (current is None and live.settings)
     history = [run.names.history] if live.history else []
     wanted = dict.fromkeys((run.names.outbox, *history), ("SELECT", "DELETE"))
     preflight.table_rights(conn, run.names.schema, wanted)
@@ -171,7 +171,7 @@ class _Run:
 @contextmanager
 def _deletable(run: _Run) -> Iterator[sql.Composable]:
     conn, definition = run.conn, run.definition
-    if definition.rabbitmq is None:
+    if definition.has_kafka:
         preflight.event_topics(definition)
     tick = None if run.dry_run else delivery.ticker(conn, definition)
     with Reconciler(definition, store=not run.dry_run) as reconciler:

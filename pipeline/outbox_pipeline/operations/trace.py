@@ -89,6 +89,7 @@ class Traces:
     """The events that were found, the oldest first."""
 
     events: tuple[Trace, ...]
+    no_record: str  # what it means that an event has no record; empty if records were not looked for
     complete: bool = True  # False: the time ran out before every record in question was read
     unreachable: Unreachable | None = None  # why Kafka could not be searched
 
@@ -100,14 +101,17 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
         Trace(row.id, outbox_shape.packed_value(shape.id_kind, shape.parse_id(row.id)), row)
         for row in _rows(conn, definition, shape, wanted)
     ]
-    if definition.rabbitmq is not None:
-        return Traces(tuple(events))
+    if not definition.has_kafka:
+        return Traces(tuple(events), "")
     try:
         with record_search(definition.kafka, seconds) as search:
             found = _Finder(definition, shape, search, wanted, events).run()
-        return Traces(_with_groups(definition, _with_outcomes(definition, found)), search.complete)
+        no_record = (
+            "no record" if search.complete else "unknown: not among the records that were read in time"
+        )
+        return Traces(_with_groups(definition, _with_outcomes(definition, found)), no_record, search.complete)
     except Unreachable as error:
-        return Traces(tuple(events), complete=False, unreachable=error)
+        return Traces(tuple(events), "unknown: Kafka cannot be read", complete=False, unreachable=error)
 
 
 def _rows(conn: Connection, definition: Definition, shape: OutboxShape, wanted: Wanted) -> list[Written]:

@@ -243,10 +243,7 @@ def check(pipeline: Pipeline, target: int) -> UpgradeReport:
     UsageError, Failed or Unreachable.
     """
     definition = pipeline.definition
-    relayed = (
-        definition.rabbitmq is not None
-        or publisher.read_current(pipeline.conn, definition) is Publisher.RELAY
-    )
+    relayed = publisher.read_current(pipeline.conn, definition) is Publisher.RELAY
     shards = () if relayed else definition.shards
     server = _read_server(pipeline.conn, definition, [shard.postgres.slot for shard in shards])
     if target < server.major:

@@ -6,17 +6,16 @@ includes other tables, and a role that other objects depend on.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator
 from functools import partial
-from typing import Any
 
 import psycopg
 from psycopg import sql
 
-from outbox_connectors.definition import Definition, TableName
+from outbox_connectors.definition import DESTINATIONS, Definition, TableName
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
+from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
@@ -37,13 +36,13 @@ from outbox_pipeline.servers import (
     publisher,
     shard_layout,
     slots,
-    topics,
 )
+from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.relay_names import relay_names
 
-CONNECT, KAFKA = "connect", "kafka"  # the systems that can be skipped
-HOLDS_EVENTS = "it holds events; --data removes it"
+CONNECT = "connect"
+SKIPPABLE = (CONNECT, *DESTINATIONS)
 # The tables beside the outbox, by suffix. A column tells each from an application's table of the same name.
 _AUXILIARY = {
     "dedup": "key_hash",
@@ -59,37 +58,10 @@ _AUXILIARY = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Removal:
-    """The action that `destroy` takes for one object and, if the object is kept, the reason."""
-
-    kind: str
-    name: str
-    action: str  # "remove", "keep" or "absent"; "removed" once the removal is done
-    why: str = ""
-
-    @property
-    def removes(self) -> bool:
-        """Return whether the object is to be removed."""
-        return self.action == "remove"
-
-    def document(self) -> dict[str, Any]:
-        """Return this object's fields as a dictionary for JSON output."""
-        return {"kind": self.kind, "name": self.name, "action": self.action, "why": self.why}
-
-
-@dataclass(frozen=True, slots=True)
-class RemovalStep:
-    """The functions that plan and carry out the removal of one object."""
-
-    plan: Callable[[], Removal]
-    remove: Callable[[], None]
-
-
 def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple[Removal, ...]:
     """Return the action that `destroy` would take for each object. Changes nothing.
 
-    Systems listed in `skip` (CONNECT, KAFKA) are not contacted, and their objects are kept. Raises Refused if
+    Systems listed in `skip` are not contacted, and their objects are kept. Raises Refused if
     the pipeline was adopted rather than created by `apply`.
     """
     if not pipeline.definition.ownership.our_connector:
@@ -101,11 +73,12 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
     return tuple(step.plan() for step in _steps(pipeline, data, skip))
 
 
-def check(pipeline: Pipeline, removals: Iterable[Removal]) -> None:
+def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
     """Raise Refused if this role lacks the privileges to remove an object of `removals`. Changes nothing."""
     conn, definition = pipeline.conn, pipeline.definition
     rights = admin_rights.read(conn, definition.outbox.table.schema)
     goes = {removal.kind for removal in removals if removal.removes}
+    role_removals = [one for one in removals if one.removes and one.kind == roles.KIND]
     if debezium_connector.KIND in goes and debezium_connector.is_left_to_operator(definition):
         raise Refused(
             "a Kubernetes operator manages it and would create it again, so nothing was removed",
@@ -122,7 +95,7 @@ def check(pipeline: Pipeline, removals: Iterable[Removal]) -> None:
     for kind, name, allowed in (
         *((publications.KIND, name, live is None or live.ours) for name, live in published.items()),
         (auxiliary.HEARTBEAT, str(definition.heartbeat_table), heartbeat is None or heartbeat.ours),
-        (roles.KIND, definition.postgres.connector.user, rights.superuser or rights.createrole),
+        *((roles.KIND, one.name, rights.superuser or rights.createrole) for one in role_removals),
         (tables.KIND, str(definition.outbox.table), table is None or table.ours),
     ):
         if kind in goes and not allowed:
@@ -169,8 +142,9 @@ def _remove_step(step: RemovalStep, say: Say) -> Removal:
         return found
     try:
         step.remove()
-    except psycopg.errors.DependentObjectsStillExist as error:
-        why = " ".join((error.diag.message_detail or str(error)).split())
+    except (psycopg.errors.DependentObjectsStillExist, StillUsed) as error:
+        detail = error.diag.message_detail if isinstance(error, psycopg.Error) else None
+        why = " ".join((detail or str(error)).split())
         say(f"{title}: keep, {why}")
         return Removal(found.kind, found.name, "keep", why)
     except psycopg.Error as error:
@@ -182,19 +156,23 @@ def _remove_step(step: RemovalStep, say: Say) -> Removal:
 def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[RemovalStep]:
     conn, definition = pipeline.conn, pipeline.definition
     shards = _all_shards(conn, definition)
-    for shard in shards:
-        yield from _capture_steps(pipeline.of(shard), skip)
-    yield RemovalStep(
-        partial(_plan_heartbeat, conn, definition), partial(auxiliary.drop_heartbeat, conn, definition)
-    )
-    yield RemovalStep(partial(_plan_role, conn, definition), partial(_remove_role, conn, definition))
+    if definition.has_kafka:
+        for shard in shards:
+            yield from _capture_steps(pipeline.of(shard), skip)
+        yield RemovalStep(
+            partial(_plan_heartbeat, conn, definition), partial(auxiliary.drop_heartbeat, conn, definition)
+        )
+        yield RemovalStep(partial(_plan_role, conn, definition), partial(_remove_role, conn, definition))
+    elif found := slots.find_any(conn, definition):
+        problem = "a connector reads this outbox, so nothing was removed"
+        raise Refused(problem, where=f"slot {found[0]}", remedy="run destroy with its definition file")
     for name in definition.watch.roles:
         yield RemovalStep(
             partial(_plan_watcher, conn, definition, name),
             partial(monitoring.drop_role, conn, definition, name),
         )
-    for name in dict.fromkeys(spec.name for shard in shards for spec in event_topics.specs(shard)):
-        yield _unless_skipped(_topic_step(definition, name, data), skip, KAFKA, event_topics.KIND, name)
+    for kind, name, step in destination_of(definition).removals(shards, data=data):
+        yield _unless_skipped(step, skip, definition.destination.name, kind, name)
     yield from _table_steps(conn, definition, data)
 
 
@@ -221,12 +199,6 @@ def _capture_steps(shard: Pipeline, skip: Collection[str]) -> Iterator[RemovalSt
     )
 
 
-def _topic_step(definition: Definition, name: str, data: bool) -> RemovalStep:
-    return RemovalStep(
-        partial(_plan_topic, definition, name, data), partial(event_topics.remove, definition, name)
-    )
-
-
 def _unless_skipped(
     step: RemovalStep, skip: Collection[str], system: str, kind: str, name: str
 ) -> RemovalStep:
@@ -244,12 +216,6 @@ def _unless_skipped(
     return RemovalStep(plan, step.remove)
 
 
-def _removal(kind: str, name: str, exists: bool, keep: str = "") -> Removal:
-    if not exists:
-        return Removal(kind, name, "absent")
-    return Removal(kind, name, "keep" if keep else "remove", keep)
-
-
 def _plan_connector(pipeline: Pipeline) -> Removal:
     definition = pipeline.definition
     name = definition.connect.connector
@@ -257,7 +223,7 @@ def _plan_connector(pipeline: Pipeline) -> Removal:
     keep = ""
     if config is not None and config.get("slot.name") != definition.postgres.slot:
         keep = f"it reads slot {config.get('slot.name')}, not {definition.postgres.slot}"
-    return _removal(debezium_connector.KIND, name, config is not None, keep)
+    return removal_of(debezium_connector.KIND, name, config is not None, keep)
 
 
 def _remove_connector(pipeline: Pipeline) -> None:
@@ -277,7 +243,7 @@ def _plan_slot(conn: Connection, definition: Definition) -> Removal:
         definition.postgres.database,
     ):
         keep = f"it is for {live.plugin or live.kind} in database {live.database}"
-    return _removal(slots.KIND, name, live is not None, keep)
+    return removal_of(slots.KIND, name, live is not None, keep)
 
 
 def _remove_slot(conn: Connection, definition: Definition) -> None:
@@ -289,7 +255,7 @@ def _plan_publication(conn: Connection, definition: Definition) -> Removal:
     live = catalog.read_publication(conn, definition.postgres.publication)
     others = "" if live is None else publications.other_tables(live, definition)
     keep = f"it publishes {others} too" if others else ""
-    return _removal(publications.KIND, definition.postgres.publication, live is not None, keep)
+    return removal_of(publications.KIND, definition.postgres.publication, live is not None, keep)
 
 
 def _remove_publication(conn: Connection, definition: Definition) -> None:
@@ -303,7 +269,7 @@ def _plan_heartbeat(conn: Connection, definition: Definition) -> Removal:
     others = [name for name in live.named_by if name not in own]
     keep = f"publication {others[0]} publishes it too" if others else ""
     keep = "apply did not create it" if live.is_foreign else keep
-    return _removal(auxiliary.HEARTBEAT, str(definition.heartbeat_table), live.table is not None, keep)
+    return removal_of(auxiliary.HEARTBEAT, str(definition.heartbeat_table), live.table is not None, keep)
 
 
 def _plan_role(conn: Connection, definition: Definition) -> Removal:
@@ -314,12 +280,12 @@ def _plan_role(conn: Connection, definition: Definition) -> Removal:
         keep = "it is an administrator"
     elif name in definition.outbox.writers:
         keep = "it writes to the outbox"
-    return _removal(roles.KIND, name, live is not None, keep)
+    return removal_of(roles.KIND, name, live is not None, keep)
 
 
 def _plan_watcher(conn: Connection, definition: Definition, name: str) -> Removal:
     live = monitoring.read(conn, definition, name)
-    return _removal(roles.KIND, name, live.exists, "" if live.created else "apply did not create it")
+    return removal_of(roles.KIND, name, live.exists, "" if live.created else "apply did not create it")
 
 
 def _remove_role(conn: Connection, definition: Definition) -> None:
@@ -342,11 +308,6 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
         conn.execute(sql.SQL(statements.get("drop_role")).format(**names))
 
 
-def _plan_topic(definition: Definition, name: str, data: bool) -> Removal:
-    live = topics.inspect(definition.kafka, [name])[name]
-    return _removal(event_topics.KIND, name, live is not None, "" if data else HOLDS_EVENTS)
-
-
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
     """Yield a step for the outbox, and one for each table that a command has created beside it."""
     outbox = definition.outbox.table
@@ -366,7 +327,7 @@ def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterat
 
 
 def _plan_table(conn: Connection, name: TableName, keep: str) -> Removal:
-    return _removal(tables.KIND, str(name), tables.read(conn, name) is not None, keep)
+    return removal_of(tables.KIND, str(name), tables.read(conn, name) is not None, keep)
 
 
 def _remove_table(conn: Connection, definition: Definition, name: TableName) -> None:

@@ -6,6 +6,7 @@ Unlike `plan`, `doctor` also reports risks in a pipeline that matches its defini
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -18,6 +19,7 @@ from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeat_check, offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
+from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
@@ -37,10 +39,11 @@ from outbox_pipeline.servers import (
     catalog,
     gap_table,
     postgres,
+    publisher,
     shard_layout,
     slots,
 )
-from outbox_pipeline.servers.plan import ObjectPlan, State
+from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
 from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.shell_commands import CommandTarget
@@ -126,6 +129,28 @@ def examine(pipeline: Pipeline) -> Report:
                 found += _connector_findings(conn, client, shard)
             except OutboxError as error:
                 unseen.append(str(error))
+    return _report(definition, found, unseen)
+
+
+def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
+    """Check a pipeline that has no connector. `plan` is that of the relay's objects. Writes nothing."""
+    conn, definition = pipeline.conn, pipeline.definition
+    destination = destination_of(definition)
+    found = [finding for planned in plan.objects for finding in _plan_findings(planned)]
+    found += (*_transport_findings(conn, definition), *destination.risks())
+    if slot := slots.find_any(conn, definition):
+        cause = f"slot {slot[0]} exists: a connector publishes this outbox, so the relay does not start"
+        step = NextStep(publisher.with_kafka(definition, "run outboxctl switch --to relay"))
+        found.append(Finding("two_publishers", Severity.CRITICAL, cause, step))
+    unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
+    if not unseen and (source := destination.source()):
+        try:
+            with closing(source):
+                sample = source.look()
+            found += sample.faults
+            unseen += sample.notes
+        except OutboxError as error:
+            unseen.append(str(error))
     return _report(definition, found, unseen)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
@@ -45,24 +45,13 @@ from outbox_pipeline.servers import (
     trust,
     wide_publications,
 )
-from outbox_pipeline.servers.plan import ObjectPlan, Plan, State, blocked
+from outbox_pipeline.servers.plan import ObjectPlan, Plan, ProvisioningStep, State, blocked
 from outbox_pipeline.servers.topics import TopicState
 
 # The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)
 # How long a new slot, or an index that is built CONCURRENTLY, waits for open transactions. No writer waits.
 OPEN_TRANSACTIONS_SECONDS = 120.0
-
-
-@dataclass(frozen=True, slots=True)
-class ProvisioningStep:
-    """The functions that plan and apply the changes to one pipeline object, such as a slot or topic."""
-
-    kind: str
-    name: str
-    plan: Callable[[], ObjectPlan]
-    apply: Callable[[ObjectPlan], None]
-    plan_afterwards: Callable[[], ObjectPlan] | None = None  # verifies after `apply`; by default `plan`
 
 
 def steps(pipeline: Pipeline, *, add_partitions: bool = False) -> Iterator[ProvisioningStep]:

@@ -22,7 +22,6 @@ from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import auxiliary, indexes, tables
 from outbox_pipeline.provision.pipeline import (
-    ProvisioningStep,
     apply_steps,
     build_index,
     execute_sql,
@@ -42,7 +41,15 @@ from outbox_pipeline.servers import (
     wide_publications,
 )
 from outbox_pipeline.servers.outbox_shape import OutboxShape
-from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, Plan, State, blocked, text_of
+from outbox_pipeline.servers.plan import (
+    FieldChange,
+    ObjectPlan,
+    Plan,
+    ProvisioningStep,
+    State,
+    blocked,
+    text_of,
+)
 from outbox_pipeline.servers.row_format import RowFormat
 
 KIND = "relay"

@@ -8,7 +8,7 @@ present     nothing to do
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -16,6 +16,8 @@ from typing import Any
 from psycopg import sql
 
 from outbox_connectors.errors import ExitCode
+
+HOLDS_EVENTS = "it holds events; --data removes it"
 
 
 class State(StrEnum):
@@ -113,6 +115,55 @@ class Plan:
             "objects": [planned.document() for planned in self.objects],
             "differences": self.differences,
         }
+
+
+@dataclass(frozen=True, slots=True)
+class ProvisioningStep:
+    """The functions that plan and apply the changes to one pipeline object, such as a slot or topic."""
+
+    kind: str
+    name: str
+    plan: Callable[[], ObjectPlan]
+    apply: Callable[[ObjectPlan], None]
+    plan_afterwards: Callable[[], ObjectPlan] | None = None  # verifies after `apply`; by default `plan`
+
+
+@dataclass(frozen=True, slots=True)
+class Removal:
+    """The action that `destroy` takes for one object and, if the object is kept, the reason."""
+
+    kind: str
+    name: str
+    action: str  # "remove", "keep" or "absent"; "removed" once the removal is done
+    why: str = ""
+
+    @property
+    def removes(self) -> bool:
+        """Return whether the object is to be removed."""
+        return self.action == "remove"
+
+    def document(self) -> dict[str, Any]:
+        """Return this object's fields as a dictionary for JSON output."""
+        return {"kind": self.kind, "name": self.name, "action": self.action, "why": self.why}
+
+
+@dataclass(frozen=True, slots=True)
+class RemovalStep:
+    """The functions that plan and carry out the removal of one object."""
+
+    plan: Callable[[], Removal]
+    remove: Callable[[], None]
+
+
+class StillUsed(Exception):
+    """Raised by `RemovalStep.remove` to keep an object that others depend on."""
+
+
+def removal_of(kind: str, name: str, exists: bool, keep: str = "") -> Removal:
+    """Plan to remove an object that exists, unless there is a reason to `keep` it."""
+    if not exists:
+        return Removal(kind, name, "absent")
+    return Removal(kind, name, "keep" if keep else "remove", keep)
 
 
 def blocked(

@@ -63,8 +63,10 @@ def read_current(conn: Connection, definition: Definition) -> Publisher | None:
 
     If the connector's replication slot exists, the result is `Publisher.CDC`, even if the slot is
     invalidated. Without a slot, the result is the last publisher that was stored in the database, or
-    None if none was stored.
+    None if none was stored. Without Kafka it is always the relay.
     """
+    if not definition.has_kafka:
+        return Publisher.RELAY
     if slots.find_any(conn, definition):
         return Publisher.CDC
     return read_stored(conn, definition)
@@ -127,10 +129,10 @@ def store_connector(conn: Connection, definition: Definition, why: str) -> None:
 
 
 def with_kafka(definition: Definition, remedy: str) -> str:
-    """Return a remedy that needs Kafka, with what must come first if the definition is one for RabbitMQ."""
-    if definition.rabbitmq is None:
+    """Return a remedy that needs Kafka, with what must come first if the definition has no Kafka."""
+    if definition.has_kafka:
         return remedy
-    # A switch needs the history table, which `apply` does not create for RabbitMQ.
+    # A switch needs the history table, which `apply` does not create without Kafka.
     return f"with the connector's definition file, run outboxctl relay --init --archive, then {remedy}"
 
 

@@ -63,6 +63,68 @@ def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> Non
     assert "does not read RabbitMQ's queues" in site.run("audit").out
 
 
+def test_doctor_names_what_keeps_events_from_their_queues(unapplied: ToRabbitMQ) -> None:
+    site = unapplied
+
+    def examined(**relay: object) -> tuple[int, set[str]]:
+        answer = site.run("--json", "doctor", relay=relay)
+        return answer.code, {one["code"].replace("-", "_") for one in answer.document()["findings"]}
+
+    assert examined()[1] >= {"table_missing", "exchange_missing"}
+    assert site.run("apply").code == 0
+    site.bind("order")
+    assert site.run("doctor").out == "no known problem found\n"
+    assert examined(exchange_type="fanout") == (5, {"exchange_blocked"})
+    assert examined(queues=["gone"]) == (4, {"exchange_unwritable"})
+    assert examined(url="amqp://outbox@127.0.0.1:1") == (6, set())
+    assert examined(queues=[QUEUE]) == (6, set())  # only the management API shows that it is bound
+    with site.channel() as channel:
+        channel.queue_declare("unbound", durable=True)
+    managed = site.servers.environ["OUTBOX_RABBITMQ_MANAGEMENT_URL"]
+    assert examined(queues=[QUEUE, "unbound"], management_url=managed) == (5, {"events_unroutable"})
+    site.permit(write="^$")
+    assert examined() == (4, {"exchange_unwritable"})
+
+
+def test_destroy_keeps_rows_and_whatever_others_use(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+
+    def destroyed(*options: str, **relay: object) -> dict[str, str]:
+        answer = site.run("--json", "destroy", "--yes", *options, relay=relay)
+        assert answer.code == 0, answer.err
+        return {one["name"]: one["action"] for one in answer.document()["objects"]}
+
+    site.write(3)
+    assert site.run("destroy", "--data").code == 2  # not confirmed
+    assert destroyed("--data", "--dry-run")["public.outbox"] == "remove"
+    assert set(destroyed().values()) == {"keep"}  # a queue is bound to the exchange
+    assert site.carry() == 3
+    with site.channel() as channel:
+        channel.queue_unbind(QUEUE, EXCHANGE, "order")
+    assert destroyed(declare=False)[EXCHANGE] == "keep"
+    gone = {"url": "amqp://outbox@127.0.0.1:1"}
+    assert "--skip rabbitmq" in site.run("destroy", "--yes", "--data", relay=gone).err
+    assert destroyed("--skip", "rabbitmq", **gone)[EXCHANGE] == "keep"
+    found = destroyed()
+    assert (found[EXCHANGE], found["public.outbox"]) == ("removed", "keep")
+    assert set(destroyed("--data").values()) == {"absent", "removed"}
+    with site.site.database.connect() as conn:
+        assert conn.execute("SELECT relname FROM pg_class WHERE relname LIKE 'outbox%'").fetchall() == []
+    assert len(site.take()) == 3
+
+
+def test_destroy_leaves_an_outbox_that_a_connector_reads(to_rabbitmq: ToRabbitMQ) -> None:
+    site, slot = to_rabbitmq, to_rabbitmq.definition.postgres.slot
+    with site.site.database.connect() as conn:
+        conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", [slot])
+        try:
+            assert site.run("destroy", "--data", "--yes").code == ExitCode.REFUSED
+            assert "two_publishers" in site.run("doctor").out
+        finally:
+            conn.execute("SELECT pg_drop_replication_slot(%s)", [slot])
+    assert site.run("plan").code == 0
+
+
 @pytest.mark.slow
 def test_tls_and_refused_logins(to_rabbitmq: ToRabbitMQ) -> None:
     site, environ = to_rabbitmq, to_rabbitmq.servers.environ

@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, RabbitMQ
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.record import Row
 from outbox_connectors.shared.clients.secret_reference import resolve
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import cli
+from outbox_pipeline.destination import NEED_KAFKA, destination_of
 from outbox_pipeline.destinations.rabbitmq.message import rounds
 from outbox_pipeline.interruption import Interruption
 
@@ -27,8 +28,6 @@ REFUSED = (
     "reshard 2",
     "failover-check --standby host=b",
     "switch --to cdc",
-    "doctor",
-    "destroy",
     "tail",
     "replay --since 2026-01-01 --reason test",
 )
@@ -42,6 +41,8 @@ WORKING = {
     "plan",
     "apply",
     "ddl",
+    "doctor",
+    "destroy",
     "status",
     "slots",
     "watch",
@@ -75,8 +76,8 @@ def file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> str:
 
 def test_a_password_in_the_address_is_kept_secret() -> None:
     definition = load({"url": "amqps://app:hunter%402@broker/%2Fshop"})
-    broker = definition.rabbitmq
-    assert broker is not None
+    broker = definition.destination
+    assert isinstance(broker, RabbitMQ)
     assert (broker.port, broker.virtual_host, broker.password.value) == (5671, "/shop", "hunter@2")
     assert "hunter" not in repr(definition)
 
@@ -114,6 +115,14 @@ def test_a_mistake_is_named_without_the_password(key: str, value: str | None, pr
     assert "hunter2" not in str(raised.value)
 
 
+def test_doctor_warns_of_a_password_that_crosses_the_network_unencrypted() -> None:
+    def risky(**relay: str | None) -> list[str]:
+        return [one.cause.split(",")[0] for one in destination_of(load(relay)).risks()]
+
+    assert risky(management_url="http://broker:15672") == ["with relay.url", "with relay.management_url"]
+    assert risky(url="amqps://app@broker") == risky(url="amqp://app@localhost") == []
+
+
 def test_references_are_resolved(tmp_path: Path) -> None:
     (path := tmp_path / "secrets").write_text("a = b=c\n")
     written = ("plain", "${env:NAME}", f"${{file:{path}}}", f"${{file:{path}:a}}")
@@ -124,7 +133,11 @@ def test_references_are_resolved(tmp_path: Path) -> None:
 
 def test_it_is_decided_for_every_command_whether_it_needs_kafka() -> None:
     others = cli.COMMANDS.keys() - WORKING - WITHOUT_DEFINITION
-    assert others == cli.KAFKA_ONLY.keys() == {command.split()[0] for command in REFUSED}
+    assert (
+        others
+        == {name for name in NEED_KAFKA if not name.startswith("--")}
+        == {command.split()[0] for command in REFUSED}
+    )
 
 
 @pytest.mark.parametrize("command", [*REFUSED, *REFUSED_OPTIONS])

@@ -1,29 +1,37 @@
-"""Kafka as the relay's destination: exactly once, in records that are byte-identical to Debezium's."""
+"""Kafka as the relay's destination: exactly once, in records that are byte-identical to Debezium's.
+
+Most commands load this module, so what only a few of them need is imported when it is used.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
+from typing import ClassVar
 
 from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AclOperation
 
 from outbox_connectors.definition import Definition, TopicSpec
-from outbox_pipeline.connect import wire_guard
-from outbox_pipeline.destination import Destination, NewProducer
+from outbox_connectors.record import OutboxEvent
+from outbox_pipeline.destination import Destination, DestinationNames, NewProducer
 from outbox_pipeline.destinations.kafka import progress
 from outbox_pipeline.destinations.kafka.producers import PlainProducer, StripeProducer, TopicLimits
 from outbox_pipeline.errors import AccessDenied, Failed
-from outbox_pipeline.provision import event_topics
-from outbox_pipeline.provision.pipeline import ProvisioningStep
-from outbox_pipeline.relay import inherited_rows
 from outbox_pipeline.servers import Connection, Say, time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
-from outbox_pipeline.servers.plan import ObjectPlan, State
+from outbox_pipeline.servers.plan import (
+    HOLDS_EVENTS,
+    ObjectPlan,
+    ProvisioningStep,
+    Removal,
+    RemovalStep,
+    State,
+    removal_of,
+)
 from outbox_pipeline.servers.relay_names import relay_names
-from outbox_pipeline.servers.topics import TopicState
 
 # The progress topic is compacted, because only the newest number is needed.
 _PROGRESS_CONFIG = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
@@ -32,19 +40,39 @@ _PROGRESS_CONFIG = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
 class KafkaDestination(Destination):
     """The topics of the events, and the progress topic."""
 
+    unsupported: ClassVar[Mapping[str, str]] = {}
+
     def steps(self, stripes: int) -> Iterator[ProvisioningStep]:
+        from outbox_pipeline.provision import event_topics
+
         kafka, name = self.definition.kafka, relay_names(self.definition).progress_topic
         own = TopicSpec(name, stripes, kafka.defaults.replication_factor, _PROGRESS_CONFIG)
 
         def plan(spec: TopicSpec) -> ObjectPlan:
             live = topics.inspect(kafka, [spec.name])[spec.name]
-            return _plan_own_topic(live, spec) if spec is own else event_topics.plan(live, spec)
+            planned = event_topics.plan(live, spec, add_partitions=spec is own)
+            if spec is own and planned.state is State.BLOCKED:  # no change affects the batch numbers
+                return replace(planned, state=State.DIFFERENT, why="", remedy="")
+            return planned
 
         for spec in [*kafka.aggregates.values(), own]:
             change = partial(event_topics.create_or_alter, kafka, spec)
             yield ProvisioningStep(event_topics.KIND, spec.name, partial(plan, spec), change)
 
+    def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterator[tuple[str, str, RemovalStep]]:
+        from outbox_pipeline.provision import event_topics
+
+        def plan(name: str) -> Removal:
+            live = topics.inspect(self.definition.kafka, [name])[name]
+            return removal_of(event_topics.KIND, name, live is not None, "" if data else HOLDS_EVENTS)
+
+        for name in dict.fromkeys(spec.name for shard in shards for spec in event_topics.specs(shard)):
+            remove = partial(event_topics.remove, self.definition, name)
+            yield event_topics.KIND, name, RemovalStep(partial(plan, name), remove)
+
     def check_definition(self) -> None:
+        from outbox_pipeline.connect import wire_guard
+
         wire_guard.refuse_other_form(self.definition, None)
 
     def admit(self, stripes: int, *, transactions: bool) -> None:
@@ -62,25 +90,22 @@ class KafkaDestination(Destination):
         return progress.last_published(self.definition, names, stripes, seconds) if transactions else {}
 
     def count_published(self, conn: Connection) -> int:
+        from outbox_pipeline.relay import inherited_rows
+
         return inherited_rows.published(conn, self.definition)
 
     def producers(self, say: Say, *, transactions: bool) -> AbstractContextManager[NewProducer]:
         kind = StripeProducer if transactions else PlainProducer
         return nullcontext(partial(kind, limits=TopicLimits(self.definition.kafka)))
 
+    def route(self, event: OutboxEvent) -> dict[str, str]:
+        return {"topic": self.definition.kafka.topic_of(event.aggregate_type)}
+
+    def names(self) -> DestinationNames:
+        return DestinationNames()
+
 
 DESTINATION = KafkaDestination
-
-
-def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
-    """Plan the changes to the progress topic.
-
-    Every change is allowed, including more partitions, because none affects the batch numbers.
-    """
-    planned = event_topics.plan(live, spec, add_partitions=True)
-    if planned.state is State.BLOCKED:
-        return replace(planned, state=State.DIFFERENT, why="", remedy="")
-    return planned
 
 
 def _check_rights(definition: Definition, topic: str) -> None:

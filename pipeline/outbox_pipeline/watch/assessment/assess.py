@@ -56,7 +56,7 @@ class Assessment:
         sample = self.facts.sample
         asked = [
             seen
-            for seen in (sample.postgres, sample.connect, sample.kafka, sample.rabbitmq)
+            for seen in (sample.postgres, sample.connect, sample.kafka, sample.destination)
             if seen is not None
         ]
         return bool(asked) and len(sample.unseen) == len(asked)
@@ -108,7 +108,7 @@ def verdict_of(facts: Facts) -> Verdict:
         + _unseen_holder(facts)
         + _no_tick(facts)
         + groups.notes(facts)
-        + _unseen_queues(facts)
+        + facts.destination.notes
         + _missing_rights(facts.postgres),
         seconds_left=facts.left,
         catch_up_seconds=facts.eta if first.code == "catching_up" else None,
@@ -156,10 +156,6 @@ def _no_tick(facts: Facts) -> tuple[str, ...]:
             f"{facts.sample.foreign}: this connector gets no ticks, and outboxctl watch only observes it",
         )
     return (f"no tick is sent: {facts.sample.no_tick}",) if facts.sample.no_tick else ()
-
-
-def _unseen_queues(facts: Facts) -> tuple[str, ...]:
-    return (facts.rabbitmq.queues_note,) if facts.rabbitmq and facts.rabbitmq.queues_note else ()
 
 
 def _missing_rights(postgres: PostgresSample | None) -> tuple[str, ...]:

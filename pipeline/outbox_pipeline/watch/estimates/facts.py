@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise, takewhile
 
 from outbox_connectors.definition import CaptureShard
+from outbox_pipeline.destination import DestinationSample
 from outbox_pipeline.servers.catalog import Sender, Slot
 from outbox_pipeline.servers.unread_records import COUNTED, Unread
 from outbox_pipeline.watch.estimates import catch_up
@@ -14,7 +15,6 @@ from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.estimates.pins import Pin, left_of, other_slot, pin_of, standing_seconds
 from outbox_pipeline.watch.past.history import History, comparable
 from outbox_pipeline.watch.past.points import GroupPoint, Point, lags
-from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
     GroupSample,
@@ -132,9 +132,10 @@ class Facts:
         return recovering and self.slot is not None and (self.slot.synced or self.slot.failover)
 
     @property
-    def rabbitmq(self) -> RabbitMQSample | None:
-        """The sample of RabbitMQ; None if it did not answer."""
-        return self.sample.rabbitmq if isinstance(self.sample.rabbitmq, RabbitMQSample) else None
+    def destination(self) -> DestinationSample:
+        """The sample of the relay's destination; empty if it has no source or did not answer."""
+        found = self.sample.destination
+        return found if isinstance(found, DestinationSample) else DestinationSample()
 
     def unreachable(self, source: str) -> Unseen | None:
         """Return the reason why the server `source` counts as unreachable, or None if it does not.

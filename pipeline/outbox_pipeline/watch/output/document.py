@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
+from outbox_connectors.definition import DESTINATIONS, Kafka
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unconfirmed_bytes
@@ -38,7 +39,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "connector": _connector(facts),
         "publisher": _publisher(facts),
         "relay": _relay(facts),
-        "rabbitmq": _rabbitmq(facts),
+        **{name: _destination(facts, name) for name in DESTINATIONS if name != Kafka.name},
         "topics": _topics(facts),
         "groups": _groups(facts),
         "webhooks": _webhooks(facts),
@@ -176,18 +177,12 @@ def _relay(facts: Facts) -> dict[str, Any] | None:
     }
 
 
-def _rabbitmq(facts: Facts) -> dict[str, Any] | None:
-    """Return the state of the exchange; None if events go to Kafka or the broker could not be sampled."""
-    broker, relay = facts.rabbitmq, facts.postgres.relay if facts.postgres else None
-    if broker is None:
+def _destination(facts: Facts, name: str) -> dict[str, Any] | None:
+    """Return the state of a destination; None if events go to another one, or it could not be sampled."""
+    if name != facts.names.destination.name or not facts.destination.document:
         return None
-    return {
-        "exchange": facts.names.exchange,
-        "writable": not broker.unwritable,
-        "blocked": broker.blocked,
-        "unroutable": relay.unroutable if relay else None,
-        "queues": None if broker.queues is None else [asdict(queue) for queue in broker.queues],
-    }
+    relay = facts.postgres.relay if facts.postgres else None
+    return {**facts.destination.document, "unroutable": relay.unroutable if relay else None}
 
 
 def _topics(facts: Facts) -> list[dict[str, Any]]:

@@ -26,7 +26,6 @@ from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds
 from outbox_pipeline.watch.verdict import End, rank
 
-SOURCES = ("postgres", "connect", "kafka")
 BOUNDS = ("earliest", "expected")
 # With several shards, metrics with these name prefixes get a `shard` label.
 PER_SHARD = re.compile(r"outbox_(verdict|finding|time_left|reserve|slot|connector|commit)")
@@ -85,7 +84,7 @@ def _families(answer: Assessment) -> Iterator[Metric]:
         _events,
         _connector,
         relay_metrics.collected,
-        relay_metrics.of_queues,
+        relay_metrics.of_destination,
         _kafka,
     ):
         yield from collect(answer.facts)
@@ -165,7 +164,7 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
         "outbox_source_up", "1 if the server could be sampled.", labels=("pipeline", "source")
     )
     unseen = {source.source for source in verdict.unseen}
-    for source in ("postgres", "rabbitmq") if answer.facts.names.exchange else SOURCES:
+    for source in ("postgres", *answer.facts.names.destination.servers):
         if source in unseen or not any(gone.source == source for gone in answer.facts.sample.unseen):
             up.add_metric([pipeline, source], float(source not in unseen))  # omitted for unneeded servers
     if answer.facts.sample.webhooks is not None:

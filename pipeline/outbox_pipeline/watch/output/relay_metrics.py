@@ -48,17 +48,10 @@ def collected(facts: Facts) -> Iterator[Metric]:
         yield family
 
 
-def of_queues(facts: Facts) -> Iterator[Metric]:
-    """Yield message and consumer counts, where known, for the queues bound to the RabbitMQ exchange."""
-    if facts.rabbitmq is None or facts.rabbitmq.queues is None:
-        return
-    labels = (*LABELS, "queue")
-    depth = GaugeMetricFamily("outbox_queue_messages", "Messages in a bound RabbitMQ queue.", labels=labels)
-    readers = GaugeMetricFamily(
-        "outbox_queue_consumers", "Consumers of a bound RabbitMQ queue.", labels=labels
-    )
-    for queue in facts.rabbitmq.queues:
-        for family, value in (depth, queue.messages), (readers, queue.consumers):
-            if value is not None:
-                family.add_metric([facts.names.pipeline, queue.name], value)
-    yield from (depth, readers)
+def of_destination(facts: Facts) -> Iterator[Metric]:
+    """Yield the gauges of the destination's sample."""
+    for gauge in facts.destination.gauges:
+        family = GaugeMetricFamily(gauge.name, gauge.meaning, labels=("pipeline", gauge.label))
+        for name, value in gauge.values.items():
+            family.add_metric([facts.names.pipeline, name], value)
+        yield family

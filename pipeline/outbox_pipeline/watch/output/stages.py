@@ -179,13 +179,13 @@ def _table(facts: Facts) -> Stage:
 def _publishers(facts: Facts) -> list[Stage]:
     """Return the pipeline stages to display for the outbox's publisher.
 
-    If the relay is the publisher, the stages are the relay and its RabbitMQ exchange, if any.
+    If the relay is the publisher, the stages are the relay and its destination.
     If the connector is the publisher, the stages are the slot and the connector. A relay that still has
     workers or dead letters is shown before those two.
     """
     relay = facts.postgres.relay if facts.postgres else None
     if relayed(facts):
-        return [_relay(facts, relay), *_exchange(facts)]
+        return [_relay(facts, relay), *_destination(facts)]
     left = relay is not None and bool(relay.workers or relay.dead_letters)
     return [*([_relay(facts, relay)] if left else []), _slot(facts), _connector(facts)]
 
@@ -204,19 +204,12 @@ def _relay(facts: Facts, relay: RelaySample | None) -> Stage:
     return Stage(1, "relay", facts.names.pipeline, state, ", ".join(parts))
 
 
-def _exchange(facts: Facts) -> Iterator[Stage]:
-    """Yield the pipeline stages for the RabbitMQ exchange and for its longest queues."""
-    broker, name = facts.rabbitmq, facts.names.exchange
-    if broker is None:
-        yield from [_absent(2, "exchange", name, None)] if name else []
+def _destination(facts: Facts) -> Iterator[Stage]:
+    if not (parts := facts.destination.parts):
+        yield from (_absent(2, kind, name, None) for kind, name in facts.names.destination.parts)
         return
-    state = "unwritable" if broker.unwritable else "blocked" if broker.blocked else "writable"
-    bound = "" if broker.queues is None else f"{count(len(broker.queues), 'queue')} bound"
-    yield Stage(2, "exchange", name, state, bound)
-    for queue in sorted(broker.queues or (), key=lambda one: -(one.messages or 0))[:TOPICS_SHOWN]:
-        consumers = "" if queue.consumers is None else count(queue.consumers, "consumer")
-        depth = "not counted yet" if queue.messages is None else count(queue.messages, "message")
-        yield Stage(TOPIC_DEPTH, "queue", queue.name, consumers, depth)
+    yield Stage(2, *parts[0])
+    yield from (Stage(TOPIC_DEPTH, *part) for part in parts[1 : TOPICS_SHOWN + 1])
 
 
 def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:

@@ -10,7 +10,9 @@ from functools import cache
 from importlib import import_module
 from typing import TypeAlias
 
+from outbox_connectors.definition import DESTINATIONS
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline.destination import implementation
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size, span
@@ -123,9 +125,11 @@ def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
 
 @cache
 def declared() -> Mapping[str, VerdictKind]:
-    """Return the verdicts of all modules of this package by key, in the order of their precedence."""
+    """Return the verdicts of this package and the destinations by key, in the order of their precedence."""
     for module in pkgutil.iter_modules(__path__, f"{__name__}."):
         import_module(module.name)
+    for name in DESTINATIONS:
+        implementation(name)
     return {kind.key: kind for kind in sorted(_KINDS.values(), key=lambda kind: kind.precedence)}
 
 

@@ -22,7 +22,7 @@ def relayed(facts: Facts) -> bool:
 
     If PostgreSQL is unreachable, the answer comes from the last successful sample.
     """
-    if facts.names.exchange:
+    if facts.names.destination.only_relay:
         return True
     if facts.postgres is not None:
         return publishing.by_relay(facts.postgres, facts.names.slot)
@@ -232,13 +232,8 @@ def relay_behind(facts: Facts) -> Diagnosis | None:
 
 
 def _why_behind(facts: Facts) -> tuple[str, NextStep]:
-    if facts.names.exchange:
-        return (
-            "RabbitMQ does not confirm events as fast as they are written",
-            NextStep(
-                "look at the relay's log for a full queue (nack) or another error; without one, add a worker"
-            ),
-        )
+    if known := facts.names.destination.why_behind:
+        return known
     arriving = rate(facts.points, lambda point: point.produced)
     unseen = facts.unreachable("kafka")
     if unseen is not None:
@@ -281,7 +276,7 @@ def relay_dead_letters(facts: Facts) -> Diagnosis | None:
     are = "is" if relay.dead_letters == 1 else "are"
     return Diagnosis(
         f"{more}{count(relay.dead_letters, 'event')} of outbox {facts.names.table} could not be published "
-        f"and {are} in no {'queue' if facts.names.exchange else 'topic'}{behind}",
+        f"and {are} in no {facts.names.destination.holder}{behind}",
         NextStep("see why each one failed, then requeue or discard them", (LIST_DEAD_LETTERS,)),
         evidence={"dead_letters": relay.dead_letters, "blocking": relay.blocking},
     )
@@ -306,6 +301,18 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
         evidence={"seconds": facts.unseen_seconds("kafka")},
         severity=Severity.WARNING if relay is None or published else severity_by_wait(facts, relay),
     )
+
+
+def while_rows_wait(facts: Facts, cause: str, next_step: NextStep) -> Diagnosis:
+    """Describe a fault that stops the relay. It is as severe as the rows have waited."""
+    found = seen(facts) or RelaySample()
+    return Diagnosis(cause + longest_wait(found), next_step, severity=severity_by_wait(facts, found))
+
+
+def destination_fault(facts: Facts, key: str) -> Diagnosis | None:
+    """Report the fault `key` of the destination's sample as one that stops the relay."""
+    fault = next((one for one in facts.destination.faults if one.code == key), None)
+    return while_rows_wait(facts, fault.cause, fault.next_step) if fault else None
 
 
 def longest_wait(relay: RelaySample) -> str:

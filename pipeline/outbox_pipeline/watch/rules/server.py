@@ -45,7 +45,7 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     seen = [p.at for p in facts.sample_past if p.wal is not None]
     blind = [p.at for p in facts.sample_past if not seen or p.at > seen[-1]]
     gone = facts.sample.at - blind[0] if blind else 0.0
-    subject = "outbox" if facts.names.exchange else "slot"
+    subject = "outbox" if facts.names.destination.only_relay else "slot"
     return Diagnosis(
         f"{unseen.reason}{since(gone)}; the state of the {subject} is unknown",
         NextStep(unseen.remedy or "check that PostgreSQL runs"),

@@ -370,7 +370,7 @@ class RunningWatch:
         Maintenance runs only on pipelines that outboxctl manages. This means that either the connector was
         created by `outboxctl apply`, or the events are published by the built-in relay.
         """
-        if self._definition.rabbitmq is not None:
+        if not self._definition.has_kafka:
             return ""
         check = HeartbeatCheck(self._definition.shards[0])
         try:

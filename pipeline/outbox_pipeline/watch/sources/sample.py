@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
+from outbox_pipeline.destination import DestinationNames, DestinationSample
 from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot
 from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
@@ -18,7 +19,6 @@ from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.servers.shard_layout import ShardLayout
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.servers.unread_records import Unread
-from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
 from outbox_pipeline.watch.verdict import Unseen
 
@@ -39,7 +39,7 @@ class WatchedNames:
     ticker: str = ""  # application_name of the ticker; empty: the connector's own heartbeat is used
     failover: bool = False  # asked for in the definition
     kafka_servers: str = ""  # as in bootstrap.servers
-    exchange: str = ""  # in RabbitMQ; empty: events go to Kafka
+    destination: DestinationNames = field(default_factory=DestinationNames)
     sets_password: bool = True  # the definition holds the password of the connector's role
     shard: CaptureShard | None = None  # None: the pipeline has one slot
     key_column: str = "aggregate_id"
@@ -254,7 +254,7 @@ class Sample:
     postgres: PostgresSample | Unseen | None
     connect: ConnectSample | Unseen | None = None
     kafka: KafkaSample | Unseen | None = None
-    rabbitmq: RabbitMQSample | Unseen | None = None
+    destination: DestinationSample | Unseen | None = None
     disk_free_bytes: int | None = None  # None: unknown
     canary_seconds: float | None = None  # commit to Kafka, measured by the ticker; None: not measured
     no_tick: str | None = (
@@ -277,5 +277,5 @@ class Sample:
     def unseen(self) -> tuple[Unseen, ...]:
         """The sources that could not be sampled."""
         return tuple(
-            s for s in (self.postgres, self.connect, self.kafka, self.rabbitmq) if isinstance(s, Unseen)
+            s for s in (self.postgres, self.connect, self.kafka, self.destination) if isinstance(s, Unseen)
         )

@@ -23,13 +23,13 @@ from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Ref
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.transport import NotKafkaConnect
+from outbox_pipeline.destination import DestinationSample, destination_of
 from outbox_pipeline.servers import postgres, shard_filter, slots
 from outbox_pipeline.servers.expired_records import Expiries, ExpiryMemory
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.watch.sources.connect import ConnectSource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.postgres import PostgresSource
-from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
@@ -90,7 +90,7 @@ def names_of(definition: Definition) -> WatchedNames:
         groups=definition.watch.groups,
         ticker=TICKER_NAME if definition.watch.ticker is not None else "",
         failover=definition.postgres.failover,
-        exchange=definition.rabbitmq.exchange if definition.rabbitmq else "",
+        destination=destination_of(definition).names(),
         shard=definition.shard,
         key_column=shard_filter.key_of(definition),
         target=CommandTarget.of(definition),
@@ -104,18 +104,6 @@ def names_of(definition: Definition) -> WatchedNames:
         topics=tuple(spec.name for spec in definition.kafka.aggregates.values()),
         kafka_servers=definition.kafka.client.get("bootstrap.servers", ""),
     )
-
-
-def _kafka_source(definition: Definition, names: WatchedNames) -> KafkaSource:
-    return KafkaSource(definition.kafka, names.groups, heartbeat_topic=definition.heartbeat_topic)
-
-
-def _rabbitmq_source(definition: Definition) -> SampleSource[RabbitMQSample] | None:
-    if definition.rabbitmq is None:
-        return None
-    from outbox_pipeline.watch.sources.rabbitmq import RabbitMQSource
-
-    return RabbitMQSource(definition.rabbitmq)
 
 
 def free_bytes(free_from: str) -> int | None:
@@ -147,7 +135,7 @@ class Sampler:
         connect_source: SampleSource[ConnectSample] | None,
         kafka_source: SampleSource[KafkaSample] | None,
         *,
-        rabbitmq_source: SampleSource[RabbitMQSample] | None = None,
+        destination: SampleSource[DestinationSample] | None = None,
         disk_free_from: str = "unknown",
         definition: Definition | None = None,
         reconciliation: ReconciliationSource | None = None,
@@ -157,7 +145,7 @@ class Sampler:
     ) -> None:
         self._names = names
         self._postgres, self._connect, self._kafka = postgres_source, connect_source, kafka_source
-        self._rabbitmq = rabbitmq_source
+        self._destination = destination
         self._webhooks = webhooks
         self._expiries = expiries
         self._disk = disk_free_from
@@ -182,7 +170,6 @@ class Sampler:
         that expired unread are not remembered.
         """
         names, outbox = names_of(definition), definition.outbox
-        no_kafka = only_postgres or definition.rabbitmq is not None
 
         def connect() -> psycopg.Connection[TupleRow]:
             return postgres.connect(
@@ -193,17 +180,22 @@ class Sampler:
             of_connect = ConnectSource(definition.connect) if names.connector and not only_postgres else None
             of_kafka = KafkaSource(definition.kafka, ()) if of_connect and definition.kafka.client else None
             return cls(names, TablesSource(connect, definition.connect.config), of_connect, of_kafka)
+        of_connect, of_kafka, expiries = None, None, None
+        if definition.has_kafka and not only_postgres:
+            of_connect = ConnectSource(definition.connect)
+            of_kafka = KafkaSource(definition.kafka, names.groups, heartbeat_topic=definition.heartbeat_topic)
+            expiries = ExpiryMemory(definition, store=store) if names.groups else None
         return cls(
             names,
             PostgresSource(connect, names, outbox.table, outbox.columns, outbox.owner),
-            None if no_kafka else ConnectSource(definition.connect),
-            None if no_kafka else _kafka_source(definition, names),
-            rabbitmq_source=None if only_postgres else _rabbitmq_source(definition),
+            of_connect,
+            of_kafka,
+            destination=None if only_postgres else destination_of(definition).source(),
             disk_free_from=definition.watch.disk_free_from,
             definition=definition,
             reconciliation=reconciliation,
             webhooks=WebhooksSource(definition) if definition.watch.webhooks.inbox else None,
-            expiries=ExpiryMemory(definition, store=store) if names.groups and not no_kafka else None,
+            expiries=expiries,
         )
 
     def take(
@@ -225,7 +217,7 @@ class Sampler:
             "postgres": self._ask("postgres", self._postgres),
             "connect": self._ask("connect", self._connect),
             "kafka": self._ask("kafka", self._kafka),
-            "rabbitmq": self._ask("rabbitmq", self._rabbitmq),
+            "destination": self._ask("destination", self._destination),
             "webhooks": self._ask("webhooks", self._webhooks),
         }
         connect = _seen("connect", asked["connect"], deadline, ConnectSample)
@@ -242,7 +234,9 @@ class Sampler:
             postgres=seen,
             connect=connect,
             kafka=self._own_topics(kafka),
-            rabbitmq=_seen("rabbitmq", asked["rabbitmq"], deadline, RabbitMQSample),
+            destination=_seen(
+                self._names.destination.name, asked["destination"], deadline, DestinationSample
+            ),
             disk_free_bytes=free_bytes(self._disk),
             canary_seconds=canary_seconds,
             no_tick=self._why_no_tick(connect, kafka),
@@ -365,7 +359,7 @@ class Sampler:
             "postgres": self._postgres,
             "connect": self._connect,
             "kafka": self._kafka,
-            "rabbitmq": self._rabbitmq,
+            "destination": self._destination,
             "webhooks": self._webhooks,
             "expiries": self._expiries,
         }
