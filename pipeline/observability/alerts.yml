@@ -49,23 +49,15 @@ groups:
           runbook: outboxctl runbook OutboxTimeRunsOutSoon
 
       - alert: OutboxDeliveryStopped
-        expr: max by (pipeline, shard) (outbox_verdict{pipeline="shop", key=~"slot_taken|postgres_unreachable|message_too_large|task_failed|connector_frozen|decode_loop|connector_flapping|sink_not_acking|kafka_unreachable|connect_unreachable|connector_down"}) == 1
+        expr: max by (pipeline, shard) (outbox_verdict{pipeline="shop", key=~"slot_taken|postgres_unreachable|task_failed|connector_frozen|decode_loop|connector_flapping|sink_not_acking|kafka_unreachable|connect_unreachable|connector_down"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "pipeline {{ $labels.pipeline }} has delivered nothing for 5 minutes; outboxctl status says why"
           runbook: outboxctl runbook OutboxDeliveryStopped
 
-      - alert: OutboxMessageTooLarge
-        expr: max by (pipeline, shard) (outbox_verdict{pipeline="shop", key="message_too_large"}) == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "the connector of pipeline {{ $labels.pipeline }} keeps failing because a message or row is too large"
-          runbook: outboxctl runbook OutboxMessageTooLarge
-
       - alert: OutboxConnectorLeftStopped
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"connector_stopped|connector_paused"}) >= 1
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key="connector_stopped"}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -137,7 +129,7 @@ groups:
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"reshard_unfinished|shards_differ|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|rescue_window|publication_missing|table_missing|table_not_published|slot_taken|offset_ahead_of_slot|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|message_too_large|task_failed|connector_stopped|connector_paused|connector_frozen|decode_loop|connector_flapping|sink_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|time_running_out|relay_dead_letters|webhook_failing|webhook_lagging|proof_stale|snapshot_running|catching_up|unproven|healthy|idle"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"reshard_unfinished|shards_differ|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|rescue_window|publication_missing|table_missing|table_not_published|slot_taken|offset_ahead_of_slot|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|task_failed|connector_stopped|connector_frozen|decode_loop|connector_flapping|sink_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|time_running_out|relay_dead_letters|webhook_failing|webhook_lagging|proof_stale|snapshot_running|catching_up|unproven|healthy|idle"}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:

@@ -220,54 +220,23 @@ tests:
       - eval_time: 80m
         alertname: OutboxDeliveryStopped
         exp_alerts: []
-  - name: OutboxMessageTooLarge fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="message_too_large"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 5m
-        alertname: OutboxMessageTooLarge
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop}
-            exp_annotations:
-              summary: "the connector of pipeline shop keeps failing because a message or row is too large"
-              runbook: outboxctl runbook OutboxMessageTooLarge
-  - name: OutboxMessageTooLarge keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="message_too_large"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 5m
-        alertname: OutboxMessageTooLarge
-        exp_alerts: []
-  - name: OutboxMessageTooLarge resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="message_too_large"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxMessageTooLarge
-        exp_alerts: []
   - name: OutboxConnectorLeftStopped fires
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="connector_paused"}'
+      - series: 'outbox_finding{pipeline="shop", key="connector_stopped"}'
         values: '1x90'
     alert_rule_test:
       - eval_time: 70m
         alertname: OutboxConnectorLeftStopped
         exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop, key: connector_paused}
+          - exp_labels: {severity: warning, pipeline: shop, key: connector_stopped}
             exp_annotations:
-              summary: "connector_paused: the connector of pipeline shop has been paused or stopped for an hour; resume it unless that is intended"
+              summary: "connector_stopped: the connector of pipeline shop has been paused or stopped for an hour; resume it unless that is intended"
               runbook: outboxctl runbook OutboxConnectorLeftStopped
   - name: OutboxConnectorLeftStopped keeps quiet
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="connector_paused"}'
+      - series: 'outbox_finding{pipeline="shop", key="connector_stopped"}'
         values: '1x30 0x60'
     alert_rule_test:
       - eval_time: 70m
@@ -276,7 +245,7 @@ tests:
   - name: OutboxConnectorLeftStopped resolves when its metric vanishes
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="connector_paused"}'
+      - series: 'outbox_finding{pipeline="shop", key="connector_stopped"}'
         values: '1x0 _x90'
     alert_rule_test:
       - eval_time: 80m

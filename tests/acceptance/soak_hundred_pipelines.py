@@ -105,7 +105,7 @@ def peak_megabytes(pid: int) -> float:
 
 
 def test_the_sick_ones_come_first(folder: Path) -> None:
-    wanted = {PAUSED: "connector_paused", **dict.fromkeys(DOWN, "postgres_unreachable")}
+    wanted = {PAUSED: "connector_stopped", **dict.fromkeys(DOWN, "postgres_unreachable")}
     with served_watch(folder, "--interval", "10") as watch:
         until(
             lambda: len(watch.metric("outbox_commit_to_kafka_seconds")) == len(NAMES),

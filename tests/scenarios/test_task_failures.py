@@ -144,7 +144,6 @@ class Break:
     do: Callable[[Scene], None]
     failure: FailureCause
     says: str
-    verdict: str = "task_failed"
     write: Callable[[Scene], None] | None = None  # writes an event that makes it fail
 
 
@@ -165,14 +164,11 @@ BREAKS = {
         "it has a column list",
         write=write_small,
     ),
-    "topic's limit": Break(
-        narrow_topic, FailureCause.RECORD_TOO_LARGE, "max.message.bytes", "message_too_large"
-    ),
+    "topic's limit": Break(narrow_topic, FailureCause.RECORD_TOO_LARGE, "max.message.bytes"),
     "producer's limit": Break(
         narrow_producer,
         FailureCause.REQUEST_TOO_LARGE,
         "producer.override.max.request.size",
-        "message_too_large",
         write=write_large,
     ),
     "converter": Break(
@@ -205,7 +201,7 @@ def test_the_printed_step_makes_the_task_run(scene: Scene, name: str) -> None:
     broken.do(scene)
     found = failed(scene, broken.write)
     print(name, found["verdict"], "|", found["cause"], "|", NextStep(**found["next_step"]).command_line)
-    assert found["verdict"] == broken.verdict
+    assert found["verdict"] == "task_failed"
     assert found["evidence"]["failure"] == broken.failure.value
     assert broken.says in found["cause"]
     follow(scene, NextStep(**found["next_step"]).command_line)
@@ -238,7 +234,7 @@ def failed(scene: Scene, write: Callable[[Scene], None] | None = None) -> dict[s
         return status(scene).failed
 
     assert until(seen, "a failed task", pause_seconds=1.0)
-    return scene.await_status("task_failed", "message_too_large")
+    return scene.await_status("task_failed")
 
 
 def follow(

@@ -205,7 +205,7 @@ def stopped(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case("connector_paused", CAPTURED, Mode.ADOPTED)
+@case("connector_stopped", CAPTURED, Mode.ADOPTED)
 def paused(p: OperatedPipeline, follow: Follow) -> None:
     p.client.pause(p.connector)
     follow()
@@ -230,19 +230,19 @@ def wrong_converter(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case("message_too_large", CAPTURED)
+@case("task_failed", CAPTURED)
 def topic_limit_lowered(p: OperatedPipeline, follow: Follow) -> None:
     limit_topic(p, 10_000)
     write_large(p)
     follow()
 
 
-@case("message_too_large", (Mode.CONNECTOR,), person="first adds the named type to kafka.aggregates")
+@case("task_failed", (Mode.CONNECTOR,), person="first adds the named type to kafka.aggregates")
 def small_limit_of_an_unlisted_topic(p: OperatedPipeline, follow: Follow) -> None:
     kafka, name = p.definition.kafka, f"{p.name}.event.invoice"
     topics.create(kafka, [replace(kafka.defaults, name=name, config={"max.message.bytes": "10000"})])
     write_large(p, "invoice")
-    assert name in p.await_verdict("message_too_large")["next_step"]["advice"]
+    assert name in p.await_verdict("task_failed")["next_step"]["advice"]
     p.edit(kafka={"aggregates": {"order": {}, "invoice": {}}})
     follow()
 

@@ -66,7 +66,7 @@ def test_the_steps_printed_without_a_file_can_be_pasted(existing: ExistingOutbox
 
     look = ("--connector", existing.name, "--url", existing.database.server.connect_url.rstrip("/") + "/")
     existing.client.pause(existing.name)
-    follow("connector_paused", *look)
+    follow("connector_stopped", *look)
     existing.write(1)
     existing.await_delivery()
     existing.sql("DROP PUBLICATION dbz_publication")

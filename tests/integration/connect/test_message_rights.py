@@ -136,7 +136,8 @@ def test_recover_gets_past_a_message_that_no_record_can_hold(
     until(lambda: failed(pipeline), "the task fails again")
 
     status = pipeline.run("--json", "status").document()
-    assert status["verdict"] == "message_too_large"
+    assert status["verdict"] == "task_failed"
+    assert "is too large" in status["cause"]
     assert "recover" in NextStep(**status["next_step"]).command_line
     dry = pipeline.run("--json", "recover", "--dry-run")
     assert dry.code == 0, dry.err

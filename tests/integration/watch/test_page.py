@@ -77,9 +77,10 @@ def test_it_renews_itself_without_a_reload_and_says_when_it_cannot(tab: BrowserT
         assert tab.evaluate("window.firstTitle = document.title") == "shop (ok): The pipeline is healthy"
         state.step()
         until(
-            lambda: tab.evaluate("document.title") == "shop (warning): The connector is paused", "the title"
+            lambda: tab.evaluate("document.title") == "shop (warning): The connector is paused or stopped",
+            "the title",
         )
     assert tab.evaluate("window.firstTitle")
     assert tab.evaluate("document.querySelector('[aria-current=true]').text") == "15 min"
     until(lambda: "The watch does not answer" in tab.evaluate("document.body.innerText"), "the notice")
-    assert "connector_paused" in tab.evaluate("document.body.innerText")
+    assert "connector_stopped" in tab.evaluate("document.body.innerText")

@@ -57,7 +57,7 @@ def test_the_charts_show_wal_rates_and_lag_over_hours() -> None:
     assert charts_of(STOPPED, trend.MINUTES)[0].start == wal.now - 900
     for text in (page.fragment(STOPPED, ()), on_terminal(STOPPED)):
         for words in (
-            "The connector is stopped",
+            "The connector is paused or stopped",
             "outboxctl runbook connector_stopped",
             "limit 10 GB",
             "will be lost in",
@@ -190,7 +190,7 @@ def test_a_change_of_severity_is_listed() -> None:
     state = watched(stopped_for(600))
     assert [change.verdict.severity for change in state.changes] == [Severity.WARNING, Severity.CRITICAL]
     assert state.counts.changes == 1  # the metric counts verdicts
-    assert page.fragment(state.answer, state.changes).count("<p>The connector is stopped</p>") == 2
+    assert page.fragment(state.answer, state.changes).count("<p>The connector is paused or stopped</p>") == 2
 
 
 def test_status_breaks_its_headline_between_words(

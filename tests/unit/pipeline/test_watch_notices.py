@@ -44,7 +44,7 @@ def test_all_well_is_no_news() -> None:
 
 
 def test_a_warning_is_told_once_it_has_settled() -> None:
-    assert told((0, FINE), *every(2, 100, PAUSED, 2)) == [(12, "connector_paused", False)]
+    assert told((0, FINE), *every(2, 100, PAUSED, 2)) == [(12, "connector_stopped", False)]
 
 
 def test_a_critical_verdict_is_told_at_once() -> None:

@@ -42,9 +42,9 @@ def test_a_task_that_fails_over_something_too_large_is_named(trace: str) -> None
     assert isinstance(HEALTHY.connect, ConnectSample)
     failed = replace(HEALTHY.connect, tasks=(TaskSample(0, "FAILED", trace),))
     answer = verdict(replace(HEALTHY, connect=failed))
-    assert (answer.key, answer.severity) == ("message_too_large", Severity.CRITICAL)
+    assert (answer.key, answer.severity) == ("task_failed", Severity.CRITICAL)
     assert str(answer.next_step).startswith("outboxctl recover")
-    assert "task_failed" in outranked(answer)
+    assert "fails at every start because a logical message or a row is too large" in answer.cause
 
 
 # --- frozen, looping, not acking ---------------------------------------------------------------

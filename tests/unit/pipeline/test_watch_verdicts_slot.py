@@ -221,12 +221,13 @@ def test_a_failed_connector_without_tasks_counts_too() -> None:
     assert verdict(with_connect(down(), state="FAILED", tasks=(), trace_line="boom")).key == "task_failed"
 
 
-@pytest.mark.parametrize(("state", "key"), [("STOPPED", "connector_stopped"), ("PAUSED", "connector_paused")])
-def test_what_was_done_on_purpose_is_called_so(state: str, key: str) -> None:
+@pytest.mark.parametrize("state", ["STOPPED", "PAUSED"])
+def test_what_was_done_on_purpose_is_called_so(state: str) -> None:
     sample = with_connect(HEALTHY if state == "PAUSED" else down(), state=state, tasks=())
     answer = verdict(sample)
+    assert f"is {state.lower()}" in answer.cause
     assert (answer.key, answer.severity, answer.next_step.command_line) == (
-        key,
+        "connector_stopped",
         Severity.WARNING,
         "outboxctl connectors resume",
     )

@@ -43,8 +43,7 @@ def verdicts_of(alert: str) -> list[str]:
 
 def _matcher(alert: str) -> str:
     keys = verdicts_of(alert)
-    if (
-        alert == DEFAULT_ALERT
-    ):  # by exclusion, so that installed rules also cover the verdicts of later versions
+    # By exclusion, so that installed rules also cover the verdicts of later versions.
+    if alert == DEFAULT_ALERT:
         return f'key!~"{"|".join(key for key in declared() if key not in keys)}"'
     return f'key="{keys[0]}"' if len(keys) == 1 else f'key=~"{"|".join(keys)}"'

@@ -56,14 +56,6 @@ groups:
           summary: "pipeline {{ $$labels.pipeline }} has delivered nothing for 5 minutes; outboxctl status says why"
           runbook: outboxctl runbook OutboxDeliveryStopped
 
-      - alert: OutboxMessageTooLarge
-        expr: max by (pipeline, shard) (outbox_verdict{pipeline="$pipeline", $OutboxMessageTooLarge}) == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "the connector of pipeline {{ $$labels.pipeline }} keeps failing because a message or row is too large"
-          runbook: outboxctl runbook OutboxMessageTooLarge
-
       - alert: OutboxConnectorLeftStopped
         expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", $OutboxConnectorLeftStopped}) >= 1
         for: 1h

@@ -91,39 +91,6 @@ def unknown_holder(facts: Facts) -> str:
 
 
 @VerdictKind(
-    "message_too_large",
-    "connector",
-    "A message is too large for Kafka",
-    Severity.CRITICAL,
-    precedence=440,
-    setups=Setup.CONNECTOR,
-    alerts=("OutboxDeliveryStopped", "OutboxMessageTooLarge"),
-    effect=Effect.STANDSTILL,
-    explains=NO_TASK,
-)
-def message_too_large(facts: Facts) -> Diagnosis | None:
-    """Report a task that keeps failing because a row or logical message exceeds a size or memory limit."""
-    connect, names = facts.connect, facts.names
-    if connect is None:
-        return None
-    failed = [task for task in connect.tasks if task.state == "FAILED"]
-    task = next((one for one in failed if task_failures.is_too_large(one.trace_line)), None)
-    if task is None:
-        return None
-    trace, found = task.trace_line, explained(facts, task.exceptions or (task.trace_line,))
-    return Diagnosis(
-        f"connector {names.connector} fails at every start because a logical message or a row is too large: "
-        f"{_meaning(found)}{trace}{waiting(facts)}{time_left(facts)}",
-        found.next_step,
-        evidence={
-            "connector_state": connect.state,
-            "tasks": [task.state for task in connect.tasks],
-            "failure": found.cause.value,
-        },
-    )
-
-
-@VerdictKind(
     "task_failed",
     "connector",
     "The connector has failed",
@@ -142,11 +109,20 @@ def task_failed(facts: Facts) -> Diagnosis | None:
     failed = [task for task in connect.tasks if task.state == "FAILED"]
     if not failed and connect.state != "FAILED":
         return None
-    what = f"task {failed[0].id} of connector {names.connector}" if failed else f"connector {names.connector}"
-    trace = (failed[0].trace_line if failed else connect.trace_line) or "Connect gives no reason"
-    found = explained(facts, failed[0].exceptions if failed else connect.exceptions)
+    if large := next((one for one in failed if task_failures.is_too_large(one.trace_line)), None):
+        what = f"connector {names.connector} fails at every start"
+        what += " because a logical message or a row is too large"
+        trace, exceptions = large.trace_line, large.exceptions or (large.trace_line,)
+    elif failed:
+        what = f"task {failed[0].id} of connector {names.connector} has failed"
+        trace, exceptions = failed[0].trace_line, failed[0].exceptions
+    else:
+        what = f"connector {names.connector} has failed"
+        trace, exceptions = connect.trace_line, connect.exceptions
+    found = _explained(facts, exceptions)
+    meaning = f"{found.meaning}: " if found.meaning else ""
     return Diagnosis(
-        f"{what} has failed: {_meaning(found)}{trace}{waiting(facts)}{time_left(facts)}",
+        f"{what}: {meaning}{trace or 'Connect gives no reason'}{waiting(facts)}{time_left(facts)}",
         found.next_step,
         evidence={
             "connector_state": connect.state,
@@ -156,8 +132,7 @@ def task_failed(facts: Facts) -> Diagnosis | None:
     )
 
 
-def explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.ExplainedFailure:
-    """Return the cause and suggested fix for the exceptions of a failed task."""
+def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.ExplainedFailure:
     live = {topic for topic, _ in facts.kafka.ends} if facts.kafka else set()
     return task_failures.explain(
         exceptions,
@@ -173,46 +148,23 @@ def explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.Explai
     )
 
 
-def _meaning(found: task_failures.ExplainedFailure) -> str:
-    return f"{found.meaning}: " if found.meaning else ""
-
-
 @VerdictKind(
     "connector_stopped",
     "connector",
-    "The connector is stopped",
+    "The connector is paused or stopped",
     Severity.WARNING,
     precedence=480,
     setups=Setup.CONNECTOR,
     alerts=("OutboxConnectorLeftStopped",),
     effect=Effect.STANDSTILL,
-    explains=UNREAD,
-)
-def connector_stopped(facts: Facts) -> Diagnosis | None:
-    """Report that a user has stopped the connector, which leaves its slot idle and retaining WAL."""
-    return _on_purpose(facts, "STOPPED", "is stopped")
-
-
-@VerdictKind(
-    "connector_paused",
-    "connector",
-    "The connector is paused",
-    Severity.WARNING,
-    precedence=500,
-    setups=Setup.CONNECTOR,
-    alerts=("OutboxConnectorLeftStopped",),
-    effect=Effect.STANDSTILL,
     explains=UNREAD | {"sink_not_acking"},
 )
-def connector_paused(facts: Facts) -> Diagnosis | None:
-    """Report that a user has paused the connector: it keeps its slot, delivers nothing, and WAL piles up."""
-    return _on_purpose(facts, "PAUSED", "is paused (it still holds its slot)")
-
-
-def _on_purpose(facts: Facts, state: str, words: str) -> Diagnosis | None:
+def connector_stopped(facts: Facts) -> Diagnosis | None:
+    """Report that a user has paused or stopped the connector: it delivers nothing, and WAL piles up."""
     connect = facts.connect
-    if connect is None or connect.state != state:
+    if connect is None or connect.state not in ("STOPPED", "PAUSED"):
         return None
+    words = "is stopped" if connect.state == "STOPPED" else "is paused (it still holds its slot)"
     return Diagnosis(
         f"connector {facts.names.connector} {words}{waiting(facts)}{time_left(facts)}",
         RESUME,

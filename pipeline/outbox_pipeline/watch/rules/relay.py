@@ -12,9 +12,7 @@ from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, Rel
 START = "outboxctl relay"
 LIST_DEAD_LETTERS = "outboxctl dead-letters outbox list"
 _START_BROKERS = "start the brokers; the relay resumes by itself"
-_STEPS_OF_A_SWITCH = frozenset(
-    {"slot_missing", "connector_stopped", "connector_paused", "connector_down", "catching_up"}
-)
+_STEPS_OF_A_SWITCH = frozenset({"slot_missing", "connector_stopped", "connector_down", "catching_up"})
 
 
 def relayed(facts: Facts) -> bool:
