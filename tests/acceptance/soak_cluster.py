@@ -218,18 +218,18 @@ def test_nothing_is_lost_doubled_or_reordered(cluster: Stack, tmp_path: Path) ->
 def replica_findings(pipeline: Pipeline) -> set[str]:
     report = pipeline.run("doctor", "--json").document()
     assert report["unseen"] == []
-    return {one["code"] for one in report["findings"] if re.search("-replicas?$", one["code"])}
+    return {one["code"] for one in report["findings"] if re.search("_replicas?$", one["code"])}
 
 
 def test_doctor_names_what_one_failure_would_stop(cluster: Stack, tmp_path: Path) -> None:
     sound = new_pipeline(cluster, "examined", tmp_path)
     strict = sound.changed(kafka={"defaults": {"config": {"min.insync.replicas": 3}}})
     succeed(strict, "apply", "--no-wait")
-    assert replica_findings(strict) == {"min-insync-all-replicas"}
+    assert replica_findings(strict) == {"min_insync_all_replicas"}
     succeed(sound, "apply", "--no-wait")
     assert replica_findings(sound) == set()
     admin, compacted = admin_of(cluster), {"cleanup.policy": "compact"}
     single = [NewTopic("examined.refund", 1, 1), NewTopic("my_connect_offsets", 1, 1, config=compacted)]
     for created in admin.create_topics(single).values():
         created.result(PATIENCE_SECONDS)
-    until(lambda: replica_findings(sound) == {"topic-one-replica", "connect-topic-one-replica"})
+    until(lambda: replica_findings(sound) == {"topic_one_replica", "connect_topic_one_replica"})

@@ -203,11 +203,11 @@ def test_go_or_no_go_for_a_failover(standby: Standby, monkeypatch: pytest.Monkey
         standby.connect() as conn,
     ):
         assert ask(standby.primary.environ["PGPORT"]).code == ExitCode.USAGE
-        expect("slot-not-synchronized", "standby-not-awaited")
+        expect("slot_not_synchronized", "standby_not_awaited")
         assert (ask().code, ask().document()["go"]) == (ExitCode.CRITICAL, False)
         change(conn, "SET sync_replication_slots = on")
         _await_copy(primary, standby)
-        expect("standby-not-awaited")
+        expect("standby_not_awaited")
 
         ((link,),) = conn.execute("SHOW primary_conninfo")
         change(conn, "SET primary_conninfo = ''")
@@ -216,7 +216,7 @@ def test_go_or_no_go_for_a_failover(standby: Standby, monkeypatch: pytest.Monkey
         )
         primary.execute("INSERT INTO outbox VALUES (gen_random_uuid(), now())")
         primary.execute("SELECT pg_replication_slot_advance(%s, pg_current_wal_flush_lsn())", (SLOT,))
-        expect("connector-ahead", "standby-not-awaited")
+        expect("connector_ahead", "standby_not_awaited")
         change(conn, f"SET primary_conninfo = {Literal(link).as_string(None)}")
 
         change(primary, "SET synchronized_standby_slots = 'standby'")

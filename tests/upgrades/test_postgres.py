@@ -64,9 +64,9 @@ def follow(shop: Deployment) -> set[str]:
         seen |= found.keys()
         for code, step in found.items():
             shop.shell(step)
-            if code == "events-in-slot":
+            if code == "events_in_slot":
                 shop.await_effects()
-        if found.keys() <= {"slot-not-at-end"}:  # a warning that returns whenever the server writes WAL
+        if found.keys() <= {"slot_not_at_end"}:  # a warning that returns whenever the server writes WAL
             return seen
     pytest.fail(f"the steps do not end: {found}")
 
@@ -77,7 +77,7 @@ def leave_events_in_the_slot(shop: Deployment) -> None:
     shop.await_effects()
     shop.check_health()
     with shop.pipeline.site.connect(shop.pipeline.site.writer):
-        assert {"writers-connected", "connector-not-stopped"} <= steps(shop).keys()
+        assert {"writers_connected", "connector_not_stopped"} <= steps(shop).keys()
     shop.shell("outboxctl connectors stop")
     shop.write(200, transient=True)
     print(shop.shell(CHECK, codes=(5,)))
@@ -86,7 +86,7 @@ def leave_events_in_the_slot(shop: Deployment) -> None:
 def upgrade_prepared(shop: Deployment, server: Stack) -> None:
     """Run the upgrade. If autovacuum has committed since the check, follow the guide and retry once."""
     if failure := upgrade(server):
-        assert follow(shop) == {"slot-not-at-end"}, failure
+        assert follow(shop) == {"slot_not_at_end"}, failure
         assert upgrade(server) == ""
 
 
@@ -105,7 +105,7 @@ def test_the_slot_is_dropped(shop: Deployment, old_server: Stack) -> None:
         leave_events_in_the_slot(shop)
         shop.pipeline.sql(RESTRICT_MESSAGES)
         assert "pg_logical_emit_message(boolean, text, " in upgrade(old_server)
-        assert follow(shop) == {"message-rights", "events-in-slot", "connector-not-stopped"}
+        assert follow(shop) == {"message_rights", "events_in_slot", "connector_not_stopped"}
         assert upgrade(old_server) == ""
         shop.write(100)  # too early; recover publishes these rows
         assert follow(shop) == {"slot_missing"}
@@ -118,15 +118,15 @@ def test_the_slot_is_kept(shop: Deployment, old_server: Stack) -> None:
     with shop.consuming():
         leave_events_in_the_slot(shop)
         assert "logical replication slots" in upgrade(old_server)
-        assert follow(shop) >= {"events-in-slot", "connector-not-stopped", "offset-stored"}
+        assert follow(shop) >= {"events_in_slot", "connector_not_stopped", "offset_stored"}
         shop.pipeline.sql("ANALYZE")  # as autovacuum may do at any moment
-        late_step = steps(shop)["slot-not-at-end"]
+        late_step = steps(shop)["slot_not_at_end"]
         shop.write(10, transient=True)
         shop.shell(late_step)
-        assert "events-in-slot" in follow(shop), "a step that is taken late skips no event"
+        assert "events_in_slot" in follow(shop), "a step that is taken late skips no event"
         upgrade_prepared(shop, old_server)
         shop.write(100, transient=True)  # too early; the slot holds these events
-        assert follow(shop) == {"connector-not-running"}
+        assert follow(shop) == {"connector_not_running"}
         finish(shop)
 
 
@@ -138,7 +138,7 @@ def test_a_relay_continues_with_its_backlog(shop: Deployment, old_server: Stack)
     shop.write(200)
     grant = "GRANT EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text) TO billing_app"
     shop.shell(f"psql -d billing -c '{grant}'")
-    assert "message-rights-elsewhere" in steps(shop)
+    assert "message_rights_elsewhere" in steps(shop)
     shop.shell("dropdb billing")
     assert follow(shop) == set()
     assert upgrade(old_server) == ""
@@ -155,7 +155,7 @@ def test_two_shards(shop: Deployment, old_server: Stack) -> None:
     shop.write(200)
     with shop.consuming():
         shop.await_effects()
-        assert "other-slots" not in follow(shop)
+        assert "other_slots" not in follow(shop)
         upgrade_prepared(shop, old_server)
         shop.write(100)
         follow(shop)

@@ -75,33 +75,33 @@ def check(
 _OF_ANY_CONNECTOR: Final = frozenset(
     (
         *(
-            "connector-class",
-            "topic-prefix",
-            "slot-failover",
-            "slot-drop-on-stop",
-            "offset-mismatch-strategy",
+            "connector_class",
+            "topic_prefix",
+            "slot_failover",
+            "slot_drop_on_stop",
+            "offset_mismatch_strategy",
         ),
-        *("errors-tolerance", "event-failures", "producer-acks", "producer-idempotence", "flush-lsn-source"),
-        *("literal-secret", "logged-payloads", "no-tls", "status-interval", "queue-size", "message-prefixes"),
-        *("misspelt-option", "misspelt-value", "renamed-option", "unlisted-alias", "untyped-alias"),
-        "heartbeat-query-unused",
+        *("errors_tolerance", "event_failures", "producer_acks", "producer_idempotence", "flush_lsn_source"),
+        *("literal_secret", "logged_payloads", "no_tls", "status_interval", "queue_size", "message_prefixes"),
+        *("misspelt_option", "misspelt_value", "renamed_option", "unlisted_alias", "untyped_alias"),
+        "heartbeat_query_unused",
     )
 )
 # Findings that depend on a whole group of properties. Others name theirs in `Finding.assumes`.
 _OF_THE_ROUTER: Final = frozenset(
     (
-        "contract-columns",
-        "contract-headers",
-        "missing-column",
-        "no-delegate",
-        "no-predicate",
-        "no-router",
-        "op-invalid-behavior",
-        "predicate-pattern",
-        "route-regex",
+        "contract_columns",
+        "contract_headers",
+        "missing_column",
+        "no_delegate",
+        "no_predicate",
+        "no_router",
+        "op_invalid_behavior",
+        "predicate_pattern",
+        "route_regex",
     )
 )
-_OF_MESSAGES: Final = frozenset(("excluded-ticks", "no-heartbeat", "foreign-messages", "bare-heartbeat"))
+_OF_MESSAGES: Final = frozenset(("excluded_ticks", "no_heartbeat", "foreign_messages", "bare_heartbeat"))
 
 
 def _about_a_reference(finding: Finding, view: View) -> bool:
@@ -116,7 +116,7 @@ def _about_a_reference(finding: Finding, view: View) -> bool:
             return True
         if finding.code in _OF_MESSAGES and key.startswith(("message.prefix", "heartbeat", "table.")):
             return True
-        if finding.code == "topic-creation" and key.startswith("topic.creation.default."):
+        if finding.code == "topic_creation" and key.startswith("topic.creation.default."):
             return True
     return False
 
@@ -143,7 +143,7 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
         cause = f"Debezium {debezium} is older than {OLDEST}, the oldest tested version"
         found.append(
             Finding(
-                "old-debezium",
+                "old_debezium",
                 Severity.CRITICAL,
                 cause,
                 NextStep("upgrade to 3.7 or later"),
@@ -160,13 +160,13 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
             "trigger"
         )
         found.append(
-            Finding("old-debezium", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76 and dbz#1554")
+            Finding("old_debezium", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76 and dbz#1554")
         )
     if postgres_major is not None and postgres_major < 14:
         cause = f"PostgreSQL {postgres_major} is older than 14, the oldest tested version"
         found.append(
             Finding(
-                "old-postgresql",
+                "old_postgresql",
                 Severity.CRITICAL,
                 cause,
                 NextStep("upgrade the server"),
@@ -195,7 +195,7 @@ def retention(definition: Definition) -> list[Finding]:
             remedy = f"set its retention.ms well above {keep_ms}, or outbox.keep below it"
             found.append(
                 Finding(
-                    "short-retention", Severity.WARNING, cause, NextStep(remedy), "Kafka topic configuration"
+                    "short_retention", Severity.WARNING, cause, NextStep(remedy), "Kafka topic configuration"
                 )
             )
     return found

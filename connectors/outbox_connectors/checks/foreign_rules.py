@@ -38,128 +38,128 @@ _FAILING: Final = (
 
 # Maps a finding's code to its new severity and advice. None and "" keep the original ones.
 FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
-    "contract-columns": (Severity.WARNING, _READERS),
-    "contract-headers": (Severity.WARNING, _READERS),
+    "contract_columns": (Severity.WARNING, _READERS),
+    "contract_headers": (Severity.WARNING, _READERS),
     "placement": (Severity.WARNING, _READERS),
-    "key-converter": (Severity.WARNING, _KEYS),
-    "header-converter": (Severity.WARNING, _READERS),
-    "extended-headers": (Severity.WARNING, _READERS),
-    "binary-mode": (Severity.WARNING, _READERS),
-    "expand-json": (
+    "key_converter": (Severity.WARNING, _KEYS),
+    "header_converter": (Severity.WARNING, _READERS),
+    "extended_headers": (Severity.WARNING, _READERS),
+    "binary_mode": (Severity.WARNING, _READERS),
+    "expand_json": (
         Severity.WARNING,
         "find out whether payloads have null members or mixed arrays before you turn this option off, "
         "because that changes what consumers get: JsonConverter then writes the payload as a quoted string",
     ),
-    "no-router": (
+    "no_router": (
         Severity.WARNING,
         "find out how this connector routes its rows; another transformation may do it",
     ),
-    "unlisted-alias": (
+    "unlisted_alias": (
         Severity.WARNING,
         "find out whether this alias should be active; if not, nothing needs to be done",
     ),
-    "unknown-router-key": (Severity.WARNING, ""),
-    "unwrap-before-router": (
+    "unknown_router_key": (Severity.WARNING, ""),
+    "unwrap_before_router": (
         None,
         "find out whether this transformation has a predicate that excludes the outbox; if so, nothing "
         "needs to be done",
     ),
-    "no-predicate": (
+    "no_predicate": (
         None,
         "find out whether the connector captures other tables too; if so, give the router a predicate that "
         "matches the outbox's topic, <topic.prefix>.<schema>.<table>",
     ),
-    "predicate-pattern": (
+    "predicate_pattern": (
         None,
         "find out which topics the router sees: <topic.prefix>.<schema>.<table>",
     ),
-    "op-invalid-behavior": (
+    "op_invalid_behavior": (
         None,
         "find out whether the application updates rows of the table: with the value fatal, the first "
         "UPDATE stops the connector",
     ),
-    "route-regex": (
+    "route_regex": (
         None,
         "find out which aggregate types go to which topic: a new expression can reroute them",
     ),
-    "plugin-name": (
+    "plugin_name": (
         Severity.WARNING,
         "keep the plug-in that the slot was created with: SELECT plugin FROM pg_replication_slots",
     ),
-    "publication-autocreate": (Severity.WARNING, _PUBLICATION),
-    "filtered-publication": (None, _PUBLICATION),
-    "lsn-flush-mode": (None, _OFFSETS.format("lsn.flush.mode=connector")),
-    "offset-mismatch-strategy": (None, _OFFSETS.format("offset.mismatch.strategy=no_validation")),
-    "errors-tolerance": (None, _FAILING),
-    "event-failures": (None, _FAILING),
-    "conversion-failures": (None, _FAILING),
+    "publication_autocreate": (Severity.WARNING, _PUBLICATION),
+    "filtered_publication": (None, _PUBLICATION),
+    "lsn_flush_mode": (None, _OFFSETS.format("lsn.flush.mode=connector")),
+    "offset_mismatch_strategy": (None, _OFFSETS.format("offset.mismatch.strategy=no_validation")),
+    "errors_tolerance": (None, _FAILING),
+    "event_failures": (None, _FAILING),
+    "conversion_failures": (None, _FAILING),
     "guardrail": (
         None,
         "count the tables that table.include.list matches: a guardrail.collections.max below that number "
         "stops the connector",
     ),
-    "tombstones-on-delete": (
+    "tombstones_on_delete": (
         None,
         "find out whether the connector captures a table whose topic is compacted",
     ),
-    "topic-prefix": (
+    "topic_prefix": (
         None,
         "find out which prefix the stored offsets are keyed by, and set topic.prefix to that value",
     ),
-    "slot-name": (None, _NAME),
-    "publication-name": (None, _NAME),
-    "table-include-list": (None, "find out which tables should be captured, and list them as schema\\.table"),
-    "snapshot-mode": (
+    "slot_name": (None, _NAME),
+    "publication_name": (None, _NAME),
+    "table_include_list": (None, "find out which tables should be captured, and list them as schema\\.table"),
+    "snapshot_mode": (
         None,
         "find out whether an offset is stored (outboxctl connectors offsets show): if so, "
         "snapshot.mode=no_data changes nothing; if not, it skips the rows that the table already contains",
     ),
-    "slot-retry-delay": (
+    "slot_retry_delay": (
         None,
         "find out how long a failover takes: slot.retry.delay.ms times slot.max.retries must be longer",
     ),
-    "unlimited-retries": (
+    "unlimited_retries": (
         None,
         "leave it if the slot is monitored (outboxctl status); if you set a limit, the task fails during a "
         "longer outage",
     ),
-    "skipped-inserts": (
+    "skipped_inserts": (
         None,
         "find out which table's inserts should be skipped: skipping outbox inserts loses events",
     ),
-    "topic-creation": (
+    "topic_creation": (
         Severity.WARNING,
         "find out whether the brokers create topics (auto.create.topics.enable)",
     ),
-    "unchecked-option": (None, "find out what it is for before you change it"),
-    "no-tls": (None, "find out whether the server offers TLS (SHOW ssl) before setting verify-full"),
-    "bare-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
-    "heartbeat-query": (
+    "unchecked_option": (None, "find out what it is for before you change it"),
+    "no_tls": (None, "find out whether the server offers TLS (SHOW ssl) before setting verify-full"),
+    "bare_heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
+    "heartbeat_query": (
         None,
         "find out whether the connector captures the query's writes; nothing to do if so",
     ),
-    "heartbeat-query-unused": (None, _HEARTBEAT.format("__debezium-heartbeat.<topic.prefix>")),
-    "excluded-ticks": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),
-    "no-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
-    "foreign-messages": (
+    "heartbeat_query_unused": (None, _HEARTBEAT.format("__debezium-heartbeat.<topic.prefix>")),
+    "excluded_ticks": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),
+    "no_heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
+    "foreign_messages": (
         None,
         "find out which message prefixes your consumers need, and list them in message.prefix.include.list",
     ),
-    "no-row-trigger": (None, "find out whether the table is written with COPY; nothing to do if not"),
+    "no_row_trigger": (None, "find out whether the table is written with COPY; nothing to do if not"),
 }
 # These findings are harmless with a custom format: they concern only our own format, or a workable default.
 _DIFFERS: Final = frozenset(
     (
-        "binary-mode",
-        "contract-columns",
-        "contract-headers",
-        "header-converter",
-        "key-converter",
+        "binary_mode",
+        "contract_columns",
+        "contract_headers",
+        "header_converter",
+        "key_converter",
         "placement",
-        "queue-bytes",
-        "unchecked-option",
-        "unlimited-retries",
-        "value-converter",
+        "queue_bytes",
+        "unchecked_option",
+        "unlimited_retries",
+        "value_converter",
     )
 )
 
@@ -201,10 +201,10 @@ def _only_differs(finding: Finding, view: View) -> bool:
     """Return whether `finding` reports only a harmless difference from this project's settings."""
     if finding.kind is FindingKind.LOSES_EVENTS:
         return False
-    if finding.code == "publication-autocreate":
+    if finding.code == "publication_autocreate":
         return view.get("publication.autocreate.mode") == "filtered"
-    if finding.code == "heartbeat-query":
+    if finding.code == "heartbeat_query":
         return heartbeat_writes_table(view)
-    if finding.code == "no-predicate":
+    if finding.code == "no_predicate":
         return finding.severity is not Severity.CRITICAL  # it captures one table
     return finding.code in _DIFFERS

@@ -40,17 +40,17 @@ def _bare_heartbeat(view: View) -> Iterator[Finding]:
             "loses rows at a restart"
         )
         remedy = f"set {_INTERVAL}=0 and run outboxctl watch, or set {_QUERY}"
-        yield Finding("bare-heartbeat", C, cause, NextStep(remedy), "Debezium dbz#76")
+        yield Finding("bare_heartbeat", C, cause, NextStep(remedy), "Debezium dbz#76")
         return
     cause = f"{_INTERVAL} without {_QUERY} does not advance the slot while only other tables change"
-    yield Finding("bare-heartbeat", W, cause, NextStep(_TABLE), MEASURED)
+    yield Finding("bare_heartbeat", W, cause, NextStep(_TABLE), MEASURED)
 
 
 def _unused_query(view: View) -> Iterator[Finding]:
     if view.get(_QUERY) and not view.heartbeats:
         cause = f"without {_INTERVAL}, {_QUERY} never runs, and no error is reported"
         yield Finding(
-            "heartbeat-query-unused",
+            "heartbeat_query_unused",
             W,
             cause,
             NextStep(f"set {_INTERVAL}=10000"),
@@ -71,13 +71,13 @@ def _query(view: View) -> Iterator[Finding]:
             f"{_QUERY} writes to a table; that advances the slot only if the table is published and the "
             "connector's role may write to it"
         )
-        yield Finding("heartbeat-query", W, cause, NextStep(_TABLE), MEASURED)
+        yield Finding("heartbeat_query", W, cause, NextStep(_TABLE), MEASURED)
     elif message[1].lower() not in ("false", "f"):
         cause = (
             f"{_QUERY} sends transactional messages; the connector then stores offsets at a COMMIT, and a "
             "restart from there can lose rows"
         )
-        yield Finding("heartbeat-query", W, cause, NextStep(_TABLE), "Debezium dbz#76")
+        yield Finding("heartbeat_query", W, cause, NextStep(_TABLE), "Debezium dbz#76")
 
 
 def _often(view: View) -> Iterator[Finding]:
@@ -87,7 +87,7 @@ def _often(view: View) -> Iterator[Finding]:
             f"{_INTERVAL}={interval} makes it more likely that a heartbeat falls between BEGIN and a "
             "transaction's first row, which can lose rows"
         )
-        yield Finding("heartbeat-too-often", W, cause, NextStep(f"set {_INTERVAL}=10000"), "Debezium dbz#76")
+        yield Finding("heartbeat_too_often", W, cause, NextStep(f"set {_INTERVAL}=10000"), "Debezium dbz#76")
 
 
 def _nothing_moves(view: View) -> Iterator[Finding]:
@@ -100,24 +100,24 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
             "excludes does not advance the slot"
         )
         remedy = "use message.prefix.include.list with the heartbeat's prefix"
-        yield Finding("excluded-ticks", C, cause, NextStep(remedy), MEASURED)
+        yield Finding("excluded_ticks", C, cause, NextStep(remedy), MEASURED)
     elif not view.get("message.prefix.include.list"):
         cause = (
             "the connector neither sends heartbeats nor captures a heartbeat table: WAL "
             "accumulates while only other tables change"
         )
-        yield Finding("no-heartbeat", W, cause, NextStep(f"{_TABLE}, and run outboxctl watch"), MEASURED)
+        yield Finding("no_heartbeat", W, cause, NextStep(f"{_TABLE}, and run outboxctl watch"), MEASURED)
 
 
 def _prefixes(view: View) -> Iterator[Finding]:
     include, exclude = view.get("message.prefix.include.list"), view.get("message.prefix.exclude.list")
     if include and exclude:
         cause = "message.prefix.include.list and .exclude.list are mutually exclusive"
-        yield Finding("message-prefixes", C, cause, NextStep("keep the include list"), MEASURED)
+        yield Finding("message_prefixes", C, cause, NextStep("keep the include list"), MEASURED)
     elif not include and not exclude:
         cause = "the connector also publishes the logical messages that other tools write to this database"
         yield Finding(
-            "foreign-messages",
+            "foreign_messages",
             W,
             cause,
             NextStep(f"set message.prefix.exclude.list={ALL_PREFIXES}"),

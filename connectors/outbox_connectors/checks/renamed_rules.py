@@ -73,7 +73,7 @@ def _values(view: View) -> Iterator[Finding]:
         if view.get(key).lower() == value:
             cause = f"{key}={value} was removed in Debezium {release}, which refuses it"
             yield Finding(
-                "renamed-option", Severity.CRITICAL, cause, NextStep(f"it is now {key}={new}"), SOURCE
+                "renamed_option", Severity.CRITICAL, cause, NextStep(f"it is now {key}={new}"), SOURCE
             )
 
 
@@ -82,13 +82,13 @@ def _classes(view: View) -> Iterator[Finding]:
         if view.get(key) == CONVERTER:
             cause = f"{key}={CONVERTER} was removed in Debezium 2.0, and Connect refuses a missing class"
             remedy = f"it is now {CONVERTER_NOW}, which needs {key}.{_DELEGATE}"
-            yield Finding("renamed-option", Severity.CRITICAL, cause, NextStep(remedy), SOURCE)
+            yield Finding("renamed_option", Severity.CRITICAL, cause, NextStep(remedy), SOURCE)
     for alias in view.names("transforms"):
         key = f"transforms.{alias}.type"
         if view.get(key) == _UNWRAP:
             cause = f"{key}={_UNWRAP} was removed, and Connect refuses a missing class"
             yield Finding(
-                "renamed-option", Severity.CRITICAL, cause, NextStep(f"it is now {_EXTRACT}"), SOURCE
+                "renamed_option", Severity.CRITICAL, cause, NextStep(f"it is now {_EXTRACT}"), SOURCE
             )
 
 
@@ -101,7 +101,7 @@ def _finding(key: str, release: str, new: str, *, present: bool) -> Finding:
     remedy = "remove it"
     if new:
         remedy = f"remove it: its replacement {new} is already set" if present else f"it is now {new}"
-    return Finding("renamed-option", severity, cause, NextStep(remedy), SOURCE, assumes=(key,))
+    return Finding("renamed_option", severity, cause, NextStep(remedy), SOURCE, assumes=(key,))
 
 
 RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (

@@ -74,7 +74,7 @@ def _no_router(view: View) -> Iterator[Finding]:
         kind = FindingKind.DIFFERS if view.names("transforms") else FindingKind.STOPS
         kind = FindingKind.STOPS if ROUTER in view.config.values() else kind
         yield Finding(
-            "no-router",
+            "no_router",
             C,
             cause,
             NextStep(f"add a transformation of type {ROUTER} to transforms"),
@@ -90,11 +90,11 @@ def _undefined_aliases(view: View) -> Iterator[Finding]:
         for alias in sorted(used - set(listed)):
             cause = f"{kind}.{alias}.* is ignored: {alias} is not listed in {kind}"
             remedy = nearest(alias, listed) if listed else f"set {kind}={alias}"
-            yield Finding("unlisted-alias", C, cause, NextStep(remedy), MEASURED, assumes=(kind,))
+            yield Finding("unlisted_alias", C, cause, NextStep(remedy), MEASURED, assumes=(kind,))
         for alias in listed:
             if not view.get(key := f"{kind}.{alias}.type"):
                 cause = f"{kind} lists {alias}, which has no type"
-                yield Finding("untyped-alias", C, cause, NextStep(f"set {key}"), MEASURED, assumes=(key,))
+                yield Finding("untyped_alias", C, cause, NextStep(f"set {key}"), MEASURED, assumes=(key,))
 
 
 def _unknown_keys(view: View) -> Iterator[Finding]:
@@ -105,7 +105,7 @@ def _unknown_keys(view: View) -> Iterator[Finding]:
             if key.startswith(prefix) and name not in ROUTER_KEYS and name not in ROUTER_RENAMED:
                 cause = f"{key} is not an option of EventRouter, so it is ignored"
                 yield Finding(
-                    "unknown-router-key",
+                    "unknown_router_key",
                     C,
                     cause,
                     NextStep(nearest(name, ROUTER_KEYS)),
@@ -125,11 +125,11 @@ def _predicate(view: View) -> Iterator[Finding]:
                 f"set transforms.{alias}.predicate to a TopicNameMatches predicate that matches the outbox's "
                 "topic"
             )
-            yield Finding("no-predicate", severity, cause, NextStep(remedy), MEASURED)
+            yield Finding("no_predicate", severity, cause, NextStep(remedy), MEASURED)
         elif name not in view.names("predicates"):
             cause = f"predicate {name} is not listed in predicates, which fails the task"
             yield Finding(
-                "undefined-predicate",
+                "undefined_predicate",
                 C,
                 cause,
                 NextStep(f"set predicates={','.join((*view.names('predicates'), name))}"),
@@ -156,7 +156,7 @@ def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
                 "instead of the event topics"
             )
         remedy = "match <topic.prefix>.<schema>.<table>, the topic before routing"
-        yield Finding("predicate-pattern", C, cause, NextStep(remedy), MEASURED, assumes=("topic.prefix",))
+        yield Finding("predicate_pattern", C, cause, NextStep(remedy), MEASURED, assumes=("topic.prefix",))
 
 
 def _placements(view: View) -> Iterator[Finding]:
@@ -183,10 +183,10 @@ def _placements(view: View) -> Iterator[Finding]:
             names = ", ".join(entry.partition(":")[0] for entry in missing)
             cause = f"headers of this project's record format are missing: {names}"
             remedy = f"set transforms.{alias}.table.fields.additional.placement={PLACEMENT}"
-            yield Finding("contract-headers", C, cause, NextStep(remedy), "the contract")
+            yield Finding("contract_headers", C, cause, NextStep(remedy), "the contract")
         elif placed[: len(PLACEMENT.split(","))] != PLACEMENT.split(","):
             cause = "the headers are ordered differently from this project's record format"
-            yield Finding("contract-headers", W, cause, NextStep(f"use {PLACEMENT}"), "the contract")
+            yield Finding("contract_headers", W, cause, NextStep(f"use {PLACEMENT}"), "the contract")
 
 
 def _other_place(entry: str, place: str) -> Iterator[Finding]:
@@ -206,12 +206,12 @@ def _enums(view: View) -> Iterator[Finding]:
             value = _option(view, alias, key)
             if value and value.lower() not in words:
                 cause = f"transforms.{alias}.{key}={value} makes the task fail at startup"
-                yield Finding("router-value", C, cause, NextStep(nearest(value, words)), MEASURED)
+                yield Finding("router_value", C, cause, NextStep(nearest(value, words)), MEASURED)
         behavior = _option(view, alias, "table.op.invalid.behavior") or "warn"
         if behavior.lower() in ("warn", "error"):
             cause = "an UPDATE of an outbox row is only logged and then ignored"
             remedy = f"set transforms.{alias}.table.op.invalid.behavior=fatal"
-            yield Finding("op-invalid-behavior", W, cause, NextStep(remedy), "Debezium documentation")
+            yield Finding("op_invalid_behavior", W, cause, NextStep(remedy), "Debezium documentation")
 
 
 def _routing(view: View) -> Iterator[Finding]:
@@ -220,24 +220,24 @@ def _routing(view: View) -> Iterator[Finding]:
         known = matches(regex, "order")
         if known is None:
             cause = f"route.topic.regex={regex} is not a regular expression, which fails the task"
-            yield Finding("route-regex", C, cause, NextStep("remove it"), MEASURED)
+            yield Finding("route_regex", C, cause, NextStep("remove it"), MEASURED)
         elif not known:
             cause = (
                 f"route.topic.regex={regex} does not match every aggregate type: rows that it misses go to a "
                 "topic named after their type"
             )
-            yield Finding("route-regex", W, cause, NextStep("remove it"), MEASURED, kind=FindingKind.DIFFERS)
+            yield Finding("route_regex", W, cause, NextStep("remove it"), MEASURED, kind=FindingKind.DIFFERS)
         replacement = _option(view, alias, "route.topic.replacement")
         for group in re.findall(r"\$\{(\w+)\}", replacement):
             if f"(?<{group}>" not in regex:
                 cause = f"route.topic.replacement uses {group}, which route.topic.regex does not define"
-                yield Finding("route-regex", C, cause, NextStep("use ${routedByValue}"), MEASURED)
+                yield Finding("route_regex", C, cause, NextStep("use ${routedByValue}"), MEASURED)
         for column, (key, default) in COLUMN_OPTIONS.items():
             value = _option(view, alias, key) or default
             if value != column:
                 cause = f"{key} is {value}, but this project's column is {column}"
                 remedy = f"set transforms.{alias}.{key}={column}"
-                yield Finding("contract-columns", C, cause, NextStep(remedy), "the contract")
+                yield Finding("contract_columns", C, cause, NextStep(remedy), "the contract")
 
 
 def _shapes(view: View) -> Iterator[Finding]:
@@ -245,7 +245,7 @@ def _shapes(view: View) -> Iterator[Finding]:
         if _option(view, alias, "table.expand.json.payload").lower() == "true":
             cause = "table.expand.json.payload drops null members and empty arrays, and fails on mixed arrays"
             remedy = "remove it: the jsonb text is then sent unchanged"
-            yield Finding("expand-json", C, cause, NextStep(remedy), MEASURED)
+            yield Finding("expand_json", C, cause, NextStep(remedy), MEASURED)
         column = _option(view, alias, "table.field.event.timestamp")
         live = view.table.column(column) if view.table and column else None
         if (column == "occurred_at" and view.table is None) or (
@@ -253,7 +253,7 @@ def _shapes(view: View) -> Iterator[Finding]:
         ):
             cause = f"table.field.event.timestamp={column} is a timestamptz, which fails the task"
             yield Finding(
-                "timestamp-column",
+                "timestamp_column",
                 C,
                 cause,
                 NextStep("remove it: the event's time is sent in the occurred_at header"),
@@ -268,7 +268,7 @@ def _before_the_router(view: View) -> Iterator[Finding]:
             return
         if kind.endswith("ExtractNewRecordState"):
             cause = f"{alias} unwraps rows before EventRouter: they are not routed"
-            yield Finding("unwrap-before-router", C, cause, NextStep(f"remove {alias}"), "EventRouter")
+            yield Finding("unwrap_before_router", C, cause, NextStep(f"remove {alias}"), "EventRouter")
 
 
 _WITH_DELEGATE: Final = (
@@ -304,7 +304,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
     elif converter != STRING_CONVERTER:
         if kind in _TEXT_TYPES and _sets_contract(view):
             yield Finding(
-                "value-converter",
+                "value_converter",
                 C,
                 f"{shown} does not write the payload's JSON unchanged",
                 NextStep(f"set value.converter={STRING_CONVERTER}"),
@@ -315,7 +315,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
             severity = W if converter else C
             text = "may not write the payload unchanged; the right converter depends on the payload's type"
             yield Finding(
-                "value-converter",
+                "value_converter",
                 severity,
                 f"{shown} {text}",
                 NextStep(_ASK_TYPE),
@@ -325,11 +325,11 @@ def _value_converter(view: View) -> Iterator[Finding]:
     if converter in DELEGATING_CONVERTERS and not view.get("value.converter.delegate.converter.type"):
         cause = "BinaryDataConverter without a delegate fails the task at the first heartbeat or message"
         remedy = "set value.converter.delegate.converter.type=org.apache.kafka.connect.json.JsonConverter"
-        yield Finding("no-delegate", C, cause, NextStep(remedy), MEASURED)
+        yield Finding("no_delegate", C, cause, NextStep(remedy), MEASURED)
     if (kind == "bytea" or converter in DELEGATING_CONVERTERS) and as_text:
         cause = f"binary.handling.mode={view.get('binary.handling.mode')} turns a bytea payload into text"
         remedy = f"set binary.handling.mode=bytes and {_WITH_DELEGATE.removeprefix('set ')}"
-        yield Finding("binary-mode", C, cause, NextStep(remedy), "Debezium documentation")
+        yield Finding("binary_mode", C, cause, NextStep(remedy), "Debezium documentation")
 
 
 def _bytea(shown: str, converter: str) -> Iterator[Finding]:
@@ -337,13 +337,13 @@ def _bytea(shown: str, converter: str) -> Iterator[Finding]:
     if converter == STRING_CONVERTER:
         cause = f"{shown} cannot write a bytea payload unchanged"
         kind = FindingKind.LOSES_EVENTS
-        yield Finding("value-converter", C, cause, NextStep(_WITH_DELEGATE), MEASURED, kind=kind)
+        yield Finding("value_converter", C, cause, NextStep(_WITH_DELEGATE), MEASURED, kind=kind)
     elif converter not in BINARY_CONVERTERS:
         cause = f"{shown} writes a bytea payload in another format"
         remedy = "leave it if its consumers expect this format; to write the bytes unchanged use "
         remedy += "BinaryDataConverter"
         yield Finding(
-            "value-converter",
+            "value_converter",
             W,
             cause,
             NextStep(remedy),

@@ -21,7 +21,7 @@ def _missing_columns(_: View, table: CapturedTable) -> Iterator[Finding]:
         if column.place is not Place.NOWHERE and table.column(column.name) is None:
             cause = f"column {column.name} is missing, so the router fails on the first row"
             yield Finding(
-                "missing-column", Severity.CRITICAL, cause, NextStep("run outboxctl plan"), "EventRouter"
+                "missing_column", Severity.CRITICAL, cause, NextStep("run outboxctl plan"), "EventRouter"
             )
 
 
@@ -36,7 +36,7 @@ def _column_types(_: View, table: CapturedTable) -> Iterator[Finding]:
         if _SPELLINGS.get(live.sql_type, live.sql_type) not in wanted:
             cause = f"column {live.name} is {live.sql_type}: consumers get its values in an unexpected format"
             remedy = f"make it {' or '.join(sorted(wanted))}"
-            yield Finding("column-type", Severity.CRITICAL, cause, NextStep(remedy), "Debezium type mapping")
+            yield Finding("column_type", Severity.CRITICAL, cause, NextStep(remedy), "Debezium type mapping")
 
 
 def _defaults(_: View, table: CapturedTable) -> Iterator[Finding]:
@@ -47,7 +47,7 @@ def _defaults(_: View, table: CapturedTable) -> Iterator[Finding]:
         cause = f"column {live.name} is nullable with a DEFAULT: Debezium sends the default instead of NULL"
         remedy = f"ALTER TABLE ... ALTER COLUMN {live.name} DROP DEFAULT"
         yield Finding(
-            "default-on-nullable", Severity.CRITICAL, cause, NextStep(remedy), "Struct.get in Kafka Connect"
+            "default_on_nullable", Severity.CRITICAL, cause, NextStep(remedy), "Struct.get in Kafka Connect"
         )
 
 
@@ -57,7 +57,7 @@ def _nullable(_: View, table: CapturedTable) -> Iterator[Finding]:
         if live is not None and live.nullable and not column.nullable and column.place is not Place.NOWHERE:
             cause = f"column {live.name} may be NULL, and a row with NULL there cannot be delivered in order"
             remedy = f"ALTER TABLE ... ALTER COLUMN {live.name} SET NOT NULL"
-            yield Finding("nullable-column", Severity.CRITICAL, cause, NextStep(remedy), "EventRouter")
+            yield Finding("nullable_column", Severity.CRITICAL, cause, NextStep(remedy), "EventRouter")
 
 
 def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
@@ -67,7 +67,7 @@ def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
     severity = Severity.CRITICAL if loses else Severity.WARNING
     cause = "the outbox has no row trigger, so rows that COPY writes to the same page share one WAL position"
     cause += "; a restart in the middle of such a page loses its remaining rows" if loses else ""
-    yield Finding("no-row-trigger", severity, cause, NextStep("run outboxctl apply"), "Debezium dbz#1554")
+    yield Finding("no_row_trigger", severity, cause, NextStep("run outboxctl apply"), "Debezium dbz#1554")
 
 
 def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
@@ -88,7 +88,7 @@ def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
         )
         remedy = "ALTER PUBLICATION ... SET (publish_via_partition_root = true)"
     yield Finding(
-        "partition-root", Severity.CRITICAL, cause, NextStep(remedy), "PostgreSQL CREATE PUBLICATION"
+        "partition_root", Severity.CRITICAL, cause, NextStep(remedy), "PostgreSQL CREATE PUBLICATION"
     )
 
 
@@ -108,7 +108,7 @@ def _configured_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
             if table.column(column) is None:
                 cause = f"{key} is {column}, but the table has no such column: the first row fails the task"
                 remedy = f"find out which of its columns is meant: {names}"
-                yield Finding("missing-column", Severity.CRITICAL, cause, NextStep(remedy), "EventRouter")
+                yield Finding("missing_column", Severity.CRITICAL, cause, NextStep(remedy), "EventRouter")
 
 
 # Router options that name a column, with Debezium's defaults; those without a default count only when set.

@@ -43,56 +43,56 @@ class Expectation:
 
 EXPECTATIONS: Final = (
     Expectation(
-        "connector-class", "connector.class", (DEBEZIUM_POSTGRES,), "", C,
+        "connector_class", "connector.class", (DEBEZIUM_POSTGRES,), "", C,
         "is not Debezium's PostgreSQL connector",
     ),
-    Expectation("tasks-max", "tasks.max", ("1",), "1", W, "has no effect: a slot has one reader"),
+    Expectation("tasks_max", "tasks.max", ("1",), "1", W, "has no effect: a slot has one reader"),
     Expectation(
-        "plugin-name", "plugin.name", ("pgoutput",), "decoderbufs", C,
+        "plugin_name", "plugin.name", ("pgoutput",), "decoderbufs", C,
         "names an output plug-in that is not part of PostgreSQL",
     ),
     Expectation(
-        "slot-drop-on-stop", "slot.drop.on.stop", ("false",), "false", C,
+        "slot_drop_on_stop", "slot.drop.on.stop", ("false",), "false", C,
         "drops the slot at every rebalance, update and restart; rows written before it is recreated are lost",
     ),
     Expectation(
-        "publication-autocreate", "publication.autocreate.mode", ("disabled",), "all_tables", C,
+        "publication_autocreate", "publication.autocreate.mode", ("disabled",), "all_tables", C,
         "lets Debezium manage the publication: all_tables breaks UPDATE on tables without a key, and "
         "filtered removes tables that were added by hand",
     ),
     Expectation(
-        "lsn-flush-mode", "lsn.flush.mode", ("connector",), "connector", C,
+        "lsn_flush_mode", "lsn.flush.mode", ("connector",), "connector", C,
         "is unsafe: with connector_and_driver, the slot gets ahead of the stored offset and the next "
         "restart fails; with manual, the slot never advances",
     ),
     Expectation(
-        "flush-lsn-source", "flush.lsn.source", ("true",), "true", C,
+        "flush_lsn_source", "flush.lsn.source", ("true",), "true", C,
         "is the old name of lsn.flush.mode=manual: the slot never advances",
     ),
     Expectation(
-        "lsn-flush-timeout", "lsn.flush.timeout.action", ("fail",), "fail", W,
+        "lsn_flush_timeout", "lsn.flush.timeout.action", ("fail",), "fail", W,
         "lets the connector keep running when it cannot advance the slot",
     ),
     Expectation(
-        "transaction-metadata", "provide.transaction.metadata", ("false",), "false", C,
+        "transaction_metadata", "provide.transaction.metadata", ("false",), "false", C,
         "stores unsafe offsets: rows of interleaved transactions are lost at a restart",
         "Debezium dbz#76",
     ),
     Expectation(
-        "errors-tolerance", "errors.tolerance", ("none",), "none", C,
+        "errors_tolerance", "errors.tolerance", ("none",), "none", C,
         "drops rows that cannot be routed, converted or produced, while the connector stays RUNNING",
     ),
     Expectation(
-        "event-failures", "event.processing.failure.handling.mode", ("fail",), "fail", C,
+        "event_failures", "event.processing.failure.handling.mode", ("fail",), "fail", C,
         "drops events that cannot be processed",
         "Debezium documentation",
     ),
     Expectation(
-        "conversion-failures", "event.converting.failure.handling.mode", ("fail",), "warn", C,
+        "conversion_failures", "event.converting.failure.handling.mode", ("fail",), "warn", C,
         "turns a value that cannot be converted into NULL: a payload becomes a tombstone",
     ),
     Expectation(
-        "logged-payloads", "errors.log.include.messages", ("false",), "false", W,
+        "logged_payloads", "errors.log.include.messages", ("false",), "false", W,
         "writes payloads into the worker's log",
         "Kafka Connect documentation",
     ),
@@ -101,30 +101,30 @@ EXPECTATIONS: Final = (
         "lets a wrong include list publish more than the outbox",
     ),
     Expectation(
-        "extended-headers", "extended.headers.enabled", ("false",), "true", W,
+        "extended_headers", "extended.headers.enabled", ("false",), "true", W,
         "adds four Debezium headers before the eight headers of this project's record format",
     ),
     Expectation(
-        "tombstones-on-delete", "tombstones.on.delete", ("false",), "true", W,
+        "tombstones_on_delete", "tombstones.on.delete", ("false",), "true", W,
         "produces a record for every pruned row, if deletes are published",
     ),
     Expectation(
-        "producer-acks", "producer.override.acks", ("all", "-1"), "all", C,
+        "producer_acks", "producer.override.acks", ("all", "-1"), "all", C,
         "confirms the slot before Kafka has stored the record safely",
         "Kafka documentation",
     ),
     Expectation(
-        "producer-idempotence", "producer.override.enable.idempotence", ("true",), "true", C,
+        "producer_idempotence", "producer.override.enable.idempotence", ("true",), "true", C,
         "lets a retried request arrive after a later one, so events can be reordered",
         "Kafka documentation",
     ),
     Expectation(
-        "key-converter", "key.converter", (STRING_CONVERTER,), "", C,
+        "key_converter", "key.converter", (STRING_CONVERTER,), "", C,
         "encodes the key differently, which changes its partition: events can be reordered if a topic "
         "holds keys in both formats",
     ),
     Expectation(
-        "header-converter", "header.converter",
+        "header_converter", "header.converter",
         ("org.apache.kafka.connect.storage.SimpleHeaderConverter",),
         "org.apache.kafka.connect.storage.SimpleHeaderConverter", C,
         "writes headers in a format that differs from this project's",
@@ -149,9 +149,9 @@ def _expectations(view: View) -> Iterator[Finding]:
 
 def _identity(view: View) -> Iterator[Finding]:
     for code, key, default in (
-        ("topic-prefix", "topic.prefix", ""),
-        ("slot-name", "slot.name", "debezium"),
-        ("publication-name", "publication.name", "dbz_publication"),
+        ("topic_prefix", "topic.prefix", ""),
+        ("slot_name", "slot.name", "debezium"),
+        ("publication_name", "publication.name", "dbz_publication"),
     ):
         renamed = key == "topic.prefix" and "database.server.name" in view.config
         if not view.get(key) and not renamed:
@@ -163,14 +163,14 @@ def _identity(view: View) -> Iterator[Finding]:
     slot = view.get("slot.name")
     if slot and not re.fullmatch(r"[a-z0-9_]{1,63}", slot):
         cause = f"slot.name={slot} is not a slot name"
-        yield Finding("slot-name", C, cause, NextStep("use lower-case letters, digits and '_'"), "PostgreSQL")
+        yield Finding("slot_name", C, cause, NextStep("use lower-case letters, digits and '_'"), "PostgreSQL")
 
 
 def _failover(view: View) -> Iterator[Finding]:
     if view.true("slot.failover") and view.postgres_major is not None and view.postgres_major < 17:
         cause = f"slot.failover=true has no effect on PostgreSQL {view.postgres_major}"
         yield Finding(
-            "slot-failover", W, cause, NextStep("remove it, or use PostgreSQL 17 or later"), MEASURED
+            "slot_failover", W, cause, NextStep("remove it, or use PostgreSQL 17 or later"), MEASURED
         )
 
 
@@ -179,7 +179,7 @@ def _include_list(view: View) -> Iterator[Finding]:
     if not names:
         cause = "table.include.list is absent: every table of the publication is captured"
         yield Finding(
-            "table-include-list",
+            "table_include_list",
             C,
             cause,
             NextStep("name the outbox"),
@@ -194,18 +194,18 @@ def _include_list(view: View) -> Iterator[Finding]:
             )
             remedy = "write schema\\.table"
             yield Finding(
-                "table-include-list", C, cause, NextStep(remedy), MEASURED, kind=FindingKind.LOSES_EVENTS
+                "table_include_list", C, cause, NextStep(remedy), MEASURED, kind=FindingKind.LOSES_EVENTS
             )
         elif re.search(r"(?<![\\\])])\.(?![*+?])", name):
             cause = f"table.include.list has {name}: an unescaped dot matches any character"
-            yield Finding("table-regex", W, cause, NextStep("write schema\\.table"), "Debezium documentation")
+            yield Finding("table_regex", W, cause, NextStep("write schema\\.table"), "Debezium documentation")
 
 
 def _skipped_operations(view: View) -> Iterator[Finding]:
     if "c" in view.names("skipped.operations"):
         cause = "skipped.operations contains c: the connector skips inserts, and therefore every event"
         yield Finding(
-            "skipped-inserts", C, cause, NextStep("set skipped.operations=u,d,t"), "Debezium documentation"
+            "skipped_inserts", C, cause, NextStep("set skipped.operations=u,d,t"), "Debezium documentation"
         )
 
 
@@ -227,7 +227,7 @@ def _snapshot(view: View) -> Iterator[Finding]:
         remedy = "set snapshot.mode=no_data"
         cause = f"snapshot.mode={mode} {cause}"
         yield Finding(
-            "snapshot-mode",
+            "snapshot_mode",
             severity,
             cause,
             NextStep(remedy),
@@ -237,7 +237,7 @@ def _snapshot(view: View) -> Iterator[Finding]:
         )
     if mode not in ("no_data", "never") and view.number("snapshot.max.threads", 1) > 1:
         cause = "snapshot.max.threads above 1 breaks the order of the rows"
-        yield Finding("snapshot-threads", W, cause, NextStep("remove it"), "Debezium documentation")
+        yield Finding("snapshot_threads", W, cause, NextStep("remove it"), "Debezium documentation")
 
 
 def _offset_strategy(view: View) -> Iterator[Finding]:
@@ -251,14 +251,14 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
         )
         remedy = nearest(strategy, known)
         yield Finding(
-            "offset-mismatch-strategy", W, cause, NextStep(remedy), MEASURED, kind=FindingKind.STOPS
+            "offset_mismatch_strategy", W, cause, NextStep(remedy), MEASURED, kind=FindingKind.STOPS
         )
     elif strategy.lower() == "trust_offset":
         cause = "offset.mismatch.strategy=trust_offset discards unread rows after a restore"
-        yield Finding("offset-mismatch-strategy", C, cause, NextStep(remedy), MEASURED)
+        yield Finding("offset_mismatch_strategy", C, cause, NextStep(remedy), MEASURED)
     elif strategy.lower() != "no_validation":
         cause = f"offset.mismatch.strategy={strategy} recreates a lost slot without an error"
-        yield Finding("offset-mismatch-strategy", C, cause, NextStep(remedy), MEASURED)
+        yield Finding("offset_mismatch_strategy", C, cause, NextStep(remedy), MEASURED)
 
 
 def _limits(view: View) -> Iterator[Finding]:
@@ -269,32 +269,32 @@ def _limits(view: View) -> Iterator[Finding]:
             "holds the slot at a restart, the connector waits this long before it tries again"
         )
         remedy, kind = f"set {key}=2000", _slow(delay, 10_000)
-        yield Finding("slot-retry-delay", W, cause, NextStep(remedy), MEASURED, kind=kind, assumes=(key,))
+        yield Finding("slot_retry_delay", W, cause, NextStep(remedy), MEASURED, kind=kind, assumes=(key,))
     key = "errors.max.retries"
     if view.number(key, -1) < 0:
         cause = f"{key} is unlimited: a task that always fails stays RUNNING"
-        yield Finding("unlimited-retries", W, cause, NextStep(f"set {key}=30"), MEASURED, assumes=(key,))
+        yield Finding("unlimited_retries", W, cause, NextStep(f"set {key}=30"), MEASURED, assumes=(key,))
     key = "poll.interval.ms"
     if (interval := view.number(key, 500)) > 50:
         cause = f"{key} is above 50 (the default is 500), which delays events"
         remedy, kind = f"set {key}=10", _slow(interval, 500)
-        yield Finding("poll-interval", W, cause, NextStep(remedy), MEASURED, kind=kind, assumes=(key,))
+        yield Finding("poll_interval", W, cause, NextStep(remedy), MEASURED, kind=kind, assumes=(key,))
     key = "max.queue.size.in.bytes"
     if view.number(key, 0) <= 0:
         cause = f"{key} is unlimited: large payloads fill the worker's memory"
         remedy = f"set {key}=67108864"
-        yield Finding("queue-bytes", W, cause, NextStep(remedy), "Debezium documentation", assumes=(key,))
+        yield Finding("queue_bytes", W, cause, NextStep(remedy), "Debezium documentation", assumes=(key,))
     queue, batch = "max.queue.size", "max.batch.size"
     if view.number(queue, 8192) <= view.number(batch, 2048):
         cause = f"{queue} must be above {batch}"
-        yield Finding("queue-size", C, cause, NextStep(f"raise {queue}"), MEASURED, assumes=(queue, batch))
+        yield Finding("queue_size", C, cause, NextStep(f"raise {queue}"), MEASURED, assumes=(queue, batch))
     key = "guardrail.collections.max"
     if view.number(key, 0) <= 0:
         cause = f"{key} is off: a wrong include list would publish more than the outbox"
         yield Finding("guardrail", W, cause, NextStep(f"set {key}=2"), MEASURED, assumes=(key,))
     if view.number("status.update.interval.ms", 10_000) >= 60_000:
         cause = "status.update.interval.ms is not below PostgreSQL's wal_sender_timeout (60 s by default)"
-        yield Finding("status-interval", W, cause, NextStep("set it to 10000"), "Debezium documentation")
+        yield Finding("status_interval", W, cause, NextStep("set it to 10000"), "Debezium documentation")
 
 
 def _slow(value: int, default: int) -> FindingKind:
@@ -306,7 +306,7 @@ def _record_limits(view: View) -> Iterator[Finding]:
         cause = (
             "producer.override.max.request.size is too small for the largest event that the outbox accepts"
         )
-        yield Finding("request-limit", C, cause, NextStep("remove it"), MEASURED)
+        yield Finding("request_limit", C, cause, NextStep("remove it"), MEASURED)
     for key in view.config:
         topic_limit = key.startswith("topic.creation.") and key.endswith(".max.message.bytes")
         if topic_limit and view.number(key, DEFAULT_TOPIC_LIMIT_BYTES) < DEFAULT_TOPIC_LIMIT_BYTES:
@@ -314,10 +314,10 @@ def _record_limits(view: View) -> Iterator[Finding]:
                 f"{key} is too small for the largest event that the outbox accepts: one large row stops the "
                 "connector"
             )
-            yield Finding("topic-limit", C, cause, NextStep("remove it"), MEASURED)
+            yield Finding("topic_limit", C, cause, NextStep("remove it"), MEASURED)
     if view.get("producer.override.max.block.ms"):
         cause = "producer.override.max.block.ms makes a broker outage fail the task"
-        yield Finding("max-block", W, cause, NextStep("remove it"), MEASURED)
+        yield Finding("max_block", W, cause, NextStep("remove it"), MEASURED)
 
 
 def _topic_creation(view: View) -> Iterator[Finding]:
@@ -325,10 +325,10 @@ def _topic_creation(view: View) -> Iterator[Finding]:
     absent = [key for key in keys if not view.get(key)]
     if len(absent) == 2:
         cause = "topic.creation.default.* is absent: one row of a new aggregate type can stop the connector"
-        yield Finding("topic-creation", C, cause, NextStep(f"set {keys[0]} and {keys[1]}"), MEASURED)
+        yield Finding("topic_creation", C, cause, NextStep(f"set {keys[0]} and {keys[1]}"), MEASURED)
     elif absent:
         cause = f"{absent[0]} is absent, which makes the connector fail"
-        yield Finding("topic-creation", C, cause, NextStep(f"set {absent[0]}"), MEASURED)
+        yield Finding("topic_creation", C, cause, NextStep(f"set {absent[0]}"), MEASURED)
 
 
 def _secrets(view: View) -> Iterator[Finding]:
@@ -336,7 +336,7 @@ def _secrets(view: View) -> Iterator[Finding]:
         if is_literal_secret(key, value):
             cause = f"{key} holds a plaintext secret that is readable through Connect's REST API"
             remedy = "let Connect resolve it: ${env:VARIABLE} or ${file:/path:key}"
-            yield Finding("literal-secret", C, cause, NextStep(remedy), MEASURED)
+            yield Finding("literal_secret", C, cause, NextStep(remedy), MEASURED)
 
 
 def _tls(view: View) -> Iterator[Finding]:
@@ -356,7 +356,7 @@ def _overridden_streams(view: View) -> Iterator[Finding]:
     ):
         if view.get(key):
             yield Finding(
-                "unchecked-option", W, f"{key} {cause}", NextStep("remove it"), "Debezium documentation"
+                "unchecked_option", W, f"{key} {cause}", NextStep("remove it"), "Debezium documentation"
             )
 
 
@@ -366,7 +366,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
             cause = (
                 f"{key}={view.get(key)} is neither true nor false; Connect's validation does not report this"
             )
-            yield Finding("misspelt-value", W, cause, NextStep(f"set {key}=false"), MEASURED)
+            yield Finding("misspelt_value", W, cause, NextStep(f"set {key}=false"), MEASURED)
     ours = {prop.key for prop in profile.properties()}
     for key in view.config:
         if (
@@ -379,7 +379,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
         if twin is not None:
             cause = f"{key} is not an option, so it is ignored"
             yield Finding(
-                "misspelt-option", W, cause, NextStep(f"did you mean {twin}?"), MEASURED, assumes=(key,)
+                "misspelt_option", W, cause, NextStep(f"did you mean {twin}?"), MEASURED, assumes=(key,)
             )
 
 
@@ -398,7 +398,7 @@ def _old_bug(view: View) -> Iterator[Finding]:
             "skipped.operations with publication.autocreate.mode=filtered makes Debezium 3.6 send invalid SQL"
         )
         remedy = "set publication.autocreate.mode=disabled"
-        yield Finding("filtered-publication", C, cause, NextStep(remedy), "measured on Debezium 3.6.3.Final")
+        yield Finding("filtered_publication", C, cause, NextStep(remedy), "measured on Debezium 3.6.3.Final")
 
 
 RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
@@ -434,7 +434,7 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
         )
         remedy = f"change it to verify-full, and set {prefix}sslrootcert"
         source, key = "libpq documentation", f"{prefix}sslmode"
-        yield with_kind(Finding("no-tls", Severity.WARNING, cause, NextStep(remedy), source, assumes=(key,)))
+        yield with_kind(Finding("no_tls", Severity.WARNING, cause, NextStep(remedy), source, assumes=(key,)))
 
 
 def plain_http_findings(connect: Connect) -> Iterator[Finding]:
@@ -449,7 +449,7 @@ def plain_http_findings(connect: Connect) -> Iterator[Finding]:
         cause = f"the {secret} of connect.auth is sent to {url.hostname} without encryption"
         remedy = "give the worker an HTTPS listener, and write its https:// address in connect.url"
         yield with_kind(
-            Finding("plain-http-login", Severity.WARNING, cause, NextStep(remedy), "RFC 7617, RFC 6750")
+            Finding("plain_http_login", Severity.WARNING, cause, NextStep(remedy), "RFC 7617, RFC 6750")
         )
 
 

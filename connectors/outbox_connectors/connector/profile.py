@@ -320,7 +320,7 @@ def protected_overrides(
         else:
             continue
         found.append(
-            Finding("protected-override", Severity.WARNING, cause, NextStep(remedy), "event_router.yaml")
+            Finding("protected_override", Severity.WARNING, cause, NextStep(remedy), "event_router.yaml")
         )
     return tuple(found)
 
@@ -339,9 +339,9 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
             f"Debezium {debezium} sends its own heartbeat: a restart can lose rows of a transaction "
             "that was open during the last commit that the connector stored"
         )
-        return (Finding("heartbeat-loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)
+        return (Finding("heartbeat_loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)
     cause = (
         f"Debezium {debezium} sends its own heartbeat: if a heartbeat falls between a transaction's BEGIN"
         " and its first row, a crash right afterwards can lose rows of another transaction"
     )
-    return (Finding("heartbeat-loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)
+    return (Finding("heartbeat_loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)

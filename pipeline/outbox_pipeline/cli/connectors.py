@@ -243,7 +243,7 @@ def _finding_lines(plan: Registration, *, everything: bool = False) -> Lines:
         word = "note" if finding.severity is checks.Severity.OK else str(finding.severity)
         kind = f", {finding.kind.replace('_', ' ')}" if finding.kind is not None else ""
         yield output.hint(f"{word}{kind}: {finding.cause}; {finding.next_step}")
-    if plan.literal_secrets and not any(found.code == "literal-secret" for found in plan.findings):
+    if plan.literal_secrets and not any(found.code == "literal_secret" for found in plan.findings):
         names = ", ".join(plan.literal_secrets)
         yield output.warning_line(
             f"{names} would be readable through Connect's REST API; use a reference such as ${{env:NAME}} or "

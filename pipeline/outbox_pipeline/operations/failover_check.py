@@ -81,23 +81,23 @@ def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) 
     """Yield what speaks against the promotion, for one slot. Pure."""
     if slot.live is None or slot.live.lost:
         step = NextStep("repair that first", ("outboxctl status",))
-        yield _no_go("slot-unusable", f"slot {slot.name} is missing or lost on the primary", step)
+        yield _no_go("slot_unusable", f"slot {slot.name} is missing or lost on the primary", step)
         return
     yield from _copy(standby, slot, slot.live)
     known = (slot.offset, slot.live.confirmed_lsn, slot.live.sender.sent_lsn if slot.live.sender else None)
     ahead = max(position or 0 for position in known) - (standby.received or 0)
     if ahead > 0:
         yield _no_go(
-            "connector-ahead",
+            "connector_ahead",
             f"slot {slot.name} was read {ahead:,} bytes beyond the WAL that the standby has: after a "
             "promotion, changes would be skipped without an error",
             NextStep("let the standby catch up"),
         )
     if not slot.stopped and not (slot.live.failover and standby.primary_slot in primary.waits_for):
-        yield _no_go("standby-not-awaited", *_not_awaited(primary, standby, slot.name))
+        yield _no_go("standby_not_awaited", *_not_awaited(primary, standby, slot.name))
     if absent := [name for name in standby.waits_for if name not in standby.standbys]:
         yield Finding(
-            "will-wait",
+            "will_wait",
             Severity.WARNING,
             f"synchronized_standby_slots of the standby lists {', '.join(absent)}: after the promotion, the "
             "connector gets nothing until a standby uses that slot",
@@ -128,7 +128,7 @@ def _copy(standby: FailoverServer, slot: FailoverSlot, live: Slot) -> Iterator[F
         advice = "drop that slot on the standby; it is then copied again"
     else:
         return
-    yield _no_go("slot-not-synchronized", f"slot {slot.name} {problem}", NextStep(advice))
+    yield _no_go("slot_not_synchronized", f"slot {slot.name} {problem}", NextStep(advice))
 
 
 def _follows(live: Slot, copy: Slot) -> bool:

@@ -198,7 +198,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
         reason = slot_contents.why_rows_are_missing(pipeline)
         stopped = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
     if not (broken or stopped) and restart_guard.drops_slot(config):
-        stopped = Finding("slot-drop-on-stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
+        stopped = Finding("slot_drop_on_stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
     gaps = gap_table.open_gaps(conn, definition)
     if not broken and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
         worst, broken = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause), True

@@ -79,14 +79,14 @@ def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:
     """Yield a finding for each server-level obstacle to an upgrade to major version `target`."""
     if server.writers:
         yield Finding(
-            "writers-connected",
+            "writers_connected",
             Severity.CRITICAL,
             f"{', '.join(server.writers)} can still write events or ticks, which this check would not see",
             NextStep("stop outboxctl watch and the applications that write events"),
         )
     if server.prepared:
         yield Finding(
-            "prepared-transactions",
+            "prepared_transactions",
             Severity.CRITICAL,
             f"pg_upgrade refuses a server with prepared transactions, and this one has {server.prepared}",
             NextStep("let their transaction manager finish them", (psql("TABLE pg_prepared_xacts"),)),
@@ -96,7 +96,7 @@ def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:
     if server.other_slots:
         effect = "drops them" if server.major < KEEPS_SLOTS else "requires them to be fully consumed"
         yield Finding(
-            "other-slots",
+            "other_slots",
             Severity.WARNING,
             f"there are other logical slots, and pg_upgrade {effect}: {', '.join(server.other_slots)}",
             NextStep("run this check for each pipeline, and tell the owners of the remaining slots"),
@@ -111,12 +111,12 @@ def _changed_rights(server: UpgradeServer) -> Iterator[Finding]:
         restore.append(sql.SQL(statements.get("upgrade_revoke_messages")).format(roles=roles))
     if server.messages_revoked or server.message_grantees:
         step = NextStep(commands=(psql(on_one_line(restore)),))
-        yield Finding("message-rights", Severity.CRITICAL, f"{cause} {server.database}", step)
+        yield Finding("message_rights", Severity.CRITICAL, f"{cause} {server.database}", step)
     for database in server.other_databases_with_grants:
         step = NextStep(
             "run this check for the pipeline in that database, or restore the default rights there"
         )
-        yield Finding("message-rights-elsewhere", Severity.CRITICAL, f"{cause} {database}", step)
+        yield Finding("message_rights_elsewhere", Severity.CRITICAL, f"{cause} {database}", step)
 
 
 def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Finding | None:
@@ -126,21 +126,21 @@ def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Find
     kept, mode = server.major >= KEEPS_SLOTS, connector.state.snapshot_mode
     if kept and mode != "no_data":
         return Finding(
-            "snapshot-mode",
+            "snapshot_mode",
             Severity.CRITICAL,
             f"the stored offset must be removed, and snapshot.mode={mode} may then send every row again",
             NextStep("first set snapshot.mode: no_data in connect.config", (APPLY,)),
         )
     if connector.undelivered is None:
         return Finding(
-            "connector-not-stopped",
+            "connector_not_stopped",
             Severity.CRITICAL,
             f"the events in the slot can be counted only when connector {connector.name} has stopped",
             NextStep("stop the writers first, and let the connector catch up", (connector.command("stop"),)),
         )
     if connector.undelivered:
         return Finding(
-            "events-in-slot",
+            "events_in_slot",
             Severity.CRITICAL,
             f"slot {connector.state.slot_name} holds events that are not in Kafka: {connector.undelivered:,}",
             NextStep("let it catch up", (connector.command("resume"),)),
@@ -157,7 +157,7 @@ def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding |
     advance = psql(f"SELECT pg_replication_slot_advance({arguments})")
     if state.offset is not None:
         return Finding(
-            "offset-stored",
+            "offset_stored",
             Severity.CRITICAL,
             f"the upgrade would invalidate the stored offset of connector {connector.name}. The offset can "
             "be reset safely, because the connector has delivered every event",
@@ -166,7 +166,7 @@ def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding |
     if confirmed == end:
         return None
     return Finding(
-        "slot-not-at-end",
+        "slot_not_at_end",
         Severity.WARNING,
         f"pg_upgrade may refuse slot {state.slot_name}, which is {end - confirmed:,} bytes behind the end of "
         "the WAL. It does so if those bytes contain any change to this database. The slot holds no event, so "
@@ -183,7 +183,7 @@ def connector_after(connector: UpgradeConnector) -> Finding | None:
         return None
     step = NextStep(commands=("outboxctl status" if connector.failed else connector.command("resume"),))
     return Finding(
-        "connector-not-running", Severity.CRITICAL, f"connector {connector.name} is not running", step
+        "connector_not_running", Severity.CRITICAL, f"connector {connector.name} is not running", step
     )
 
 

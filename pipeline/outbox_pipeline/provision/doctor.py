@@ -205,13 +205,13 @@ def _report(definition: Definition, found: list[Finding], unseen: list[str]) -> 
 def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
     title = f"{planned.kind} {planned.name}"
     for warning in planned.warnings:
-        yield Finding(f"{planned.kind}-warning", Severity.WARNING, warning, NextStep(), _PLAN_SOURCE)
+        yield Finding(f"{planned.kind}_warning", Severity.WARNING, warning, NextStep(), _PLAN_SOURCE)
     if planned.state is State.PRESENT or planned.unseen:
         return
     fields = ", ".join(f"{change.field} is {change.have}" for change in planned.changes[:3])
     vital = planned.kind in _VITAL or planned.state is State.BLOCKED
     yield Finding(
-        f"{planned.kind}-{planned.state}",
+        f"{planned.kind}_{planned.state}",
         Severity.CRITICAL if vital else Severity.WARNING,
         f"{title} {planned.why or f'is {planned.state}' + (f': {fields}' if fields else '')}",
         NextStep(planned.remedy) or NextStep(commands=(APPLY,)),
@@ -227,11 +227,13 @@ def _with_position_next_step(found: list[Finding]) -> list[Finding]:
     the position check.
     """
     codes = tuple(code for code in PositionCode if code.startswith("slot_"))
-    step = next((finding.next_step for finding in found if finding.code in codes), None)
-    ours = (f"{slots.KIND}-{State.MISSING}", f"{slots.KIND}-{State.BLOCKED}")
+    step = next((one.next_step for one in found if one.code in codes and one.source != _PLAN_SOURCE), None)
+    ours = (f"{slots.KIND}_{State.MISSING}", f"{slots.KIND}_{State.BLOCKED}")
     return [
-        replace(finding, next_step=step) if step is not None and finding.code in ours else finding
-        for finding in found
+        replace(one, next_step=step)
+        if step is not None and one.code in ours and one.source == _PLAN_SOURCE
+        else one
+        for one in found
     ]
 
 
@@ -242,23 +244,25 @@ def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding
     name, source = definition.postgres.slot, "PostgreSQL docs, pg_replication_slots"
     if live.wal_status == "unreserved":
         cause = f"slot {name} is about to be lost: the next checkpoint may remove WAL it needs"
-        yield Finding(
-            "slot-unreserved", Severity.CRITICAL, cause, NextStep("start the connector now"), source
-        )
+        yield Finding("rescue_window", Severity.CRITICAL, cause, NextStep("start the connector now"), source)
     elif live.wal_status == "extended":
         cause = f"slot {name} keeps more WAL than max_wal_size"
         yield Finding(
-            "slot-extended", Severity.WARNING, cause, NextStep("find out why the connector lags"), source
+            "slot_extended", Severity.WARNING, cause, NextStep("find out why the connector lags"), source
         )
     if not live.active:
         cause = f"no client reads slot {name}, and the server keeps WAL for it"
         yield Finding(
-            "slot-idle", Severity.WARNING, cause, NextStep(commands=("outboxctl connectors status",)), source
+            "connector_down",
+            Severity.WARNING,
+            cause,
+            NextStep(commands=("outboxctl connectors status",)),
+            source,
         )
     skips = server_major(conn) >= 18 and definition.ownership.has_outbox
     if skips and slots.publication_newer_than_slot(conn, definition.postgres.publication, name):
         yield Finding(
-            "publication-late",
+            "publication_late",
             Severity.WARNING,
             f"publication {definition.postgres.publication} was created or changed, and slot {name} is "
             "still reading WAL from before that change: rows written before the change are not delivered",
@@ -284,7 +288,7 @@ def _transaction_findings(conn: Connection) -> Iterator[Finding]:
         cause = f"{old[0]} has an open write transaction: the slot keeps all WAL since it began"
         remedy = "have its application, or its transaction manager, commit it or roll it back"
         yield Finding(
-            "long-transaction", Severity.WARNING, cause, NextStep(remedy), "PostgreSQL docs, restart_lsn"
+            "pinned_by_transaction", Severity.WARNING, cause, NextStep(remedy), "PostgreSQL docs, restart_lsn"
         )
 
 
@@ -311,7 +315,9 @@ def _heartbeat_findings(
             if client is None
             else "see outboxctl plan, and docs/explanation/slots.md on connectors that apply did not create"
         )
-    yield Finding("no-ticker", Severity.WARNING, cause, NextStep(remedy), "measured on PostgreSQL 15 and 18")
+    yield Finding(
+        "heartbeat_missing", Severity.WARNING, cause, NextStep(remedy), "measured on PostgreSQL 15 and 18"
+    )
 
 
 def _positions(

@@ -238,15 +238,15 @@ def replica_findings(cluster: ClusterTopics) -> Iterator[Finding]:
     are in sync. Performs no I/O.
     """
     for code, states, content, setting in (
-        ("topic-one-replica", cluster.of_pipeline, "events", "replication_factor in the definition"),
+        ("topic_one_replica", cluster.of_pipeline, "events", "replication_factor in the definition"),
         (
-            "connect-topic-one-replica",
+            "connect_topic_one_replica",
             cluster.of_connect,
             "connectors and their offsets",
             "the workers' *.storage.replication.factor",
         ),
         (
-            "kafka-topic-one-replica",
+            "kafka_topic_one_replica",
             cluster.of_kafka,
             "committed offsets and transactions",
             "the brokers' offsets.topic.replication.factor and transaction.state.log.replication.factor",
@@ -272,7 +272,7 @@ def _insync_findings(states: Sequence[TopicState]) -> Iterator[Finding]:
     step = "set min.insync.replicas to 2 in the definition and run apply, or use kafka-configs.sh"
     if any(topic.replication_factor == 2 for topic in strict):  # a lower value would risk acknowledged events
         step = f"{_ADD_REPLICAS} until there are three, with min.insync.replicas=2"
-    yield Finding("min-insync-all-replicas", Severity.WARNING, cause, NextStep(step), _SOURCE)
+    yield Finding("min_insync_all_replicas", Severity.WARNING, cause, NextStep(step), _SOURCE)
 
 
 def _listed(states: Sequence[TopicState]) -> str:

@@ -75,7 +75,7 @@ def findings(live: LiveMessageRights) -> Iterator[Finding]:
     """Yield a warning for `doctor` if PUBLIC is allowed to execute `pg_logical_emit_message`. Pure."""
     if live.public:
         yield Finding(
-            "messages-public",
+            "messages_public",
             Severity.WARNING,
             f"PUBLIC may execute {NAME}, which {REASON}",
             NextStep(

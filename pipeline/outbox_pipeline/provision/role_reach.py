@@ -144,7 +144,7 @@ def findings(reach: RoleReach | None, definition: Definition) -> Iterator[Findin
     yield from _other_rights(reach, login.user)
     if "test_decoding" in (reach.plugins or ""):
         yield _exposes(
-            "role-other-plugins",
+            "role_other_plugins",
             f"{login.user} can decode the changes of every table with the plug-in test_decoding",
             "if no slot uses it, remove test_decoding from output_plugin_libraries and reload",
         )
@@ -155,14 +155,14 @@ def _logins(reach: RoleReach, role: str, database: str) -> Iterator[Finding]:
     if wide := [rule for rule in own if rule.from_anywhere or rule.method == "trust"]:
         how = "without a password" if wide[0].method == "trust" else "from any address"
         yield _exposes(
-            "role-open-login",
+            "role_open_login",
             f"line {wide[0].line} of pg_hba.conf lets {role} connect {how}, and REPLICATION can read "
             "all data on the server",
             _hba_step(role, database),
         )
     if physical := admitting(reach.rules, role, reach.memberships, None):
         yield _exposes(
-            "role-physical-replication",
+            "role_physical_replication",
             f"line {physical[0].line} of pg_hba.conf lets {role} connect for physical replication, which "
             "the connector does not use",
             _hba_step(role, database),
@@ -181,7 +181,7 @@ def _other_databases(reach: RoleReach, role: str, database: str) -> Iterator[Fin
         )
     if names:
         cause = f"{role} may connect to other databases and decode their changes: {_some(names)}{note}"
-        yield _exposes("role-other-databases", cause, step)
+        yield _exposes("role_other_databases", cause, step)
 
 
 def _other_rights(reach: RoleReach, role: str) -> Iterator[Finding]:
@@ -192,7 +192,7 @@ def _other_rights(reach: RoleReach, role: str) -> Iterator[Finding]:
     }
     if rights := [f"{kind} {_some(names)}" for kind, names in kinds.items() if names]:
         yield _exposes(
-            "role-other-rights",
+            "role_other_rights",
             f"besides SELECT on the outbox, {role} has {'; '.join(rights)}",
             "revoke those that no heartbeat query, signal table or other connector needs; "
             "some may come from PUBLIC",

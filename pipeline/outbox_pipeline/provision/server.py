@@ -138,7 +138,7 @@ def findings(live: LiveServer) -> Iterator[Finding]:
     """
     if live.number("max_slot_wal_keep_size") == -1:
         yield _warning(
-            "wal-unbounded",
+            "wal_unbounded",
             "max_slot_wal_keep_size is unlimited: while a connector makes no progress, WAL can fill the "
             "disk, which stops the server",
             _set(live, "max_slot_wal_keep_size", "", "to a size that the disk can hold"),
@@ -146,27 +146,27 @@ def findings(live: LiveServer) -> Iterator[Finding]:
     timeout = live.number("wal_sender_timeout")
     if timeout == 0:
         yield _warning(
-            "wal-sender-timeout",
+            "wal_sender_timeout",
             "wal_sender_timeout is off: after a broken connection a dead session keeps the slot in use",
             _set(live, "wal_sender_timeout", "60s"),
         )
     elif timeout is not None and timeout < 2 * STATUS_INTERVAL_MS:
         yield _warning(
-            "wal-sender-timeout",
+            "wal_sender_timeout",
             f"wal_sender_timeout is {timeout} ms, which is too short: the connector reports its status "
             f"only every {STATUS_INTERVAL_MS} ms",
             _set(live, "wal_sender_timeout", "60s"),
         )
     if live.number("idle_in_transaction_session_timeout") == 0:
         yield _warning(
-            "idle-transactions",
+            "idle_transactions",
             "idle_in_transaction_session_timeout is off: a forgotten transaction keeps WAL forever and "
             "blocks the creation of slots",
             _set(live, "idle_in_transaction_session_timeout", "10min"),
         )
     if live.number("idle_replication_slot_timeout"):
         yield _warning(
-            "idle-slot-timeout",
+            "idle_slot_timeout",
             "idle_replication_slot_timeout is on: a connector that is down for that long loses its slot",
             _set(live, "idle_replication_slot_timeout", "0"),
         )
@@ -179,7 +179,7 @@ def _standbys(live: LiveServer) -> Iterator[Finding]:
     missing = [name for name in named if name and name not in live.active_physical_slots]
     if missing:
         yield Finding(
-            "standby-slots",
+            "failover_not_ready",
             Severity.CRITICAL,
             f"synchronized_standby_slots lists {', '.join(missing)}, which is not an active physical slot: "
             "failover slots wait for it forever, and the connector gets nothing",
@@ -193,7 +193,7 @@ def _nearly_full_limits(live: LiveServer) -> Iterator[Finding]:
         limit = live.number(setting)
         if limit is not None and limit - used < 2:
             yield _warning(
-                "no-spare-" + ("slots" if "slots" in setting else "senders"),
+                "slots_nearly_full" if "slots" in setting else "no_spare_senders",
                 f"{setting} is {limit}, with {used} in use: new replication clients might be refused",
                 _set(live, setting, str(limit + 4), then="restart"),
             )

@@ -16,7 +16,7 @@ from outbox_pipeline.servers.captured_tables import CapturedTables, SourceTable
 from outbox_pipeline.servers.shell_commands import psql
 
 # Findings about the configuration alone, which `findings` can judge with the catalogs.
-REPLACES: Final = frozenset({"no-heartbeat", "bare-heartbeat", "heartbeat-query", "heartbeat-query-unused"})
+REPLACES: Final = frozenset({"no_heartbeat", "bare_heartbeat", "heartbeat_query", "heartbeat_query_unused"})
 HEARTBEAT: Final = "public.debezium_heartbeat"
 _SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE
 _MOST_TABLES: Final = 20  # in one command
@@ -47,7 +47,7 @@ def _replica_identity(live: CapturedTables) -> Iterator[Finding]:
         else "the connector cannot tell which row was updated or deleted"
     )
     yield Finding(
-        "no-replica-identity",
+        "no_replica_identity",
         Severity.CRITICAL,
         f"no replica identity on {_names(lacking)}: {effect}",
         NextStep(
@@ -65,7 +65,7 @@ def _toast(live: CapturedTables) -> Iterator[Finding]:
     ]
     if large and live.sends_old_rows:
         yield Finding(
-            "toast-placeholders",
+            "toast_placeholders",
             Severity.WARNING,
             f"large values are stored out of line in {_names(large)}: after an UPDATE that leaves them "
             "unchanged, consumers get __debezium_unavailable_value in their place",
@@ -83,13 +83,13 @@ def _include_list(live: CapturedTables, view: View) -> Iterator[Finding]:
         if not any(passes_filters({"table.include.list": entry}, one.name) for one in live.tables):
             cause = f"table.include.list has {entry}, which matches no logged table"
             step = NextStep("correct it: an entry is a regular expression for the whole of schema.table")
-            yield Finding("no-such-table", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.STOPS)
+            yield Finding("no_such_table", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.STOPS)
     if live.publication is None or live.all_tables:
         return
     if not live.publication_exists:
         cause = f"publication {live.publication} does not exist: no change is delivered"
         step = NextStep("create it for the captured tables; changes made without it need a new snapshot")
-        yield Finding("publication-missing", Severity.CRITICAL, cause, step, _SOURCE, kind=FindingKind.STOPS)
+        yield Finding("publication_missing", Severity.CRITICAL, cause, step, _SOURCE, kind=FindingKind.STOPS)
         return
     listed = view.get("table.include.list") not in ("", ".*") or view.get("schema.include.list")
     absent = [one for one in live.tables if not one.published and passes_filters(live.config, one.name)]
@@ -101,7 +101,7 @@ def _include_list(live: CapturedTables, view: View) -> Iterator[Finding]:
         add = f"{_alter(live)} ADD TABLE {', '.join(one.quoted for one in absent)}"
         together = "; ".join((*_full_identity(lacking), add))
         yield Finding(
-            "not-published",
+            "not_published",
             Severity.CRITICAL,
             f"the connector asks for {_names(absent)}, but publication {live.publication} lacks that: no "
             "change arrives, and no error is reported",
@@ -115,7 +115,7 @@ def _include_list(live: CapturedTables, view: View) -> Iterator[Finding]:
         step = NextStep(
             "add it to table.include.list, or drop it from the publication if nobody else reads it"
         )
-        yield Finding("not-included", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.SLOW)
+        yield Finding("not_included", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.SLOW)
 
 
 def _partitions(live: CapturedTables) -> Iterator[Finding]:
@@ -137,7 +137,7 @@ def _partitions(live: CapturedTables) -> Iterator[Finding]:
                 "unless others read this publication, send them under the root's name", (command,)
             )
         yield Finding(
-            "partition-root",
+            "partition_root",
             Severity.CRITICAL if lost else Severity.WARNING,
             f"changes of {root.name} are sent under the names of its partitions, without "
             f"publish_via_partition_root: {effect}",
@@ -171,7 +171,7 @@ def _heartbeat(live: CapturedTables, view: View) -> Iterator[Finding]:
     ):
         statements.append(f"{_alter(live)} ADD TABLE {HEARTBEAT}")
     yield Finding(
-        "no-heartbeat",
+        "no_heartbeat",
         Severity.WARNING,
         f"the connector's slot does not advance while its tables are quiet and others are written: {why}",
         NextStep(

@@ -116,8 +116,8 @@ def test_verdicts(existing: ExistingOutbox) -> None:
     for line in blocks(read("how-to/watch-debezium"))[0].commands():
         words = shlex.split(os.path.expandvars(line).replace("inventory", name), comments=True)
         said = existing.run(*words[1:], exits=None).out
-        assert ("no-heartbeat" if "doctor" in words else name) in said
-    assert "no-router" not in json.dumps(look(existing, "connectors", "validate"))
+        assert ("no_heartbeat" if "doctor" in words else name) in said
+    assert "no_router" not in json.dumps(look(existing, "connectors", "validate"))
     with served_watch(Path.cwd(), of=("--url", stack.connect_url)) as watch:
         until(lambda: watch.verdicts().get(name) == "unproven", "the watch's verdict")
         assert name in watch.metric("outbox_verdict")
@@ -186,8 +186,8 @@ def test_the_remedies_of_doctor(existing: ExistingOutbox) -> None:
     wanted = r"public\.(keyless|article|forgotten|reading)"
     more = {"table.include.list": rf"{wanted},public\.typo", "publication.autocreate.mode": "disabled"}
     existing.start_tables(tables, tables_connector(**more, **{"value.converter": JSON_CONVERTER}))
-    ours = {"no-replica-identity", "toast-placeholders", "not-published", "not-included", "no-such-table"}
-    ours |= {"partition-root", "no-heartbeat"}
+    ours = {"no_replica_identity", "toast_placeholders", "not_published", "not_included", "no_such_table"}
+    ours |= {"partition_root", "no_heartbeat"}
 
     def remedies() -> dict[str, str]:
         return {
@@ -204,7 +204,7 @@ def test_the_remedies_of_doctor(existing: ExistingOutbox) -> None:
         if step.startswith("psql"):
             follow(existing, step)
     existing.sql("ALTER PUBLICATION dbz_publication DROP TABLE unread")
-    heartbeat = dict(re.findall(r'(heartbeat[\w.]+)="(.*?)"', found["no-heartbeat"]))
+    heartbeat = dict(re.findall(r'(heartbeat[\w.]+)="(.*?)"', found["no_heartbeat"]))
     listed = {"table.include.list": rf"{wanted},public\.debezium_heartbeat"}
     existing.client.put_config(name, {**(existing.client.stored_config(name) or {}), **heartbeat, **listed})
     assert remedies() == {}

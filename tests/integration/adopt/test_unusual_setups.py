@@ -44,9 +44,9 @@ def test_looking_needs_only_name_and_address(
     assert existing.name in existing.run(*look, "slots", exits=None).out
     assert "RUNNING" in existing.run(*look, "connectors", "status").out
     doctor = existing.run(*look, "doctor", exits=ExitCode.CRITICAL).out
-    assert "no-row-trigger" in doctor
-    assert "literal-secret" in doctor
-    assert "connector-" not in doctor
+    assert "no_row_trigger" in doctor
+    assert "literal_secret" in doctor
+    assert "connector_" not in doctor
     assert existing.run(*look, "--json", "audit").document()["delivered"] == len(existing.written)
     assert "outboxctl adopt" in existing.run(*look, "apply", exits=ExitCode.USAGE).err
 

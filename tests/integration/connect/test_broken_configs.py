@@ -48,34 +48,34 @@ class Broken:
 
 CASES = {
     "publication missing": Broken({"publication.name": "nobody"}, "Publication autocreation is disabled"),
-    "plugin.name missing": Broken({"plugin.name": None}, "", "plugin-name"),
+    "plugin.name missing": Broken({"plugin.name": None}, "", "plugin_name"),
     "predicate undefined": Broken(
-        {f"{ROUTER}predicate": "isOutbx"}, "predicates.isOutbx.plugin.version", "undefined-predicate"
+        {f"{ROUTER}predicate": "isOutbx"}, "predicates.isOutbx.plugin.version", "undefined_predicate"
     ),
-    "predicates missing": Broken({"predicates": None}, "predicates.isOutbox", "undefined-predicate"),
+    "predicates missing": Broken({"predicates": None}, "predicates.isOutbox", "undefined_predicate"),
     "topic.creation without replication factor": Broken(
-        {"topic.creation.default.replication.factor": None}, "topic.creation.default", "topic-creation"
+        {"topic.creation.default.replication.factor": None}, "topic.creation.default", "topic_creation"
     ),
     "placement word": Broken(
         {f"{ROUTER}table.fields.additional.placement": "event_type:heder"}, "", "placement"
     ),
-    "route.topic.regex": Broken({f"{ROUTER}route.topic.regex": "(("}, "", "route-regex"),
+    "route.topic.regex": Broken({f"{ROUTER}route.topic.regex": "(("}, "", "route_regex"),
     "replication factor above brokers": Broken(
         {"topic.creation.default.replication.factor": "3"}, "replication factor", ""
     ),
     "slot missing": Broken({}, event_topic=True, slot=False),
-    "table name": Broken({"table.include.list": r"public\.outbux"}, code="predicate-pattern"),
-    "transforms missing": Broken({"transforms": None}, code="no-router", table_topic=True),
+    "table name": Broken({"table.include.list": r"public\.outbux"}, code="predicate_pattern"),
+    "transforms missing": Broken({"transforms": None}, code="no_router", table_topic=True),
     "predicate pattern": Broken(
-        {"predicates.isOutbox.pattern": "nothing"}, code="predicate-pattern", table_topic=True
+        {"predicates.isOutbox.pattern": "nothing"}, code="predicate_pattern", table_topic=True
     ),
     "router key": Broken(
-        {f"{ROUTER}table.field.event.keyy": "id"}, code="unknown-router-key", event_topic=True
+        {f"{ROUTER}table.field.event.keyy": "id"}, code="unknown_router_key", event_topic=True
     ),
     "offset.mismatch.strategy": Broken(
-        {"offset.mismatch.strategy": "no_validaton"}, code="offset-mismatch-strategy", event_topic=True
+        {"offset.mismatch.strategy": "no_validaton"}, code="offset_mismatch_strategy", event_topic=True
     ),
-    "tasks.max": Broken({"tasks.max": "4"}, code="tasks-max", event_topic=True),
+    "tasks.max": Broken({"tasks.max": "4"}, code="tasks_max", event_topic=True),
 }
 SOUND = "sound"
 

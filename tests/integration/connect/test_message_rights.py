@@ -63,7 +63,7 @@ def test_apply_leaves_the_function_alone_and_doctor_reports_it(
             "SELECT DISTINCT proacl FROM pg_proc WHERE proname = %s", (message_rights.NAME,)
         )
         assert rights.fetchall() == [(None,)]
-        assert [one.code for one in message_rights.findings(message_rights.read(conn))] == ["messages-public"]
+        assert [one.code for one in message_rights.findings(message_rights.read(conn))] == ["messages_public"]
     outsider.execute(EMITS[0].encode())
 
 

@@ -25,14 +25,14 @@ def test_events_in_the_slot_are_counted_and_stay_there(own_pipeline: Pipeline) -
     assert own_pipeline.run("upgrade-check", "--to", "18").code == 0
     assert own_pipeline.run("upgrade-check", "--to", "17").code == ExitCode.USAGE
     with own_pipeline.site.connect(own_pipeline.site.writer):
-        assert {"writers-connected", "connector-not-stopped"} <= causes("19").keys()
+        assert {"writers_connected", "connector_not_stopped"} <= causes("19").keys()
 
     assert own_pipeline.run("connectors", "stop").code == 0
-    until(lambda: "offset-stored" in causes("19"), "the slot is released", pause_seconds=0.5)
+    until(lambda: "offset_stored" in causes("19"), "the slot is released", pause_seconds=0.5)
     assert own_pipeline.run("send", "order", "42", "Placed", "{}").code == 0
     for _ in range(2):
-        assert causes("19")["events-in-slot"].endswith(": 1")
-    assert list(causes("18")) == ["connector-not-running"]
+        assert causes("19")["events_in_slot"].endswith(": 1")
+    assert list(causes("18")) == ["connector_not_running"]
 
 
 def test_a_relay_to_rabbitmq_needs_only_postgres(database: Database, tmp_path: Path) -> None:

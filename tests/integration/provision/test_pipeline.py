@@ -410,17 +410,17 @@ def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) ->
     sound = pipeline.run("--json", "doctor")
     codes = {found["code"] for found in sound.document()["findings"]}
     assert sound.code == 4
-    exposed = {"role-physical-replication", "role-other-databases", "role-other-plugins"}  # server defaults
-    exposed.add("messages-public")
+    exposed = {"role_physical_replication", "role_other_databases", "role_other_plugins"}  # server defaults
+    exposed.add("messages_public")
     assert exposed <= codes
-    assert codes - exposed <= {"no-ticker", "wal-unbounded", "wal-sender-timeout"}
+    assert codes - exposed <= {"heartbeat_missing", "wal_unbounded", "wal_sender_timeout"}
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN payload SET DEFAULT '{{}}'")
     pipeline.sql("DROP PUBLICATION {publication}")
     pipeline.sql("DROP TRIGGER keep_copy_rows_apart ON outbox")
     sick = pipeline.run("--json", "doctor")
     codes = {found["code"] for found in sick.document()["findings"]}
     assert sick.code == 5
-    assert codes >= {"publication-missing", "default-on-nullable", "no-row-trigger"}
+    assert codes >= {"publication_missing", "default_on_nullable", "no_row_trigger"}
     for found in sick.document()["findings"]:
         assert found["cause"]
         assert found["source"]

@@ -16,9 +16,9 @@ from outbox_pipeline.interruption import Interruption
 @pytest.mark.parametrize(
     ("host", "auth", "reported"),
     [
-        ("far.example", {"user": "u", "password": "p"}, {"no-tls", "plain-http-login"}),
-        ("far.example", {"bearer": "t"}, {"no-tls", "plain-http-login"}),
-        ("far.example", {}, {"no-tls"}),
+        ("far.example", {"user": "u", "password": "p"}, {"no_tls", "plain_http_login"}),
+        ("far.example", {"bearer": "t"}, {"no_tls", "plain_http_login"}),
+        ("far.example", {}, {"no_tls"}),
         ("localhost", {"bearer": "t"}, set()),
     ],
 )
@@ -39,4 +39,4 @@ def test_doctor_reports_them(
     path.write_text(json.dumps(site.document))
     cli.run(["-f", str(path), "--json", "doctor"], Interruption())
     codes = {finding["code"] for finding in json.loads(capsys.readouterr().out)["findings"]}
-    assert codes & {"no-tls", "plain-http-login"} == reported
+    assert codes & {"no_tls", "plain_http_login"} == reported

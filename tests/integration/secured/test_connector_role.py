@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 def role_findings(shop: SecuredShop, role: str = "postgres") -> dict[str, Any]:
     report = replace(shop, role=role).attempt("--json doctor").document()
     assert report["unseen"] == []
-    return {found["code"]: found for found in report["findings"] if found["code"].startswith("role-")}
+    return {found["code"]: found for found in report["findings"] if found["code"].startswith("role_")}
 
 
 def reload(shop: SecuredShop) -> None:
@@ -62,7 +62,7 @@ def test_doctor_finds_open_logins_and_its_advice_closes_them(secured_shop: Secur
         for login in logins:
             shop.connect("shop_cdc", **login).close()
         found = role_findings(shop)
-    assert set(found) == {"role-open-login", "role-physical-replication", "role-other-databases"}
+    assert set(found) == {"role_open_login", "role_physical_replication", "role_other_databases"}
     [advised] = {re.findall("`(.+)`", finding["next_step"]["advice"])[0] for finding in found.values()}
     with configured(shop, "pg_hba.conf", f"{TIGHT.splitlines()[0]}\n{advised}\n{OPEN}"):
         assert role_findings(shop) == {}
@@ -86,7 +86,7 @@ def test_doctor_lists_further_rights(secured_shop: SecuredShop) -> None:
     rights = ("pg_monitor", "DELETE ON outbox", "SELECT (id) ON outbox_history", "CREATE ON SCHEMA public")
     secured_shop.sql(";".join(f"GRANT {right} TO shop_cdc" for right in rights))
     try:
-        cause = role_findings(secured_shop)["role-other-rights"]["cause"]
+        cause = role_findings(secured_shop)["role_other_rights"]["cause"]
     finally:
         secured_shop.sql(";".join(f"REVOKE {right} FROM shop_cdc" for right in rights))
     assert "membership in pg_monitor" in cause
@@ -102,7 +102,7 @@ def test_another_plugin_reads_a_table_without_a_grant(secured_shop: SecuredShop)
             "SELECT data FROM pg_logical_slot_get_changes('reader', NULL, NULL)"
         ).fetchall()
         assert "confidential" in str(changes)
-        assert set(role_findings(shop)) == {"role-other-plugins"}
+        assert set(role_findings(shop)) == {"role_other_plugins"}
 
 
 def test_nothing_keeps_the_role_from_dropping_another_slot(secured_shop: SecuredShop) -> None:

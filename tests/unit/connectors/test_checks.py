@@ -53,127 +53,127 @@ def fires(code: str, config: dict[str, str], change: Change, debezium: Version =
 
 
 CASES: list[tuple[str, Change]] = [
-    ("connector-class", {"connector.class": "io.debezium.connector.mysql.MySqlConnector"}),
-    ("tasks-max", {"tasks.max": "4"}),
+    ("connector_class", {"connector.class": "io.debezium.connector.mysql.MySqlConnector"}),
+    ("tasks_max", {"tasks.max": "4"}),
     ("placement", {PLACEMENT: GOOD[PLACEMENT] + ",id:header"}),
-    ("plugin-name", {"plugin.name": None}),
-    ("plugin-name", {"plugin.name": "decoderbufs"}),
-    ("slot-drop-on-stop", {"slot.drop.on.stop": "true"}),
-    ("publication-autocreate", {"publication.autocreate.mode": None}),
-    ("publication-autocreate", {"publication.autocreate.mode": "filtered"}),
-    ("lsn-flush-mode", {"lsn.flush.mode": "connector_and_driver"}),
-    ("lsn-flush-mode", {"lsn.flush.mode": "manual"}),
-    ("flush-lsn-source", {"flush.lsn.source": "false"}),
-    ("lsn-flush-timeout", {"lsn.flush.timeout.action": "ignore"}),
-    ("transaction-metadata", {"provide.transaction.metadata": "true"}),
-    ("errors-tolerance", {"errors.tolerance": "all"}),
-    ("event-failures", {"event.processing.failure.handling.mode": "skip"}),
-    ("conversion-failures", {"event.converting.failure.handling.mode": None}),
-    ("logged-payloads", {"errors.log.include.messages": "true"}),
+    ("plugin_name", {"plugin.name": None}),
+    ("plugin_name", {"plugin.name": "decoderbufs"}),
+    ("slot_drop_on_stop", {"slot.drop.on.stop": "true"}),
+    ("publication_autocreate", {"publication.autocreate.mode": None}),
+    ("publication_autocreate", {"publication.autocreate.mode": "filtered"}),
+    ("lsn_flush_mode", {"lsn.flush.mode": "connector_and_driver"}),
+    ("lsn_flush_mode", {"lsn.flush.mode": "manual"}),
+    ("flush_lsn_source", {"flush.lsn.source": "false"}),
+    ("lsn_flush_timeout", {"lsn.flush.timeout.action": "ignore"}),
+    ("transaction_metadata", {"provide.transaction.metadata": "true"}),
+    ("errors_tolerance", {"errors.tolerance": "all"}),
+    ("event_failures", {"event.processing.failure.handling.mode": "skip"}),
+    ("conversion_failures", {"event.converting.failure.handling.mode": None}),
+    ("logged_payloads", {"errors.log.include.messages": "true"}),
     ("guardrail", {"guardrail.collections.limit.action": None}),
     ("guardrail", {"guardrail.collections.max": "0"}),
-    ("extended-headers", {"extended.headers.enabled": None}),
-    ("tombstones-on-delete", {"tombstones.on.delete": None}),
-    ("producer-acks", {"producer.override.acks": "1"}),
-    ("producer-idempotence", {"producer.override.enable.idempotence": "false"}),
-    ("key-converter", {"key.converter": "org.apache.kafka.connect.json.JsonConverter"}),
-    ("key-converter", {"key.converter": None}),
-    ("header-converter", {"header.converter": "org.apache.kafka.connect.json.JsonConverter"}),
-    ("topic-prefix", {"topic.prefix": None}),
-    ("slot-name", {"slot.name": None}),
-    ("slot-name", {"slot.name": "My-Slot"}),
-    ("publication-name", {"publication.name": None}),
-    ("table-include-list", {"table.include.list": None}),
-    ("table-include-list", {"table.include.list": "outbox"}),
-    ("table-regex", {"table.include.list": "public.outbox"}),
-    ("skipped-inserts", {"skipped.operations": "c,u"}),
-    ("snapshot-mode", {"snapshot.mode": None}),
-    ("snapshot-mode", {"snapshot.mode": "when_needed"}),
-    ("snapshot-threads", {"snapshot.mode": "initial", "snapshot.max.threads": "4"}),
-    ("offset-mismatch-strategy", {"offset.mismatch.strategy": "trust_slot"}),
-    ("offset-mismatch-strategy", {"offset.mismatch.strategy": "trust_offset"}),
-    ("offset-mismatch-strategy", {"offset.mismatch.strategy": "no_validaton"}),
-    ("slot-retry-delay", {"slot.retry.delay.ms": None}),
-    ("unlimited-retries", {"errors.max.retries": None}),
-    ("unlimited-retries", {"errors.max.retries": "-5"}),
-    ("poll-interval", {"poll.interval.ms": None}),
-    ("queue-bytes", {"max.queue.size.in.bytes": None}),
-    ("queue-size", {"max.queue.size": "2048"}),
-    ("status-interval", {"status.update.interval.ms": "60000"}),
-    ("request-limit", {"producer.override.max.request.size": "10000"}),
-    ("topic-limit", {"topic.creation.default.max.message.bytes": "500000"}),
-    ("max-block", {"producer.override.max.block.ms": "5000"}),
+    ("extended_headers", {"extended.headers.enabled": None}),
+    ("tombstones_on_delete", {"tombstones.on.delete": None}),
+    ("producer_acks", {"producer.override.acks": "1"}),
+    ("producer_idempotence", {"producer.override.enable.idempotence": "false"}),
+    ("key_converter", {"key.converter": "org.apache.kafka.connect.json.JsonConverter"}),
+    ("key_converter", {"key.converter": None}),
+    ("header_converter", {"header.converter": "org.apache.kafka.connect.json.JsonConverter"}),
+    ("topic_prefix", {"topic.prefix": None}),
+    ("slot_name", {"slot.name": None}),
+    ("slot_name", {"slot.name": "My-Slot"}),
+    ("publication_name", {"publication.name": None}),
+    ("table_include_list", {"table.include.list": None}),
+    ("table_include_list", {"table.include.list": "outbox"}),
+    ("table_regex", {"table.include.list": "public.outbox"}),
+    ("skipped_inserts", {"skipped.operations": "c,u"}),
+    ("snapshot_mode", {"snapshot.mode": None}),
+    ("snapshot_mode", {"snapshot.mode": "when_needed"}),
+    ("snapshot_threads", {"snapshot.mode": "initial", "snapshot.max.threads": "4"}),
+    ("offset_mismatch_strategy", {"offset.mismatch.strategy": "trust_slot"}),
+    ("offset_mismatch_strategy", {"offset.mismatch.strategy": "trust_offset"}),
+    ("offset_mismatch_strategy", {"offset.mismatch.strategy": "no_validaton"}),
+    ("slot_retry_delay", {"slot.retry.delay.ms": None}),
+    ("unlimited_retries", {"errors.max.retries": None}),
+    ("unlimited_retries", {"errors.max.retries": "-5"}),
+    ("poll_interval", {"poll.interval.ms": None}),
+    ("queue_bytes", {"max.queue.size.in.bytes": None}),
+    ("queue_size", {"max.queue.size": "2048"}),
+    ("status_interval", {"status.update.interval.ms": "60000"}),
+    ("request_limit", {"producer.override.max.request.size": "10000"}),
+    ("topic_limit", {"topic.creation.default.max.message.bytes": "500000"}),
+    ("max_block", {"producer.override.max.block.ms": "5000"}),
     (
-        "topic-creation",
+        "topic_creation",
         {"topic.creation.default.partitions": None, "topic.creation.default.replication.factor": None},
     ),
-    ("topic-creation", {"topic.creation.default.replication.factor": None}),
-    ("literal-secret", {"database.password": "hunter2"}),
-    ("literal-secret", {"producer.override.sasl.jaas.config": "... password='x';"}),
-    ("no-tls", {"database.hostname": "db.example.org"}),
-    ("no-tls", {"database.hostname": "db.example.org", "database.sslmode": "require"}),
-    ("no-tls", {"database.hostname": "127.example.org", "database.sslmode": "verify-ca"}),
-    ("no-tls", {"database.hostname": "2001:db8::1"}),
-    ("unchecked-option", {"slot.stream.params": "proto_version=2"}),
-    ("unchecked-option", {"column.exclude.list": "public.outbox.payload"}),
-    ("misspelt-value", {"read.only": "ture"}),
-    ("misspelt-option", {"poll.intervals.ms": "10"}),
-    ("misspelt-option", {"slotname": "x"}),
-    ("bare-heartbeat", {"heartbeat.interval.ms": "10000"}),
-    ("heartbeat-query-unused", {"heartbeat.action.query": "SELECT 1"}),
+    ("topic_creation", {"topic.creation.default.replication.factor": None}),
+    ("literal_secret", {"database.password": "hunter2"}),
+    ("literal_secret", {"producer.override.sasl.jaas.config": "... password='x';"}),
+    ("no_tls", {"database.hostname": "db.example.org"}),
+    ("no_tls", {"database.hostname": "db.example.org", "database.sslmode": "require"}),
+    ("no_tls", {"database.hostname": "127.example.org", "database.sslmode": "verify-ca"}),
+    ("no_tls", {"database.hostname": "2001:db8::1"}),
+    ("unchecked_option", {"slot.stream.params": "proto_version=2"}),
+    ("unchecked_option", {"column.exclude.list": "public.outbox.payload"}),
+    ("misspelt_value", {"read.only": "ture"}),
+    ("misspelt_option", {"poll.intervals.ms": "10"}),
+    ("misspelt_option", {"slotname": "x"}),
+    ("bare_heartbeat", {"heartbeat.interval.ms": "10000"}),
+    ("heartbeat_query_unused", {"heartbeat.action.query": "SELECT 1"}),
     (
-        "heartbeat-query",
+        "heartbeat_query",
         {"heartbeat.interval.ms": "10000", "heartbeat.action.query": "UPDATE hb SET t=1"},
     ),
     (
-        "heartbeat-query",
+        "heartbeat_query",
         {
             "heartbeat.interval.ms": "10000",
             "heartbeat.action.query": "SELECT pg_logical_emit_message(true, 'x', '')",
         },
     ),
-    ("heartbeat-too-often", {"heartbeat.interval.ms": "5000"}),
-    ("excluded-ticks", {"table.include.list": r"public\.outbox", "message.prefix.exclude.list": "x"}),
-    ("no-heartbeat", {"table.include.list": r"public\.outbox"}),
-    ("message-prefixes", {"message.prefix.include.list": "x"}),
-    ("foreign-messages", {"message.prefix.exclude.list": None}),
-    ("no-router", {"transforms": None}),
-    ("unlisted-alias", {"transforms": "outBox", "transforms.outBox.type": "x"}),
-    ("untyped-alias", {"transforms": "outbox,other"}),
-    ("unknown-router-key", {ROUTER + "route.topic.replacment": "x"}),
-    ("no-predicate", {ROUTER + "predicate": None}),
-    ("undefined-predicate", {ROUTER + "predicate": "isOutbx"}),
-    ("predicate-pattern", {"predicates.isOutbox.pattern": "outbox"}),
-    ("predicate-pattern", {ROUTER + "negate": "true"}),
+    ("heartbeat_too_often", {"heartbeat.interval.ms": "5000"}),
+    ("excluded_ticks", {"table.include.list": r"public\.outbox", "message.prefix.exclude.list": "x"}),
+    ("no_heartbeat", {"table.include.list": r"public\.outbox"}),
+    ("message_prefixes", {"message.prefix.include.list": "x"}),
+    ("foreign_messages", {"message.prefix.exclude.list": None}),
+    ("no_router", {"transforms": None}),
+    ("unlisted_alias", {"transforms": "outBox", "transforms.outBox.type": "x"}),
+    ("untyped_alias", {"transforms": "outbox,other"}),
+    ("unknown_router_key", {ROUTER + "route.topic.replacment": "x"}),
+    ("no_predicate", {ROUTER + "predicate": None}),
+    ("undefined_predicate", {ROUTER + "predicate": "isOutbx"}),
+    ("predicate_pattern", {"predicates.isOutbox.pattern": "outbox"}),
+    ("predicate_pattern", {ROUTER + "negate": "true"}),
     ("placement", {PLACEMENT: GOOD[PLACEMENT] + ",x:haeder:x"}),
     ("placement", {PLACEMENT: GOOD[PLACEMENT] + ",x"}),
     ("placement", {PLACEMENT: GOOD[PLACEMENT] + ",x:envelope"}),
     ("placement", {PLACEMENT: GOOD[PLACEMENT] + ",x:partition"}),
     ("placement", {PLACEMENT: GOOD[PLACEMENT] + ",id:header:id"}),
-    ("contract-headers", {PLACEMENT: "event_type:header:event_type"}),
-    ("contract-headers", {PLACEMENT: ",".join(reversed(GOOD[PLACEMENT].split(",")))}),
-    ("router-value", {ROUTER + "table.op.invalid.behavior": "fatel"}),
-    ("op-invalid-behavior", {ROUTER + "table.op.invalid.behavior": None}),
-    ("route-regex", {ROUTER + "route.topic.regex": "("}),
-    ("route-regex", {ROUTER + "route.topic.regex": "x(?<routedByValue>.*)"}),
-    ("route-regex", {ROUTER + "route.topic.replacement": "outbox.${routedByVal}"}),
-    ("contract-columns", {ROUTER + "route.by.field": None}),
-    ("contract-columns", {ROUTER + "table.field.event.id": "event_id"}),
-    ("expand-json", {ROUTER + "table.expand.json.payload": "true"}),
-    ("timestamp-column", {ROUTER + "table.field.event.timestamp": "occurred_at"}),
+    ("contract_headers", {PLACEMENT: "event_type:header:event_type"}),
+    ("contract_headers", {PLACEMENT: ",".join(reversed(GOOD[PLACEMENT].split(",")))}),
+    ("router_value", {ROUTER + "table.op.invalid.behavior": "fatel"}),
+    ("op_invalid_behavior", {ROUTER + "table.op.invalid.behavior": None}),
+    ("route_regex", {ROUTER + "route.topic.regex": "("}),
+    ("route_regex", {ROUTER + "route.topic.regex": "x(?<routedByValue>.*)"}),
+    ("route_regex", {ROUTER + "route.topic.replacement": "outbox.${routedByVal}"}),
+    ("contract_columns", {ROUTER + "route.by.field": None}),
+    ("contract_columns", {ROUTER + "table.field.event.id": "event_id"}),
+    ("expand_json", {ROUTER + "table.expand.json.payload": "true"}),
+    ("timestamp_column", {ROUTER + "table.field.event.timestamp": "occurred_at"}),
     (
-        "unwrap-before-router",
+        "unwrap_before_router",
         {
             "transforms": "unwrap,outbox",
             "transforms.unwrap.type": "io.debezium.transforms.ExtractNewRecordState",
         },
     ),
-    ("value-converter", {"value.converter": "org.apache.kafka.connect.json.JsonConverter"}),
-    ("value-converter", {"value.converter": None}),
-    ("renamed-option", {"topic.prefix": None, "database.server.name": "shop"}),
-    ("renamed-option", {ROUTER + "debezium.expand.json.payload": "true"}),
-    ("renamed-option", {"value.converter": "io.debezium.converters.ByteBufferConverter"}),
-    ("renamed-option", {"plugin.name": "wal2json"}),
+    ("value_converter", {"value.converter": "org.apache.kafka.connect.json.JsonConverter"}),
+    ("value_converter", {"value.converter": None}),
+    ("renamed_option", {"topic.prefix": None, "database.server.name": "shop"}),
+    ("renamed_option", {ROUTER + "debezium.expand.json.payload": "true"}),
+    ("renamed_option", {"value.converter": "io.debezium.converters.ByteBufferConverter"}),
+    ("renamed_option", {"plugin.name": "wal2json"}),
 ]
 
 
@@ -183,8 +183,8 @@ def test_a_mistake_is_found(code: str, change: Change) -> None:
 
 
 BINARY_CASES: list[tuple[str, Change]] = [
-    ("no-delegate", {"value.converter.delegate.converter.type": None}),
-    ("binary-mode", {"binary.handling.mode": "base64"}),
+    ("no_delegate", {"value.converter.delegate.converter.type": None}),
+    ("binary_mode", {"binary.handling.mode": "base64"}),
 ]
 
 
@@ -197,24 +197,24 @@ def test_a_bare_heartbeat_is_worse_on_36() -> None:
     bare = changed(HEARTBEAT, {"heartbeat.action.query": None})
     for version, severity in ((V36, Severity.CRITICAL), (V370, Severity.WARNING), (V371, Severity.WARNING)):
         found = {f.code: f.severity for f in check(bare, debezium=version)}
-        assert found["bare-heartbeat"] is severity
+        assert found["bare_heartbeat"] is severity
 
 
 def test_a_filtered_publication_meets_a_bug_of_36() -> None:
     change: Change = {"publication.autocreate.mode": "filtered"}
-    fires("filtered-publication", GOOD, change, V36)
-    assert "filtered-publication" not in {f.code for f in check(changed(GOOD, change), debezium=V370)}
+    fires("filtered_publication", GOOD, change, V36)
+    assert "filtered_publication" not in {f.code for f in check(changed(GOOD, change), debezium=V370)}
 
 
 def test_a_second_table_makes_the_predicate_critical() -> None:
     change: Change = {ROUTER + "predicate": None, "table.include.list": r"public\.outbox,public\.signal"}
     found = {f.code: f.severity for f in check(changed(GOOD, change))}
-    assert found["no-predicate"] is Severity.CRITICAL
+    assert found["no_predicate"] is Severity.CRITICAL
 
 
 def test_failover_needs_postgresql_17() -> None:
-    assert "slot-failover" in {f.code for f in check(GOOD, postgres_major=16)}
-    assert "slot-failover" not in {f.code for f in check(GOOD, postgres_major=17)}
+    assert "slot_failover" in {f.code for f in check(GOOD, postgres_major=16)}
+    assert "slot_failover" not in {f.code for f in check(GOOD, postgres_major=17)}
 
 
 @pytest.mark.parametrize("debezium", [V36, V370, V371], ids=str)
@@ -258,14 +258,14 @@ def with_column(
 
 
 TABLE_CASES = [
-    ("missing-column", replace(TABLE, columns=TABLE.columns[1:])),
-    ("column-type", replace(TABLE, columns=with_column("occurred_at", sql_type="timestamp"))),
-    ("column-type", replace(TABLE, columns=with_column("payload", sql_type="text"))),
-    ("default-on-nullable", replace(TABLE, columns=with_column("headers", default="'{}'::jsonb"))),
-    ("nullable-column", replace(TABLE, columns=with_column("aggregate_id", nullable=True))),
-    ("no-row-trigger", replace(TABLE, has_row_trigger=False)),
-    ("partition-root", replace(TABLE, partitioned=True, publishes_via_root=False)),
-    ("value-converter", replace(TABLE, columns=with_column("payload", sql_type="bytea"))),
+    ("missing_column", replace(TABLE, columns=TABLE.columns[1:])),
+    ("column_type", replace(TABLE, columns=with_column("occurred_at", sql_type="timestamp"))),
+    ("column_type", replace(TABLE, columns=with_column("payload", sql_type="text"))),
+    ("default_on_nullable", replace(TABLE, columns=with_column("headers", default="'{}'::jsonb"))),
+    ("nullable_column", replace(TABLE, columns=with_column("aggregate_id", nullable=True))),
+    ("no_row_trigger", replace(TABLE, has_row_trigger=False)),
+    ("partition_root", replace(TABLE, partitioned=True, publishes_via_root=False)),
+    ("value_converter", replace(TABLE, columns=with_column("payload", sql_type="bytea"))),
 ]
 
 
@@ -287,7 +287,7 @@ def test_partitions_may_be_captured_by_a_pattern(captured: str, cause: str) -> N
     partitions = ("public.outbox_2020", "public.outbox_2021")
     table = replace(TABLE, partitioned=True, publishes_via_root=False, partitions=partitions)
     found = check({**GOOD, "table.include.list": captured}, debezium=V370, table=table)
-    assert [one.cause.endswith(cause) for one in found if one.code == "partition-root"] == [True] * bool(
+    assert [one.cause.endswith(cause) for one in found if one.code == "partition_root"] == [True] * bool(
         cause
     )
 
@@ -315,7 +315,7 @@ def test_topics_that_forget_before_the_outbox_may() -> None:
     topics = "  defaults: {config: {retention.ms: %s}}\n  aggregates: {order: {config: {retention.ms: %s}}}\n"
     made = definition(topics % (604_800_001, 604_800_000) + "outbox: {keep: 7 days}\n")
     assert [(found.code, "outbox.event.order keeps" in found.cause) for found in retention(made)] == [
-        ("short-retention", True)
+        ("short_retention", True)
     ]
     assert retention(definition(topics % (-1, -1) + "outbox: {keep: 7 days}\n")) == []
 
@@ -326,9 +326,9 @@ def test_old_releases() -> None:
         return [(finding.code, finding.severity) for finding in found]
 
     assert codes("3.7.0.Final", 14) == []
-    assert codes("3.6.1.Final", 18) == [("old-debezium", Severity.WARNING)]
-    assert codes("2.7.4.Final", 18) == [("old-debezium", Severity.CRITICAL)]
-    assert codes("3.7.1.Final", 13) == [("old-postgresql", Severity.CRITICAL)]
+    assert codes("3.6.1.Final", 18) == [("old_debezium", Severity.WARNING)]
+    assert codes("2.7.4.Final", 18) == [("old_debezium", Severity.CRITICAL)]
+    assert codes("3.7.1.Final", 13) == [("old_postgresql", Severity.CRITICAL)]
     assert releases(debezium=None, postgres_major=None) == []
 
 
@@ -398,7 +398,7 @@ def test_no_remedy_destroys_a_binary_payload(converter: str | None, table: Captu
 
 def test_text_of_a_live_bytea_is_mended_with_all_that_it_takes() -> None:
     text = changed(FOREIGN, {"value.converter": "org.apache.kafka.connect.storage.StringConverter"})
-    found = next(f for f in check(text, table=THEIRS) if f.code == "value-converter")
+    found = next(f for f in check(text, table=THEIRS) if f.code == "value_converter")
     assert found.severity is Severity.CRITICAL
     assert "set value.converter=io.debezium.converters.BinaryDataConverter" in str(found.next_step)
     assert "delegate.converter.type=org" in str(found.next_step)
@@ -411,14 +411,14 @@ def test_another_contract_is_not_critical_and_no_column_of_ours_is_advised(
     for found in check(FOREIGN, debezium=V370, postgres_major=18, table=table):
         assert "aggregate_id" not in str(found.next_step)
         assert "occurred_at" not in str(found.next_step)
-        if found.code.startswith("contract-"):
+        if found.code.startswith("contract_"):
             assert (found.severity, found.kind) == (Severity.OK, FindingKind.DIFFERS)
             assert "set " not in str(found.next_step)
 
 
 def test_a_column_that_the_live_table_lacks_is_critical_whatever_the_contract() -> None:
     wrong = {**FOREIGN, "transforms.outbox.table.field.event.key": "aggregate_id"}
-    found = [f for f in check(wrong, table=THEIRS) if f.code == "missing-column"]
+    found = [f for f in check(wrong, table=THEIRS) if f.code == "missing_column"]
     assert [(f.severity, "message_key" in str(f.next_step)) for f in found] == [(Severity.CRITICAL, True)]
 
 
@@ -436,23 +436,23 @@ def test_a_reference_is_not_read_as_a_value() -> None:
 
 def test_a_negated_predicate_that_lets_the_outbox_through_is_right() -> None:
     change: Change = {"predicates.isOutbox.pattern": "__debezium-heartbeat.*", ROUTER + "negate": "true"}
-    assert "predicate-pattern" not in {f.code for f in check(changed(GOOD, change))}
+    assert "predicate_pattern" not in {f.code for f in check(changed(GOOD, change))}
 
 
 def test_every_code_has_a_case() -> None:
     sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("*.py"))
-    codes = set(re.findall(r"Finding\(\s*\"([a-z0-9-]+)\"", sources))
+    codes = set(re.findall(r"Finding\(\s*\"([^\"]+)\"", sources))
     codes |= {expectation.code for expectation in value_rules.EXPECTATIONS}
-    codes |= {"topic-prefix", "slot-name", "publication-name"}
+    codes |= {"topic_prefix", "slot_name", "publication_name"}
     tested = {code for code, _ in (*CASES, *BINARY_CASES)} | {code for code, _ in TABLE_CASES}
     tested |= {
         "references",
-        "filtered-publication",
-        "slot-failover",
-        "old-debezium",
-        "old-postgresql",
-        "short-retention",
-        "plain-http-login",  # in tests/integration/provision/test_unprotected_logins.py
+        "filtered_publication",
+        "slot_failover",
+        "old_debezium",
+        "old_postgresql",
+        "short_retention",
+        "plain_http_login",  # in tests/integration/provision/test_unprotected_logins.py
     }
     assert codes == tested
 
@@ -464,8 +464,8 @@ def test_a_reference_in_place_of_a_good_value_is_no_mistake(key: str) -> None:
 
 
 def test_a_reference_does_not_hide_a_password_in_the_same_value() -> None:
-    fires("literal-secret", GOOD, {"value.converter.schema.registry.url": "https://ada:plain@${env:HOST}/"})
+    fires("literal_secret", GOOD, {"value.converter.schema.registry.url": "https://ada:plain@${env:HOST}/"})
 
 
 def test_a_reference_does_not_hide_a_finding_whose_text_contains_its_name() -> None:
-    fires("slot-name", GOOD, {"slot.name": "Not-Valid", "name": "${env:NAME}"})  # "is not a slot name"
+    fires("slot_name", GOOD, {"slot.name": "Not-Valid", "name": "${env:NAME}"})  # "is not a slot name"

@@ -117,7 +117,7 @@ def test_every_code_of_the_checks_has_a_kind() -> None:
     sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("*_rules.py"))
     found = set(re.findall(r"Finding\(\s*\"([a-z0-9-]+)\"", sources))
     found |= {expectation.code for expectation in value_rules.EXPECTATIONS}
-    found |= {"topic-prefix", "slot-name", "publication-name"}
+    found |= {"topic_prefix", "slot_name", "publication_name"}
     assert found == set(KINDS)
 
 
@@ -127,35 +127,35 @@ def test_every_code_of_the_checks_has_a_kind() -> None:
         (
             MIXED_CASE,
             [
-                "conversion-failures",
-                "literal-secret",
-                "no-heartbeat",
-                "publication-autocreate",
-                "renamed-option",
-                "slot-name",
-                "topic-creation",
+                "conversion_failures",
+                "literal_secret",
+                "no_heartbeat",
+                "publication_autocreate",
+                "renamed_option",
+                "slot_name",
+                "topic_creation",
             ],
         ),
-        (BYTES, ["conversion-failures", "no-heartbeat", "renamed-option"]),
+        (BYTES, ["conversion_failures", "no_heartbeat", "renamed_option"]),
         (
             REFERENCES,
             [
-                "conversion-failures",
-                "expand-json",
-                "publication-autocreate",
+                "conversion_failures",
+                "expand_json",
+                "publication_autocreate",
                 "references",
-                "topic-creation",
+                "topic_creation",
             ],
         ),
         (
             AVRO,
             [
-                "conversion-failures",
-                "expand-json",
-                "no-heartbeat",
-                "renamed-option",
-                "topic-creation",
-                "unknown-router-key",
+                "conversion_failures",
+                "expand_json",
+                "no_heartbeat",
+                "renamed_option",
+                "topic_creation",
+                "unknown_router_key",
             ],
         ),
     ],
@@ -187,13 +187,13 @@ def test_what_loses_events_stays_critical_whatever_the_contract() -> None:
     table = CapturedTable(tuple(TableColumn(name, "bytea", False) for name in names))
     found = mentioned(check(config, debezium=V370, postgres_major=18, table=table))
     lost = {one.code for one in found if one.kind is FindingKind.LOSES_EVENTS}
-    assert {"errors-tolerance", "slot-drop-on-stop", "value-converter"} <= lost
+    assert {"errors_tolerance", "slot_drop_on_stop", "value_converter"} <= lost
     assert worst(list(found)).exit_code is ExitCode.CRITICAL
 
 
 def test_only_a_value_above_the_default_of_debezium_is_slow() -> None:
-    assert "poll-interval" not in codes({**BYTES, "poll.interval.ms": "100"})
-    assert "poll-interval" in codes({**BYTES, "poll.interval.ms": "5000"})
+    assert "poll_interval" not in codes({**BYTES, "poll.interval.ms": "100"})
+    assert "poll_interval" in codes({**BYTES, "poll.interval.ms": "5000"})
 
 
 def test_nine_references_are_one_line() -> None:
@@ -218,4 +218,4 @@ OLD_NAMES: Final = [
 def test_an_old_name_is_named_with_its_new_one_and_nothing_else(change: dict[str, str], now: str) -> None:
     sound = {**BYTES, **EVERY_EVENT_ARRIVES}
     found = mentioned(check({**sound, **change}, debezium=V370, postgres_major=18))
-    assert [(one.code, now in str(one.next_step)) for one in found] == [("renamed-option", True)]
+    assert [(one.code, now in str(one.next_step)) for one in found] == [("renamed_option", True)]

@@ -55,4 +55,4 @@ def test_it_is_refused_in_one_line(
 def test_a_pattern_is_judged_only_if_it_can_be_evaluated(pattern: str, reported: bool) -> None:
     config = profile.render(definition(), debezium=profile.Version(3, 7), postgres_major=18)
     found = checks.check(config | {"predicates.isOutbox.pattern": pattern})
-    assert ("predicate-pattern" in {finding.code for finding in found}) is reported
+    assert ("predicate_pattern" in {finding.code for finding in found}) is reported

@@ -127,14 +127,14 @@ def test_a_setting_we_may_not_see_is_no_difference() -> None:
 @pytest.mark.parametrize(
     ("settings", "code", "severity"),
     [
-        ({"max_slot_wal_keep_size": "-1"}, "wal-unbounded", Severity.WARNING),
-        ({"wal_sender_timeout": "0"}, "wal-sender-timeout", Severity.WARNING),
-        ({"wal_sender_timeout": "5000"}, "wal-sender-timeout", Severity.WARNING),
-        ({"idle_in_transaction_session_timeout": "0"}, "idle-transactions", Severity.WARNING),
-        ({"idle_replication_slot_timeout": "3600"}, "idle-slot-timeout", Severity.WARNING),
-        ({"max_replication_slots": "2"}, "no-spare-slots", Severity.WARNING),
-        ({"max_wal_senders": "2"}, "no-spare-senders", Severity.WARNING),
-        ({"synchronized_standby_slots": "gone"}, "standby-slots", Severity.CRITICAL),
+        ({"max_slot_wal_keep_size": "-1"}, "wal_unbounded", Severity.WARNING),
+        ({"wal_sender_timeout": "0"}, "wal_sender_timeout", Severity.WARNING),
+        ({"wal_sender_timeout": "5000"}, "wal_sender_timeout", Severity.WARNING),
+        ({"idle_in_transaction_session_timeout": "0"}, "idle_transactions", Severity.WARNING),
+        ({"idle_replication_slot_timeout": "3600"}, "idle_slot_timeout", Severity.WARNING),
+        ({"max_replication_slots": "2"}, "slots_nearly_full", Severity.WARNING),
+        ({"max_wal_senders": "2"}, "no_spare_senders", Severity.WARNING),
+        ({"synchronized_standby_slots": "gone"}, "failover_not_ready", Severity.CRITICAL),
     ],
 )
 def test_findings_on_a_server(settings: dict[str, str], code: str, severity: Severity) -> None:

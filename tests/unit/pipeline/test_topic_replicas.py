@@ -19,11 +19,11 @@ def test_three_replicas_of_which_two_are_required_are_fine() -> None:
 @pytest.mark.parametrize(
     ("cluster", "code", "words"),
     [
-        (ClusterTopics(3, (topic(1, 2),) * 5), "topic-one-replica", "t, t, t and 2 more"),
-        (ClusterTopics(5, of_connect=(topic(1, 1),)), "connect-topic-one-replica", "factor to 3"),
-        (ClusterTopics(2, of_kafka=(topic(1, 1),)), "kafka-topic-one-replica", "factor to 2"),
-        (ClusterTopics(3, (topic(3, 3),)), "min-insync-all-replicas", "set min.insync.replicas to 2"),
-        (ClusterTopics(3, of_connect=(topic(2, 2),)), "min-insync-all-replicas", "add replicas"),
+        (ClusterTopics(3, (topic(1, 2),) * 5), "topic_one_replica", "t, t, t and 2 more"),
+        (ClusterTopics(5, of_connect=(topic(1, 1),)), "connect_topic_one_replica", "factor to 3"),
+        (ClusterTopics(2, of_kafka=(topic(1, 1),)), "kafka_topic_one_replica", "factor to 2"),
+        (ClusterTopics(3, (topic(3, 3),)), "min_insync_all_replicas", "set min.insync.replicas to 2"),
+        (ClusterTopics(3, of_connect=(topic(2, 2),)), "min_insync_all_replicas", "add replicas"),
     ],
 )
 def test_one_finding_for_each_mistake(cluster: ClusterTopics, code: str, words: str) -> None:

@@ -29,14 +29,14 @@ def stopped(state: SlotAndOffset, undelivered: int | None = 0) -> UpgradeConnect
 @pytest.mark.parametrize(
     ("major", "connector", "code"),
     [
-        (16, stopped(STORED, None), "connector-not-stopped"),
-        (16, stopped(STORED, 1), "events-in-slot"),
+        (16, stopped(STORED, None), "connector_not_stopped"),
+        (16, stopped(STORED, 1), "events_in_slot"),
         (16, stopped(STORED), None),
-        (17, stopped(RESET, 1), "events-in-slot"),
-        (17, stopped(STORED), "offset-stored"),
-        (17, stopped(RESET), "slot-not-at-end"),
+        (17, stopped(RESET, 1), "events_in_slot"),
+        (17, stopped(STORED), "offset_stored"),
+        (17, stopped(RESET), "slot_not_at_end"),
         (17, stopped(replace(RESET, slot=replace(SLOT, confirmed_lsn=0x300))), None),
-        (17, stopped(replace(STORED, snapshot_mode="initial")), "snapshot-mode"),
+        (17, stopped(replace(STORED, snapshot_mode="initial")), "snapshot_mode"),
         (17, stopped(replace(STORED, offset=StoredOffset(1))), "offset_behind_slot"),
     ],
 )
@@ -61,12 +61,12 @@ def test_a_slot_that_should_have_been_kept_is_recovered() -> None:
     ("server", "target", "codes"),
     [
         (SERVER, 18, []),
-        (replace(SERVER, messages_revoked=True), 17, ["message-rights"]),
-        (replace(SERVER, message_grantees=["app"]), 18, ["message-rights"]),
+        (replace(SERVER, messages_revoked=True), 17, ["message_rights"]),
+        (replace(SERVER, message_grantees=["app"]), 18, ["message_rights"]),
         (replace(SERVER, major=15, messages_revoked=True), 16, []),
         (replace(SERVER, major=17, messages_revoked=True), 18, []),
-        (replace(SERVER, other_databases_with_grants=["crm"]), 18, ["message-rights-elsewhere"]),
-        (replace(SERVER, prepared=1, other_slots=["crm"]), 18, ["prepared-transactions", "other-slots"]),
+        (replace(SERVER, other_databases_with_grants=["crm"]), 18, ["message_rights_elsewhere"]),
+        (replace(SERVER, prepared=1, other_slots=["crm"]), 18, ["prepared_transactions", "other_slots"]),
     ],
 )
 def test_server_before(server: UpgradeServer, target: int, codes: list[str]) -> None:

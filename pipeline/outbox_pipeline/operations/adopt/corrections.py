@@ -23,17 +23,17 @@ from outbox_pipeline.servers.auxiliary_tables import SUFFIXES
 
 _DELEGATE: Final = "value.converter.delegate.converter.type"
 _PREDICATE: Final = "isNoHeartbeat"
-_SKIP_ROWS: Final = ("errors-tolerance", "event-failures", "conversion-failures")
+_SKIP_ROWS: Final = ("errors_tolerance", "event_failures", "conversion_failures")
 _NOW_STOPS: Final = (
     "; after the change, a failing row stops the task, so first check the worker's log for such rows"
 )
 # Maps the code of each event-loss finding to the property values that fix it.
 _SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
     **{expected.code: {expected.key: expected.good[0]} for expected in EXPECTATIONS},
-    "heartbeat-too-often": {"heartbeat.interval.ms": "10000"},
-    "offset-mismatch-strategy": {"offset.mismatch.strategy": "no_validation"},
-    "snapshot-mode": {"snapshot.mode": "no_data"},
-    "snapshot-threads": {"snapshot.max.threads": "1"},
+    "heartbeat_too_often": {"heartbeat.interval.ms": "10000"},
+    "offset_mismatch_strategy": {"offset.mismatch.strategy": "no_validation"},
+    "snapshot_mode": {"snapshot.mode": "no_data"},
+    "snapshot_threads": {"snapshot.max.threads": "1"},
 }
 
 
@@ -69,7 +69,7 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
     ]
     if survey.connector.view.get("snapshot.mode") == "always":
         cause = "snapshot.mode=always publishes every row again at each start, even when apply restarts it"
-        found.append(Correction("snapshot-mode", cause, _SAFE_VALUES["snapshot-mode"]))
+        found.append(Correction("snapshot_mode", cause, _SAFE_VALUES["snapshot_mode"]))
     harmful = set(_harmful(survey, definition))
     found = [one for one in found if one.code not in harmful]
     return [
@@ -88,12 +88,12 @@ def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
     topic, because a consumer may depend on the topic.
     """
     if len(survey.captured) > 1 and not survey.connector.option("predicate"):
-        yield "errors-tolerance"  # its router fails on the rows of the other tables
+        yield "errors_tolerance"  # its router fails on the rows of the other tables
     topic = f"{definition.topic_prefix}.{survey.connector.view.get('topic.transaction') or 'transaction'}"
     if topic in survey.used_topics:
-        yield "transaction-metadata"  # somebody may read that topic
+        yield "transaction_metadata"  # somebody may read that topic
     if survey.debezium is None or survey.debezium < profile.Version(2, 6):
-        yield "snapshot-mode"  # no_data does not exist yet
+        yield "snapshot_mode"  # no_data does not exist yet
 
 
 def corrected(config: Mapping[str, str], corrections: list[Correction]) -> dict[str, str]:
@@ -155,13 +155,13 @@ def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correct
         return
     if has_own_heartbeat(survey):
         cause = "nothing proves that the connector delivers; after this change, a canary does"
-        yield Correction("no-canary", cause, properties)
+        yield Correction("no_canary", cause, properties)
         return
     cause = (
         "the slot does not advance while the outbox is idle, so WAL grows until the slot is lost or the "
         "disk is full; after this change, outboxctl watch sends ticks that advance the slot"
     )
-    yield Correction("no-heartbeat", cause, properties)
+    yield Correction("no_heartbeat", cause, properties)
 
 
 def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
@@ -173,7 +173,7 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
     unused = survey.used_topics and f"{definition.topic_prefix}.message" not in survey.used_topics
     if supported and unused and not filtered:
         cause = "any role can write a logical message that blocks the connector; the slot may then be lost"
-        yield Correction("foreign-messages", cause, {EXCLUDED: profile.ALL_PREFIXES})
+        yield Correction("foreign_messages", cause, {EXCLUDED: profile.ALL_PREFIXES})
 
 
 def _own_tables(survey: Survey) -> Iterator[Correction]:
@@ -198,4 +198,4 @@ def _own_tables(survey: Survey) -> Iterator[Correction]:
     else:
         key, entries = "table.exclude.list", [*view.names("table.exclude.list"), own]
     cause = f"the connector would capture outboxctl's tables, such as {survey.table_name}_gap, and fail"
-    yield Correction("table-include-list", cause, {key: ",".join(entries)})
+    yield Correction("table_include_list", cause, {key: ",".join(entries)})

@@ -67,7 +67,7 @@ def build(
     )
     left = corrections.findings(survey, corrections.corrected(connector.config, description.corrections))
     # apply adds the trigger. The other codes only compare the records with our own format.
-    left = [one for one in left if not re.fullmatch("no-row-trigger|contract-.*|.*-converter", one.code)]
+    left = [one for one in left if not re.fullmatch("no_row_trigger|contract_.*|.*_converter", one.code)]
     lossy = [one for one in left if one.kind in _HARMFUL]
     lossy += checks.releases(debezium=survey.debezium, postgres_major=survey.postgres_major)
     if positions.offset is not None:
@@ -75,7 +75,7 @@ def build(
     changes: dict[str, list[str]] = {}
     for planned in provision.compare(Pipeline(conn, definition, get_client=lambda: client)).objects:
         if planned.state is State.BLOCKED:
-            code, cause = f"{planned.kind}-{planned.state}", f"{planned.kind} {planned.name} {planned.why}"
+            code, cause = f"{planned.kind}_{planned.state}", f"{planned.kind} {planned.name} {planned.why}"
             lossy.append(Finding(code, Severity.CRITICAL, cause, NextStep(planned.remedy)))
         else:
             for cause, change in _changes(planned, description):
@@ -83,7 +83,7 @@ def build(
     different = [one.cause for one in left if one.kind not in _HARMFUL]
     different += publications.surplus(survey.publication, definition) if survey.publication else ()
     corrected = [
-        Finding("corrected-by-apply", Severity.WARNING, cause, evidence={"changes": made})
+        Finding("corrected_by_apply", Severity.WARNING, cause, evidence={"changes": made})
         for cause, made in changes.items()
     ]
     equal, limits = _limits(conn, survey, definition)
@@ -102,7 +102,7 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
         "rows written by one COPY share a WAL position, so a connector restart partway through loses the rest"
     )
     if planned.state is State.MISSING:
-        ticks = (one.cause for one in description.corrections if one.code in ("no-heartbeat", "no-canary"))
+        ticks = (one.cause for one in description.corrections if one.code in ("no_heartbeat", "no_canary"))
         usual = "an object does not exist"
         for_ticks = planned.kind in (event_topics.KIND, auxiliary.HEARTBEAT)
         yield next(ticks, usual) if for_ticks else usual, f"{title}: create"
