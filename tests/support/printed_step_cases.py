@@ -15,9 +15,9 @@ from typing import Protocol
 import requests
 
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.watch.thresholds import MIB
 from support import group_offsets
 from support.fault_causes import (

@@ -12,13 +12,13 @@ from outbox_connectors.shared.service.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.relay import dead_letters, relay_objects
-from outbox_pipeline.relay.counters import RelayCounters
-from outbox_pipeline.relay.names import DEFAULT_STRIPES, MAX_STRIPES, relay_names
-from outbox_pipeline.relay.settings import DEFAULT_BATCH, MAX_BATCH
+from outbox_pipeline.relay.health import RelayCounters
+from outbox_pipeline.relay.settings import DEFAULT_BATCH, DEFAULT_STRIPES, MAX_BATCH, MAX_STRIPES
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import State
+from outbox_pipeline.servers.relay_names import relay_names
 
 
 @click.command("relay")

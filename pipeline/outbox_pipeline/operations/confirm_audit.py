@@ -25,8 +25,8 @@ from outbox_pipeline.operations.audit import (
 from outbox_pipeline.operations.spool import Spool, temporary_spool
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers.relay_names import relay_names
 
 _LIMITS = (
     "the audit does not read RabbitMQ's queues: an event counts as delivered once RabbitMQ has confirmed "

@@ -26,10 +26,10 @@ from outbox_pipeline.operations import delivery
 from outbox_pipeline.provision import auxiliary, preflight, tables
 from outbox_pipeline.reconciliation import Reconciler, compare
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.servers import Connection, Say, catalog, outbox_shape, publisher, shard_layout
 from outbox_pipeline.servers.outbox_shape import EVERY_ROW, OutboxShape
 from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.relay_names import RelayNames, relay_names
 
 Pages = Mapping[str, str]  # the first and the last page of a range in a table
 RELAYED_AT = sql.Identifier("relayed_at")

@@ -44,7 +44,6 @@ from outbox_pipeline.provision import missing_events, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import Outcome, compare
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import (
     Connection,
     Say,
@@ -61,6 +60,7 @@ from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.positions import RECOVER, RECOVERABLE
 from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.relay_names import relay_names
 
 RATE = missing_rows.RATE
 # A working connector confirms within this time: Connect stores offsets, and then Debezium confirms them,

@@ -33,8 +33,7 @@ from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.names import RelayNames, relay_names
-from outbox_pipeline.relay.poison import why_no_topic, why_undeliverable
+from outbox_pipeline.relay.refusals import why_no_topic, why_undeliverable
 from outbox_pipeline.servers import (
     Connection,
     expired_records,
@@ -49,6 +48,7 @@ from outbox_pipeline.servers.expired_records import ExpiryCount, GroupPartition
 from outbox_pipeline.servers.kafka import administrator, new_client
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.relay_names import RelayNames, relay_names
 from outbox_pipeline.servers.row_format import RowFormat
 from outbox_pipeline.servers.topics import TopicNames
 

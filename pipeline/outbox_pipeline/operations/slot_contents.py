@@ -16,8 +16,8 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import captured_table
 from outbox_pipeline.provision import tables as outbox_tables
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import Connection, record_sample, row_format
+from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.topic_reader import topic_pattern
 
 

@@ -39,8 +39,7 @@ from outbox_pipeline.operations import cutover, delivery, slot_contents
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.reconciliation import Comparison, compare
-from outbox_pipeline.relay import Mode, RelaySettings, inherited_rows, relay_objects
-from outbox_pipeline.relay.names import RelayNames, relay_names
+from outbox_pipeline.relay import Mode, RelaySettings, admission, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_session import read_settings
@@ -56,6 +55,7 @@ from outbox_pipeline.servers import (
 )
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.relay_names import RelayNames, relay_names
 
 BATCH_ROWS = 5000
 WORKERS_EXIT_SECONDS = 180.0
@@ -255,7 +255,7 @@ def _archive_published(pipeline: Pipeline, *, refuses: bool) -> int:
 
 
 def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -> None:
-    rows = inherited_rows.in_outbox(pipeline.conn, pipeline.definition, found.rows(*delivery.NOT_KNOWN))
+    rows = admission.in_outbox(pipeline.conn, pipeline.definition, found.rows(*delivery.NOT_KNOWN))
     if positions := [row.position for row in rows]:
         raise Refused(
             f"{len(positions):,} rows (column {shape.columns['position']}: {positions[0]} to "
@@ -292,7 +292,7 @@ def to_cdc(pipeline: Pipeline) -> SwitchResult:
         if until is None and slot is not None and stored is not Publisher.RELAY:
             return _keep_connector(pipeline)
         if until is None and slot is None:
-            inherited_rows.admit_relay(conn, definition)  # refuses if a row was published already
+            admission.admit_relay(conn, definition)  # refuses if a row was published already
         if until is None or until == NO_CUTOVER_YET:
             # Record that the switch has begun, so that a rerun does not take the new slot for a live one.
             _write_cutover(pipeline, NO_CUTOVER_YET)

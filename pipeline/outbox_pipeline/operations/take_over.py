@@ -20,11 +20,11 @@ from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import Connection, outbox_shape, publisher, trust, wide_publications
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import on_one_line
 from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.relay_names import relay_names
 
 BATCH_ROWS = 5000
 QUIET_SECONDS = 5.0  # how long the table is watched for a poller that still runs

@@ -22,15 +22,13 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.relay import admission
-from outbox_pipeline.relay.counters import RelayCounters
-from outbox_pipeline.relay.health import MonitoredRelay, serving_relay
-from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.relay.poison import OnPoison
-from outbox_pipeline.relay.settings import Mode, RelaySettings
+from outbox_pipeline.relay.health import MonitoredRelay, RelayCounters, serving_relay
+from outbox_pipeline.relay.settings import Mode, OnPoison, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_processes import supervise
 from outbox_pipeline.servers import Say, postgres
+from outbox_pipeline.servers.relay_names import relay_names
 
 __all__ = ["Mode", "OnPoison", "RelayCounters", "RelaySettings", "run"]
 

@@ -14,8 +14,10 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.provision import tables
-from outbox_pipeline.relay.names import DEFAULT_STRIPES, identifiers, relay_names
+from outbox_pipeline.relay.settings import DEFAULT_STRIPES
+from outbox_pipeline.relay.worker_session import identifiers
 from outbox_pipeline.servers import Connection, outbox_shape
+from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.row_format import RowFormat
 
 

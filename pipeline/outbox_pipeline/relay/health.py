@@ -5,14 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from outbox_connectors.shared.service.health_port import serving
 from outbox_connectors.shared.service.http_port import base_url
-from outbox_pipeline.relay.counters import RelayCounters
 from outbox_pipeline.servers import Say
 
 # An iteration of a worker's loop normally takes a few seconds at most, but longer for a batch of large rows.
@@ -27,6 +26,26 @@ HELP: Final = {
     "taken": "Stripes that were taken over.",
     "dead_letters": "Rows that could not be published.",
 }
+
+
+@dataclass(slots=True)
+class RelayCounters:
+    """Counters of a relay worker's activity since the worker started."""
+
+    published: int = 0  # events whose transaction committed
+    batches: int = 0
+    sent_again: int = 0  # events of a previous owner's last batch, and those that RabbitMQ did not confirm
+    refused: int = 0  # batches that Kafka refused
+    fenced: int = 0  # producers that were replaced, mostly because another producer fenced them
+    taken: int = 0  # stripes taken over
+    dead_letters: int = 0
+
+    def __add__(self, other: RelayCounters) -> RelayCounters:
+        return RelayCounters(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(RelayCounters)))
+
+    def document(self) -> dict[str, int]:
+        """Return the counters as a JSON document."""
+        return asdict(self)
 
 
 @dataclass(slots=True)

@@ -2,14 +2,67 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
 
+from outbox_connectors import record
 from outbox_connectors.record import Row
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline.destination import UNROUTABLE, BrokenRows, Fault, RefusedBatch
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.relay.poison import OnPoison, Search, why_no_topic, why_undeliverable
-from outbox_pipeline.relay.stripe_publisher import StripePublisher
+from outbox_pipeline.relay.settings import OnPoison
+
+_AGGREGATE_TYPE: Final = re.compile(record.AGGREGATE_TYPE_PATTERN)
+_NEEDED: Final = ("aggregate_type", "aggregate_id", "event_type", "event_version", "occurred_at")
+
+
+def why_undeliverable(row: Row) -> str:
+    """Explain why a row cannot be converted to a Kafka record, or return "" if the row is valid.
+
+    Invalid rows can occur only if the table's constraints were disabled.
+    """
+    for name in _NEEDED:
+        if getattr(row, name) is None:
+            return f"{name} is NULL"
+    if not row.aggregate_id:
+        return "aggregate_id is empty"
+    return why_no_topic(row)
+
+
+def why_no_topic(row: Row) -> str:
+    """Return an error message if the row's aggregate type is invalid in a topic name, otherwise ""."""
+    aggregate_type = row.aggregate_type or ""
+    if aggregate_type in (".", "..") or not _AGGREGATE_TYPE.fullmatch(aggregate_type):
+        return f"aggregate_type {aggregate_type[:60]!r} cannot be part of a topic name"
+    return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Search:
+    """A binary search for the row that causes Kafka to reject a batch.
+
+    One bad record fails the whole request, and Kafka's response does not identify the record. The batch is
+    therefore halved repeatedly, preserving row order, until only the bad row is left.
+    """
+
+    suspects: int = 0  # the bad row is among the next `suspects` rows; 0 if no search is active
+
+    def limit(self, usual: int) -> int:
+        """Return the size of the next batch: half of the suspect rows, or `usual` if no search is active."""
+        return max(1, self.suspects // 2) if self.suspects else usual
+
+    def sent(self, count: int) -> Search:
+        """Return the new search state after Kafka has accepted `count` rows."""
+        return Search(max(0, self.suspects - count))
+
+    def refused(self, count: int) -> Search:
+        """Return the new search state after Kafka has rejected a batch of `count` rows.
+
+        If `count` is 1, the bad row has been found and the search is over.
+        """
+        return Search(count if count > 1 else 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,34 +91,32 @@ def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
     return BrokenRows(found) if found else None
 
 
-def decide(owned: StripePublisher, error: RefusedBatch, on_poison: OnPoison) -> RefusalDecision:
+def decide(rows: Sequence[Row], search: Search, error: RefusedBatch, on_poison: OnPoison) -> RefusalDecision:
     """Decide what to do with a batch that the broker refused: retry, split, or remove the bad rows.
 
     Raises Failed if a row can never be published and `on_poison` is STOP.
     """
-    rows = owned.rows
     if isinstance(error, BrokenRows):
-        return _with_dead_letters(owned, error.found, on_poison)
+        return _with_dead_letters(rows, error.found, on_poison)
     if error.fault is Fault.OTHER:
-        return RefusalDecision(owned.search, wait=True)
+        return RefusalDecision(search, wait=True)
     at = 0 if len(rows) == 1 else error.at
     if at is not None and error.fault is Fault.ROW:
-        return _with_dead_letters(owned, [(at, error.problem)], on_poison)
+        return _with_dead_letters(rows, [(at, error.problem)], on_poison)
     if at is not None:
-        return _hold_back_type(owned, rows[at].aggregate_type)
-    search = owned.search.refused(len(rows))
+        return _hold_back_type(rows, rows[at].aggregate_type)
+    search = search.refused(len(rows))
     return RefusalDecision(search, rows=rows[: search.limit(len(rows))])
 
 
-def _hold_back_type(owned: StripePublisher, aggregate_type: str) -> RefusalDecision:
-    others = [row for row in owned.rows if row.aggregate_type != aggregate_type]
+def _hold_back_type(rows: Sequence[Row], aggregate_type: str) -> RefusalDecision:
+    others = [row for row in rows if row.aggregate_type != aggregate_type]
     return RefusalDecision(Search(), rows=others, unwritable=aggregate_type)
 
 
 def _with_dead_letters(
-    owned: StripePublisher, found: Sequence[tuple[int, str]], on_poison: OnPoison
+    rows: Sequence[Row], found: Sequence[tuple[int, str]], on_poison: OnPoison
 ) -> RefusalDecision:
-    rows = owned.rows
     if on_poison is OnPoison.STOP:
         row, cause = rows[found[0][0]], found[0][1]
         returned = cause.startswith(UNROUTABLE)
@@ -92,3 +143,24 @@ def _with_dead_letters(
     return RefusalDecision(
         Search(), rows=kept, dead_letters=tuple(dead_letters), blocks=on_poison is OnPoison.BLOCK_AGGREGATE
     )
+
+
+FIRST_SECONDS: Final = 2.0
+LONGEST_SECONDS: Final = 60.0
+
+
+@dataclass(slots=True)
+class UnwritableTopics:
+    """Tracks the aggregate types that the relay has paused because it cannot write to their topics."""
+
+    _until: dict[str, float] = field(default_factory=dict)
+    _attempts: dict[str, int] = field(default_factory=dict)
+
+    def pause(self, aggregate_type: str, now: float) -> None:
+        """Pause publishing for an aggregate type, with exponential backoff."""
+        attempt = self._attempts[aggregate_type] = self._attempts.get(aggregate_type, 0) + 1
+        self._until[aggregate_type] = now + backoff.delay(attempt, FIRST_SECONDS, LONGEST_SECONDS)
+
+    def now(self, now: float) -> tuple[str, ...]:
+        """Return the aggregate types that are paused at time `now`."""
+        return tuple(name for name, until in self._until.items() if now < until)

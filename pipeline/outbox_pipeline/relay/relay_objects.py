@@ -30,8 +30,8 @@ from outbox_pipeline.provision.pipeline import (
     table_steps,
     upgrade_steps,
 )
-from outbox_pipeline.relay.names import DEFAULT_STRIPES, RelayNames, identifiers, index_key, relay_names
-from outbox_pipeline.relay.worker_session import read_settings
+from outbox_pipeline.relay.settings import DEFAULT_STRIPES
+from outbox_pipeline.relay.worker_session import identifiers, index_key, read_settings
 from outbox_pipeline.servers import (
     Connection,
     Say,
@@ -50,6 +50,7 @@ from outbox_pipeline.servers.plan import (
     blocked,
     text_of,
 )
+from outbox_pipeline.servers.relay_names import RelayNames, relay_names
 from outbox_pipeline.servers.row_format import RowFormat
 
 KIND = "relay"

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from outbox_pipeline.relay.poison import OnPoison
-
+DEFAULT_STRIPES: Final = 8
+MAX_STRIPES: Final = 256
 # Large batches are faster, because each transaction costs a marker in every partition that it writes to.
 # Measured: batches of 2000 events were 1.4 times as fast as batches of 1000; batches of 4000 were no faster.
 DEFAULT_BATCH: Final = 2000
@@ -22,6 +22,14 @@ class Mode(StrEnum):
 
     DELETE = "delete"
     ARCHIVE = "archive"
+
+
+class OnPoison(StrEnum):
+    """The policy for handling a row that can never be published."""
+
+    SKIP = "skip"  # later events of the aggregate are published without it
+    BLOCK_AGGREGATE = "block_aggregate"  # they wait until the dead letter is requeued or discarded
+    STOP = "stop"  # the relay exits, and the row stays in the outbox
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,15 +1,30 @@
-"""Decide which worker owns which stripe. Pure.
+"""Decide which worker owns which stripe, and track the batches of a stripe that it owns. Pure.
 
 There is no coordinator, only PostgreSQL advisory locks. Every worker holds one shared lock, so that the
 workers can be counted. It also holds an exclusive lock for each stripe that it owns. Each worker looks at
 these locks, and releases or acquires stripes until it has its fair share.
+
+The relay publishes each batch in three steps:
+
+1. It stores the batch's number and event ids in PostgreSQL.
+2. It writes the records and the batch's number to Kafka, in one Kafka transaction.
+3. It deletes the batch's rows from the outbox, in the same transaction as step 1 of the next batch.
+
+Comparing the two numbers shows whether step 2 was completed, no matter when the previous owner was killed.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Collection
-from dataclasses import dataclass
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from outbox_connectors.record import Row
+from outbox_connectors.shared.service import backoff
+from outbox_pipeline.destination import Producer
+from outbox_pipeline.relay.refusals import Search
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,3 +54,71 @@ def moves(
     free = [stripe for stripe in range(stripes) if stripe not in held]
     rng.shuffle(free)
     return StripeMoves(take=tuple(free[: share - len(mine)]))
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """How far the relay has got in publishing one stripe's numbered batches.
+
+    - `last`: the highest batch number used so far.
+    - `published`: the number of a batch that is in Kafka, but whose rows may still be in the outbox.
+    - `unsent`: the number of a batch that is stored in PostgreSQL but still has to be sent.
+
+    `published` and `unsent` are None if there is no such batch.
+    """
+
+    last: int = 0  # the number of the last batch; the next batch gets a greater number
+    published: int | None = None  # the batch whose rows are to be deleted
+    unsent: int | None = None  # the batch that has to be sent with exactly the stored rows
+
+
+def resume(noted: int | None, committed: int | None) -> Progress:
+    """Return the state from which a worker continues after taking over a stripe.
+
+    `noted` is the latest batch number in PostgreSQL, and `committed` is the number in Kafka. Either is None
+    if none is stored.
+
+    If `committed` is lower than `noted` or is None, the batch with the number `noted` must be sent
+    again. This can duplicate events if Kafka has lost the stored number, but it never loses them.
+    """
+    if noted is None:
+        return Progress(last=committed or 0)
+    if committed is None or committed < noted:
+        return Progress(last=noted, unsent=noted)
+    return Progress(last=committed, published=noted)
+
+
+FIRST_RETRY_SECONDS = 0.05
+LONGEST_RETRY_SECONDS = 10.0
+
+
+class Phase(StrEnum):
+    """What a relay worker is currently doing with one of its stripes."""
+
+    TAKING = "taking"  # a thread is fencing the previous owner
+    READY = "ready"  # nothing is in flight
+    SENDING = "sending"  # a thread is publishing a batch
+    PAUSING = "pausing"  # a refused batch waits to be sent again
+
+
+@dataclass(slots=True)
+class StripePublisher:
+    """The producer, in-flight batch and retry state of a stripe that this worker owns."""
+
+    stripe: int
+    producer: Producer
+    future: Future[int | None] | None
+    phase: Phase = Phase.TAKING
+    progress: Progress = field(default_factory=Progress)
+    rows: list[Row] = field(default_factory=list)  # the in-flight batch, numbered `progress.last`
+    search: Search = field(default_factory=Search)
+    may_have_rows: bool = True  # the outbox may have rows of this stripe
+    to_release: bool = False  # to be released when nothing is in flight
+    attempts: int = 0  # failed attempts to send the in-flight batch
+    resume_at: float = 0.0  # when a pausing batch is sent again
+
+    def pause(self, now: float) -> None:
+        """Schedule the next attempt to send the batch, with exponential backoff."""
+        self.attempts += 1
+        delay = backoff.delay(self.attempts, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
+        self.phase, self.resume_at = Phase.PAUSING, now + delay

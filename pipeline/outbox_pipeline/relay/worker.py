@@ -23,17 +23,14 @@ from outbox_connectors.shared.service import backoff
 from outbox_pipeline.destination import Abandoned, Fenced, RefusedBatch, UnconfirmedBatch, destination_of
 from outbox_pipeline.errors import AccessDenied, Failed, Unreachable
 from outbox_pipeline.relay import admission, refusals
-from outbox_pipeline.relay.batch_numbers import Progress, resume
-from outbox_pipeline.relay.counters import RelayCounters
-from outbox_pipeline.relay.health import WorkerReport
-from outbox_pipeline.relay.names import RelayNames
+from outbox_pipeline.relay.health import RelayCounters, WorkerReport
+from outbox_pipeline.relay.refusals import UnwritableTopics
 from outbox_pipeline.relay.settings import RelaySettings
-from outbox_pipeline.relay.stripe_publisher import Phase, StripePublisher
-from outbox_pipeline.relay.stripes import moves
-from outbox_pipeline.relay.unwritable_topics import UnwritableTopics
+from outbox_pipeline.relay.stripes import Phase, Progress, StripePublisher, moves, resume
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import Say, postgres, publisher
+from outbox_pipeline.servers.relay_names import RelayNames
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers
 START_SECONDS: Final = 5.0  # startup period in which all configured workers are assumed to be running
@@ -319,7 +316,7 @@ class RelayWorker:
 
     def _refused(self, session: RelaySession, owned: StripePublisher, error: RefusedBatch) -> None:
         self.counters.refused += 1
-        decision = refusals.decide(owned, error, self._settings.on_poison)
+        decision = refusals.decide(owned.rows, owned.search, error, self._settings.on_poison)
         n = owned.progress.last
         with session.conn.transaction():
             for row, cause in decision.dead_letters:

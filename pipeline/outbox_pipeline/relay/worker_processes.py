@@ -21,13 +21,18 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.shared.service.signals import trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_pipeline.errors import Failed, OutboxError
-from outbox_pipeline.relay.counters import RelayCounters
-from outbox_pipeline.relay.health import REPORT_SECONDS, MonitoredRelay, WorkerReport, serving_relay
-from outbox_pipeline.relay.names import relay_names
+from outbox_pipeline.relay.health import (
+    REPORT_SECONDS,
+    MonitoredRelay,
+    RelayCounters,
+    WorkerReport,
+    serving_relay,
+)
 from outbox_pipeline.relay.settings import RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.servers import Say
+from outbox_pipeline.servers.relay_names import relay_names
 
 FIRST_PAUSE_SECONDS: Final = 1.0
 LONGEST_PAUSE_SECONDS: Final = 5.0

@@ -9,7 +9,7 @@ The worker needs this proof after it creates a Kafka producer for a stripe. A ne
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import LiteralString
 
@@ -17,13 +17,19 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import args_row
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements
-from outbox_pipeline.relay.names import RelayNames, identifiers
 from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import IDLE_SESSION_MS, MAX_BATCH_BYTES, Mode
 from outbox_pipeline.servers import Connection, postgres, row_format
+from outbox_pipeline.servers.outbox_shape import (
+    OutboxShape,
+    beside_parameters,
+    column_list,
+    without_parameters,
+)
+from outbox_pipeline.servers.relay_names import RelayNames, stripe_of
 from outbox_pipeline.servers.row_format import RowFormat
 
 LAST_POSITION = 2**63 - 1
@@ -251,3 +257,48 @@ def read_settings(conn: Connection, names: RelayNames) -> tuple[str, int] | None
     except psycopg.errors.UndefinedTable:
         return None
     return (str(row[0]), int(row[1])) if row else None
+
+
+def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str, sql.Composable]:
+    """Return the SQL to substitute for each placeholder in the relay's SQL templates."""
+    binary = rows.definition.outbox.payload is Payload.BYTEA
+    places = rows.places()
+    size = sql.SQL("octet_length({})").format(places["payload_on_the_wire"])
+    return {
+        **places,
+        **_column_lists(rows.shape),
+        "settings": names.qualified(names.settings),
+        "batch": names.qualified(names.batch),
+        "dead_letter": names.qualified(names.dead_letter),
+        "history": names.qualified(names.history),
+        "history_default": names.qualified(f"{names.history}_default"),
+        "notify": names.qualified(names.notify),
+        "blocking_index": sql.Identifier(names.blocking_index),
+        "channel": sql.Identifier(names.channel),
+        "channel_name": sql.Literal(names.channel),
+        "pipeline": sql.Literal(names.pipeline),
+        "stripes": sql.Literal(stripes),
+        "payload_type": sql.SQL("bytea" if binary else "jsonb"),
+        "payload_bytes": size if rows.shape.is_ours else sql.SQL("payload_bytes"),
+        "stripe_of": stripe_of(stripes),
+    }
+
+
+def index_key(rows: RowFormat, stripes: int) -> sql.Composed:
+    """Return the key of the index that the relay reads by: stripe, then position."""
+    places = rows.places()
+    key = sql.SQL("({}), {}").format(stripe_of(stripes, places["aggregate_id"]), places["position"])
+    return without_parameters(key)
+
+
+def _column_lists(shape: OutboxShape) -> dict[str, sql.Composable]:
+    names = list(shape.live or shape.columns)
+    insertable = [column for column in shape.live.values() if not column.generated]
+    restored = sql.SQL("CAST(original ->> {} AS {})")
+    values = (restored.format(column.name, sql.SQL(column.sql_type)) for column in insertable)
+    return {
+        "columns": column_list(names),
+        "column_names": beside_parameters(sql.SQL(", ").join(map(sql.Literal, names))),
+        "insertable_columns": column_list(column.name for column in insertable),
+        "original_values": beside_parameters(sql.SQL(", ").join(values)),
+    }

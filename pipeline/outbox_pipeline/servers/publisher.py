@@ -5,7 +5,7 @@ slot exists.
 
 The connector does not delete the rows that it publishes. If its slot is dropped, a relay could
 mistake those rows for new ones and publish them again. To prevent this, the most recent publisher
-is stored in the table `<outbox>_publisher`. `relay.inherited_rows` checks that table before a relay starts.
+is stored in the table `<outbox>_publisher`. `relay.admission` checks that table before a relay starts.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from outbox_pipeline.connect import offsets
 from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import reshard
-from outbox_pipeline.relay import inherited_rows
+from outbox_pipeline.relay import admission
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.watch.sources.sampling import Sampler
 from support.waiting import PATIENCE_SECONDS, until
@@ -95,7 +95,7 @@ def test_an_outdated_definition_creates_no_slot_and_admits_no_relay(sharded: Sit
         with pytest.raises(Refused, match=r"the live pipeline has 3; .* set postgres.shards: 3"):
             provision.apply_postgres(Pipeline(conn, outdated))
         with pytest.raises(Refused, match=r"_1of3: .* has a slot"):
-            inherited_rows.admit_relay(conn, outdated)
+            admission.admit_relay(conn, outdated)
 
 
 @pytest.mark.parametrize("column", ["other text", "aggregate_id text", "aggregate_id uuid NOT NULL"])

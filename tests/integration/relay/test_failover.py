@@ -16,7 +16,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline import relay
 from outbox_pipeline.destinations.kafka import progress
 from outbox_pipeline.errors import Unreachable
-from outbox_pipeline.relay.names import relay_names
+from outbox_pipeline.servers.relay_names import relay_names
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

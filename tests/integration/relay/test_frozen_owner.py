@@ -10,10 +10,10 @@ from psycopg.rows import TupleRow
 
 from fixtures.relay import Relayed
 from outbox_connectors.definition import Definition
-from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.relay.settings import Mode
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.relay_names import relay_names
 from support.waiting import until
 
 

@@ -22,10 +22,10 @@ from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.record import Row
 from outbox_pipeline import outbox
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import Mode
 from outbox_pipeline.relay.worker_session import LAST_POSITION, RelaySession
+from outbox_pipeline.servers.relay_names import relay_names
 from support.run_length import sized
 
 HOURS = sized(6, 24)

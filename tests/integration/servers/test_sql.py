@@ -29,10 +29,11 @@ from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.names import identifiers, relay_names
+from outbox_pipeline.relay.worker_session import identifiers
 from outbox_pipeline.servers import admin_rights, auxiliary_tables, outbox_shape, row_format
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.row_format import RowFormat
 from outbox_pipeline.sql import inserts
 

@@ -10,10 +10,8 @@ from confluent_kafka import KafkaError
 from outbox_connectors.record import Record, Row
 from outbox_pipeline.destination import Fault
 from outbox_pipeline.destinations.kafka.producers import fault_of, size_of
-from outbox_pipeline.relay.batch_numbers import Progress, resume
-from outbox_pipeline.relay.poison import Search, why_undeliverable
-from outbox_pipeline.relay.stripes import moves
-from outbox_pipeline.relay.unwritable_topics import LONGEST_SECONDS, UnwritableTopics
+from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Search, UnwritableTopics, why_undeliverable
+from outbox_pipeline.relay.stripes import Progress, moves, resume
 from outbox_pipeline.relay.wakeup import PollingDelay
 
 ROW = Row("id", "order", "42", "OrderPlaced", "1", "{}", "2026-11-29 12:00:00+00", None, None, None, None)

@@ -90,9 +90,9 @@ class KafkaDestination(Destination):
         return progress.last_published(self.definition, names, stripes, seconds) if transactions else {}
 
     def count_published(self, conn: Connection) -> int:
-        from outbox_pipeline.relay import inherited_rows
+        from outbox_pipeline.relay import admission
 
-        return inherited_rows.published(conn, self.definition)
+        return admission.count_published(conn, self.definition)
 
     def producers(self, say: Say, *, transactions: bool) -> AbstractContextManager[NewProducer]:
         kind = StripeProducer if transactions else PlainProducer
