@@ -44,7 +44,6 @@ class RelayCounters:
         return RelayCounters(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(RelayCounters)))
 
     def document(self) -> dict[str, int]:
-        """Return the counters as a JSON document."""
         return asdict(self)
 
 
@@ -93,10 +92,7 @@ class MonitoredRelay:
         self._reports, self._ended, self._clock = reports, ended, clock
 
     def health(self) -> RelayHealth:
-        """Return the relay's current health status.
-
-        The relay is unhealthy if any worker is missing, has no database session, or is hung.
-        """
+        """The relay is unhealthy if any worker is missing, has no database session, or is hung."""
         reports = self._reports()
         now = self._clock()
         begun = [report for report in reports if report.came_round_at]
@@ -136,10 +132,7 @@ class MonitoredRelay:
 
 @contextmanager
 def serving_relay(shown: MonitoredRelay, listen: tuple[str, int] | None, say: Say) -> Iterator[None]:
-    """Serve /health and /metrics on `listen` until the context exits, and print the URL.
-
-    Does nothing if `listen` is None.
-    """
+    """Serve /health and /metrics on `listen` until the context exits, and print the URL."""
     if listen is None:
         yield
         return

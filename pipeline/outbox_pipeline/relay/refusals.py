@@ -54,7 +54,6 @@ class Search:
         return max(1, self.suspects // 2) if self.suspects else usual
 
     def sent(self, count: int) -> Search:
-        """Return the new search state after Kafka has accepted `count` rows."""
         return Search(max(0, self.suspects - count))
 
     def refused(self, count: int) -> Search:
@@ -81,11 +80,7 @@ class RefusalDecision:
 
 
 def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
-    """Return an error that lists the rows that cannot be converted to records, or None if all are valid.
-
-    Every row needs an aggregate type that is valid in a topic name. Set `contract` if the outbox follows this
-    project's contract. Each row then also needs a value in every column that the contract requires.
-    """
+    """Return an error that lists the rows that cannot be converted to records, or None if all are valid."""
     why = why_undeliverable if contract else why_no_topic
     found = [(at, cause) for at, row in enumerate(rows) if (cause := why(row))]
     return BrokenRows(found) if found else None
@@ -157,10 +152,8 @@ class UnwritableTopics:
     _attempts: dict[str, int] = field(default_factory=dict)
 
     def pause(self, aggregate_type: str, now: float) -> None:
-        """Pause publishing for an aggregate type, with exponential backoff."""
         attempt = self._attempts[aggregate_type] = self._attempts.get(aggregate_type, 0) + 1
         self._until[aggregate_type] = now + backoff.delay(attempt, FIRST_SECONDS, LONGEST_SECONDS)
 
     def now(self, now: float) -> tuple[str, ...]:
-        """Return the aggregate types that are paused at time `now`."""
         return tuple(name for name, until in self._until.items() if now < until)

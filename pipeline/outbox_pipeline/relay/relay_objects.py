@@ -221,7 +221,6 @@ def _missing(
 def _missing_in_history(
     live: RelayObjects, names: RelayNames, shape: OutboxShape
 ) -> Iterator[tuple[str, sql.Composed]]:
-    """Yield (description, SQL statement) for each outbox column that must be added to the history table."""
     statement, history = sql.SQL(statements.get("add_history_column")), names.qualified(names.history)
     for name, column in shape.live.items():
         if live.history and name not in live.history_columns:
@@ -249,5 +248,4 @@ def _other_settings(
 
 
 def _bare(expression: str) -> str:
-    """Normalize a SQL expression by lowercasing it and removing `::text` casts, spaces and parentheses."""
     return "".join(char for char in expression.lower().replace("::text", "") if char not in " ()")

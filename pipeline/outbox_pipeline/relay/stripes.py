@@ -58,17 +58,10 @@ def moves(
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far the relay has got in publishing one stripe's numbered batches.
-
-    - `last`: the highest batch number used so far.
-    - `published`: the number of a batch that is in Kafka, but whose rows may still be in the outbox.
-    - `unsent`: the number of a batch that is stored in PostgreSQL but still has to be sent.
-
-    `published` and `unsent` are None if there is no such batch.
-    """
+    """How far the relay has got in publishing one stripe's numbered batches."""
 
     last: int = 0  # the number of the last batch; the next batch gets a greater number
-    published: int | None = None  # the batch whose rows are to be deleted
+    published: int | None = None  # the batch that is in Kafka, but whose rows may still be in the outbox
     unsent: int | None = None  # the batch that has to be sent with exactly the stored rows
 
 
@@ -118,7 +111,6 @@ class StripePublisher:
     resume_at: float = 0.0  # when a pausing batch is sent again
 
     def pause(self, now: float) -> None:
-        """Schedule the next attempt to send the batch, with exponential backoff."""
         self.attempts += 1
         delay = backoff.delay(self.attempts, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
         self.phase, self.resume_at = Phase.PAUSING, now + delay

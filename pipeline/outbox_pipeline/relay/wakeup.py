@@ -18,18 +18,15 @@ GROWTH: Final = 1.5
 class PollingDelay:
     """The outbox polling interval, which grows after each empty poll and is reset when rows are found."""
 
-    longest: float = LONGEST_SECONDS
     seconds: float = SHORTEST_SECONDS
     _misses: int = 0
 
     def found(self) -> None:
-        """Reset the delay after a poll that found rows."""
         self.seconds, self._misses = SHORTEST_SECONDS, 0
 
     def missed(self) -> None:
-        """Increase the delay after a poll that found no rows."""
         self._misses += 1
-        self.seconds = backoff.delay(self._misses + 1, SHORTEST_SECONDS, self.longest, factor=GROWTH)
+        self.seconds = backoff.delay(self._misses + 1, SHORTEST_SECONDS, LONGEST_SECONDS, factor=GROWTH)
 
 
 class Waiter:

@@ -173,7 +173,6 @@ class ExchangeClient:
                     ) from error
 
     def declare(self) -> None:
-        """Declare the exchange as durable."""
         with self._channel() as channel:
             self._declare(channel)
 
@@ -224,7 +223,6 @@ class ExchangeClient:
         return False
 
     def close(self) -> None:
-        """Close the connection, if there is one."""
         if (connection := self._connection) is not None:
             with suppress(*CLIENT_ERRORS):
                 if connection.is_open:
@@ -400,7 +398,6 @@ class RabbitMQSource:
         return sample_of(broker.exchange, state, faults, note=note)
 
     def close(self) -> None:
-        """Close the connections."""
         self._exchange.close()
         self._management.close()
 

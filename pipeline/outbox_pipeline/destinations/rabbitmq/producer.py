@@ -295,7 +295,6 @@ class SharedExchange:
         self._next_queue_check = 0.0
 
     def close(self) -> None:
-        """Close the connections."""
         self.connection.close()
         with self._client_lock:
             self._client.close()
@@ -324,7 +323,6 @@ class SharedExchange:
                 self._say(f"{self.broker}: confirms messages again")
 
     def forget(self, stripe: int) -> None:
-        """Clear the recorded error of a stripe that the worker no longer owns."""
         with self._lock:
             self._problems.pop(stripe, None)
 
