@@ -1,6 +1,6 @@
-"""Audit a RabbitMQ pipeline using only PostgreSQL, because reading a queue would consume its messages.
+"""Audit a pipeline without Kafka using only PostgreSQL, because reading a queue would consume its messages.
 
-The relay removes a row from the outbox once RabbitMQ has confirmed and routed its message. So a row that is
+The relay removes a row from the outbox once the broker has confirmed its message. So a row that is
 still in the outbox, or is a dead letter, counts as a missing event. If the relay keeps published rows in a
 history table, the audit can also check that a consumer's inbox contains their ids.
 """
@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
+from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import spool
@@ -29,8 +30,8 @@ from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.relay_names import relay_names
 
 _LIMITS = (
-    "the audit does not read RabbitMQ's queues: an event counts as delivered once RabbitMQ has confirmed "
-    "and routed it, and duplicates are not detected"
+    "the audit does not read {title}'s {holder}s: an event counts as delivered once {title} has confirmed "
+    "and routed it, and duplicates are not detected; rows that the relay has deleted are not counted"
 )
 _ARCHIVE = "run outboxctl relay --init --archive, then the relay with --mode archive"
 
@@ -43,9 +44,9 @@ def audit_confirms(
     types: Sequence[str],
     settle_seconds: float,
 ) -> AuditReport:
-    """Audit a pipeline that publishes to RabbitMQ, and return the report. Changes nothing.
+    """Audit a pipeline without Kafka, and return the report. Changes nothing.
 
-    An event counts as missing if RabbitMQ has not confirmed it after `settle_seconds`. `types` lists the
+    An event counts as missing if the broker has not confirmed it after `settle_seconds`. `types` lists the
     event types that the consumer of `inbox` handles; empty means all.
 
     Raises Failed if the relay is not set up. Raises UsageError if `inbox` is given but the relay has no
@@ -58,6 +59,9 @@ def audit_confirms(
         raise Failed(f"outbox {shape.table} is not set up for a relay", remedy="run outboxctl apply")
     if inbox and not live.history:
         raise UsageError("--inbox needs the published rows, but the relay deletes them", remedy=_ARCHIVE)
+    limits = _LIMITS.format(
+        title=definition.destination.title, holder=destination_of(definition).names().holder
+    )
     unpublished = [names.qualified(names.outbox), names.qualified(names.dead_letter)]
     tables = [*unpublished, names.qualified(names.history)] if live.history else unpublished
     with temporary_spool() as written, temporary_spool() as handled:
@@ -66,7 +70,7 @@ def audit_confirms(
             spool.read_events(conn, shape, tables, since, types, handled)
         deadline = time.monotonic() + settle_seconds
         while True:
-            report = AuditReport(limits=f"{_LIMITS}; rows that the relay has deleted are not counted")
+            report = AuditReport(limits=limits)
             with temporary_spool() as waiting:
                 spool.read_events(conn, shape, unpublished, since, (), waiting)
                 report.missing_ids = id_texts(conn, shape, _count_waiting(report, written, waiting))
