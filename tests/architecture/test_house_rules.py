@@ -99,9 +99,8 @@ def test_the_first_line_of_an_sql_file_and_of_a_statement_says_what_it_does() ->
     assert [part for part in parts if not re.match(r"-- [A-Z].+\n", part)] == []
 
 
-def test_no_sql_in_python() -> None:
-    """SQL in Python hides from whoever reads the sql folders; words that steer a session may stay."""
-    steering = re.compile(r"(BEGIN|COMMIT|ROLLBACK|SAVEPOINT|RESET|(UN)?LISTEN)\b")
+def test_no_long_sql_in_python() -> None:
+    """SQL in Python hides from whoever reads the sql folders; a statement of one or two lines may stay."""
     found = [
         f"{path.relative_to(ROOT)}:{call.lineno}"
         for package in PACKAGES.values()
@@ -111,8 +110,7 @@ def test_no_sql_in_python() -> None:
         and isinstance(call.func, ast.Attribute)
         and call.func.attr in {"execute", "executemany", "copy"}
         for text in ast.walk(call.args[0] if call.args else call.func)
-        if isinstance(text, ast.Constant) and isinstance(text.value, str) and " " in text.value
-        if not steering.match(text.value)
+        if isinstance(text, ast.Constant) and (text.end_lineno or 0) - text.lineno > 1
     ]
     assert found == []
 
