@@ -1,6 +1,8 @@
 """The definition of one pipeline: the content of `outbox.yaml`, validated and with every default filled in.
 
-Nothing here reads files or the environment (`loading` does), so tests can construct a `Definition` directly.
+Each key of the file is declared here, on its field. Rules that span several keys are in
+`definition_file.sections`. After changing a key, run
+`python -m outbox_connectors.definition_file.key_reference connectors`.
 """
 
 from __future__ import annotations
@@ -10,10 +12,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from enum import StrEnum
-from typing import ClassVar, Final, Self, get_args
+from typing import Any, ClassVar, Final, Self, get_args
 
+from outbox_connectors import value_types as types
 from outbox_connectors.errors import UsageError
 from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.value_types import FLAG, SECRET, TEXT, key, none_if_absent, section
 
 MAX_SHARDS: Final = 64
 HEARTBEAT_SUFFIX: Final = "_heartbeat"
@@ -29,6 +33,12 @@ class TableName:
     def __str__(self) -> str:
         return f"{self.schema}.{self.name}"
 
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse `schema.table`. The default schema is `public`."""
+        schema, _, name = text.rpartition(".")
+        return cls(schema or "public", name)
+
 
 class Payload(StrEnum):
     """The type of the payload column, which decides the value converter."""
@@ -42,117 +52,6 @@ class Partitioning(StrEnum):
 
     NONE = "none"
     DAILY = "daily"
-
-
-@dataclass(frozen=True, slots=True)
-class ConnectorLogin:
-    """How Kafka Connect connects to the database, and as which role."""
-
-    host: str
-    port: int
-    database: str
-    user: str
-    password: str  # what Connect stores: a `${provider:...}` reference, resolved on the worker
-    role_password: Secret  # used once, to create the role; empty: the role must exist already
-    sslmode: str
-    ssl: Mapping[str, str]  # database.sslrootcert and similar properties, paths on the Connect worker
-
-
-@dataclass(frozen=True, slots=True)
-class Postgres:
-    """The database side of the pipeline."""
-
-    admin: Secret  # libpq conninfo; empty: libpq's own PG* environment
-    database: str
-    login: ConnectorLogin | None  # None: there is no connector, because the destination is not Kafka
-    slot: str
-    publication: str
-    failover: bool  # the configured value; has an effect on PostgreSQL 17 and later
-    restrict_messages: bool  # revoke pg_logical_emit_message from PUBLIC
-    shards: int = 1
-
-    @property
-    def connector(self) -> ConnectorLogin:
-        """The connector's login. Raises UsageError if the pipeline has no connector."""
-        if self.login is None:
-            raise UsageError("this pipeline has no connector", remedy="outboxctl relay publishes its events")
-        return self.login
-
-
-@dataclass(frozen=True, slots=True)
-class CaptureShard:
-    """One of `count` shards of an outbox, each with its own publication, slot and connector.
-
-    Rows are assigned to shards by a hash of their aggregate id, so each aggregate keeps its order.
-    """
-
-    number: int  # from 1
-    count: int
-
-    def __str__(self) -> str:
-        return f"shard {self.number} of {self.count}"
-
-    @property
-    def suffix(self) -> str:
-        """The suffix of this shard's object names, such as `1of4`.
-
-        It includes the shard count because old and new shards coexist during a reshard.
-        """
-        return f"{self.number}of{self.count}"
-
-    @classmethod
-    def named(cls, name: str, base: str) -> Self | None:
-        """Parse a slot or publication name and return the shard that it belongs to.
-
-        With the `base` "shop", the name `shop_1of4` is shard 1 of 4, and `shop` itself is shard 1 of 1.
-        Returns None for a name that fits neither form.
-        """
-        if name == base:
-            return cls(1, 1)
-        match = re.fullmatch(rf"{re.escape(base)}_([1-9]\d?)of([1-9]\d?)", name)
-        found = match and cls(int(match[1]), int(match[2]))
-        return found if found and max(2, found.number) <= found.count <= MAX_SHARDS else None
-
-
-@dataclass(frozen=True, slots=True)
-class OutboxColumns:
-    """The section `outbox.columns`: what each standard column is called in an existing outbox table.
-
-    For example, `event_type="type"` means that the event type is in the column `type`. Names are unquoted. If
-    a field is empty, the column with the standard name is used, provided that the table has one.
-    """
-
-    id: str = ""
-    aggregate_type: str = ""
-    aggregate_id: str = ""
-    event_type: str = ""
-    event_version: str = ""
-    payload: str = ""
-    occurred_at: str = ""
-    position: str = ""
-    traceparent: str = ""
-    correlation_id: str = ""
-    causation_id: str = ""
-    headers: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Outbox:
-    """The settings of the outbox table. `columns` is None if the table has the standard columns."""
-
-    table: TableName
-    writers: tuple[str, ...]
-    payload: Payload
-    partition: Partitioning
-    keep: timedelta
-    columns: OutboxColumns | None = None
-    owner: str = ""  # a role that is trusted to own the table and its triggers
-    add_position: bool = False  # apply adds the column `position` to a table that it did not create
-    add_constraints: bool = False  # apply adds CHECK constraints to such a table
-
-    def column(self, name: str) -> str:
-        """Map a standard column name, such as `aggregate_id`, to the actual column name in this table."""
-        return (getattr(self.columns, name) if self.columns else "") or name
 
 
 class Encoding(StrEnum):
@@ -171,59 +70,11 @@ class Placement:
     column: str
     name: str
 
-
-@dataclass(frozen=True, slots=True)
-class RecordFormat:
-    """The format of the Kafka records built from outbox rows. The defaults give the standard format."""
-
-    key: Encoding = Encoding.PLAIN
-    value: Encoding = Encoding.PLAIN
-    expand_json: bool = False
-    envelope: tuple[Placement, ...] = ()
-    headers: tuple[Placement, ...] | None = None  # after `id`; None: those of the contract
-    context_headers: bool = False
-    timestamp: str = ""  # the column that becomes the record's timestamp
-    tombstone_on_empty: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class TopicSpec:
-    """The desired state of a topic. `config` holds topic properties under Kafka's names."""
-
-    name: str
-    partitions: int
-    replication_factor: int
-    config: Mapping[str, str]
-
-
-@dataclass(frozen=True, slots=True)
-class Kafka:
-    """A pipeline's Kafka settings. `client` is passed to librdkafka unchanged and may contain secrets."""
-
-    name: ClassVar[str] = "kafka"
-    title: ClassVar[str] = "Kafka"
-
-    client: Mapping[str, str] = field(repr=False)
-    topic: str  # template with {aggregate_type}
-    defaults: TopicSpec  # name is the template
-    aggregates: Mapping[str, TopicSpec]  # by aggregate type, defaults already applied
-    only_aggregates: bool = False  # ignore topics that match the template but are not in `aggregates`
-
-    def topic_of(self, aggregate_type: str) -> str:
-        """Return the name of the topic for events of this aggregate type."""
-        return self.topic.replace("{aggregate_type}", aggregate_type)
-
-
-@dataclass(frozen=True, slots=True)
-class ConnectAuth:
-    """How to authenticate to Kafka Connect's REST API. If all fields are empty, no authentication is used."""
-
-    user: str = ""
-    password: Secret = Secret("")
-    bearer: Secret = Secret("")
-    ca_file: str = ""
-    cert_file: str = ""
-    key_file: str = ""
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse `column` or `column:name`."""
+        column, _, name = text.partition(":")
+        return cls(column, name or column)
 
 
 class ManagedBy(StrEnum):
@@ -235,95 +86,35 @@ class ManagedBy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class KeptProperty:
-    """A connector property that must keep its original form when the connector is updated.
-
-    When `outboxctl adopt` takes over an existing connector, it lists these properties in the definition
-    under `connect.keep`. `stored` describes the original form, and is one of:
-
-    - `absent`: the property is not set.
-    - `secret`: the value is a plaintext secret, which is not copied into the definition.
-    - A reference such as `${env:DB_HOST}`, which the Connect worker resolves.
-    """
+    """An entry of `connect.keep`."""
 
     stored: str  # `absent`, `secret` or a `${provider:...}` reference
     value: str | None = None  # the effective value, if the definition provides one
 
 
 @dataclass(frozen=True, slots=True)
-class Connect:
-    """A pipeline's Kafka Connect settings, such as the URL, connector name and property overrides."""
+class CaptureShard:
+    """One of `count` shards of an outbox, each with its own publication, slot and connector."""
 
-    url: str  # may carry a path prefix
-    connector: str  # the connector's name
-    auth: ConnectAuth
-    config: Mapping[str, str]  # overrides; they win over every property of the profile
-    adopted: bool = False  # the connector existed before; the profile's properties are not added to it
-    keep: Mapping[str, KeptProperty] = field(default_factory=dict)
-    managed_by: ManagedBy = ManagedBy.OUTBOXCTL
-    exactly_once: bool = False  # records and offsets are written in one Kafka transaction
-
-
-@dataclass(frozen=True, slots=True)
-class RabbitMQ:
-    """The broker and the exchange to which the relay publishes instead of Kafka."""
-
-    name: ClassVar[str] = "rabbitmq"
-    title: ClassVar[str] = "RabbitMQ"
-
-    host: str
-    port: int
-    virtual_host: str
-    user: str  # empty: the client certificate names the user
-    password: Secret  # or a reference to it
-    tls: bool
-    ca_file: str
-    cert_file: str
-    key_file: str
-    exchange: str
-    exchange_type: str
-    routing_key: str  # a template
-    declare: bool
-    management_url: str
-    queues: tuple[str, ...] = ()  # must exist and be bound to the exchange
+    number: int  # from 1
+    count: int
 
     def __str__(self) -> str:
-        return f"RabbitMQ at {self.host}:{self.port}"
+        return f"shard {self.number} of {self.count}"
 
+    @property
+    def suffix(self) -> str:
+        """The suffix of names, such as `1of4`: during a reshard, old and new shards coexist."""
+        return f"{self.number}of{self.count}"
 
-# `name` is the value of `relay.destination`, and the name of the module in `outbox_pipeline.destinations`.
-DestinationSettings = Kafka | RabbitMQ
-DESTINATIONS: Final[Mapping[str, type[DestinationSettings]]] = {
-    kind.name: kind for kind in get_args(DestinationSettings)
-}
-
-
-@dataclass(frozen=True, slots=True)
-class WatchedWebhooks:
-    """The settings for monitoring the webhook endpoints of an inbox. An empty `inbox` disables monitoring."""
-
-    inbox: str
-    dsn: Secret  # empty: the outbox's database, as the administrator
-    max_wait: timedelta
-
-
-@dataclass(frozen=True, slots=True)
-class WatchSection:
-    """A pipeline's monitoring settings.
-
-    `ticker` is the interval between the ticks that `outboxctl watch` sends. It is None if the connector uses
-    Debezium's own heartbeats instead.
-    """
-
-    ticker: timedelta | None
-    # The roles that run the watch, besides the administrator. If empty, the outbox's writers may send ticks.
-    roles: tuple[str, ...]
-    role_password: Secret  # for those of `roles` that `apply` creates
-    warn_left: timedelta
-    critical_left: timedelta
-    groups: tuple[str, ...]
-    webhooks: WatchedWebhooks
-    disk_free_from: str  # "unknown", a path, or a size in bytes as text
-    reconcile: bool  # `watch` and `status` compare every row with Kafka
+    @classmethod
+    def named(cls, name: str, base: str) -> Self | None:
+        """Return the shard of a slot or publication: `BASE_1of4` is 1 of 4, `BASE` 1 of 1; else None."""
+        if name == base:
+            return cls(1, 1)
+        match = re.fullmatch(rf"{re.escape(base)}_([1-9]\d?)of([1-9]\d?)", name)
+        found = match and cls(int(match[1]), int(match[2]))
+        return found if found and max(2, found.number) <= found.count <= MAX_SHARDS else None
 
 
 class Capture(StrEnum):
@@ -358,22 +149,344 @@ class Ownership:
         return self.our_connector and self.our_format
 
 
-_STANDARD_FORMAT: Final = RecordFormat()
+def _column(meaning: str) -> Any:
+    return key(TEXT, "", f"Unquoted name of the column with {meaning}.")
+
+
+_ENCODINGS: Final = (
+    "plain (text or bytes unchanged), json, json_with_schema, or other (the converter in connect.config)."
+)
+_PLACEMENTS: Final = replace(types.PLACEMENTS, parse=Placement.parse)
+_LEFT: Final = "Threshold for the time left until the slot is invalidated or the disk is full, such as 4h."
+
+
+# fmt: off
+@dataclass(frozen=True, slots=True)
+class ConnectorSsl:
+    """The section `postgres.connector.ssl`."""
+
+    sslrootcert: str = key(TEXT, "", "CA certificate, a path on every Connect worker.")
+    sslcert: str = key(TEXT, "", "Client certificate, a path on every Connect worker.")
+    sslkey: str = key(TEXT, "", "Key of the client certificate, a path on every Connect worker.")
+    sslpassword: str = key(types.TEXT_REFERENCE, "",
+        "Reference to the password of the key, resolved by Connect.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConnectorLogin:
+    """The section `postgres.connector`."""
+
+    host: str = key(types.SOME_TEXT, None, "Host name, as Connect's workers see it.")
+    port: int = key(types.whole_number(1, 65_535), "5432", "Port.")
+    database: str = key(types.IDENTIFIER, None, "Database that holds the outbox.")
+    user: str = key(types.IDENTIFIER, None,
+        "Role that Connect logs in as. apply creates it with LOGIN, REPLICATION and SELECT on the outbox. "
+        "REPLICATION can read all data of the server: see docs/how-to/secure.md.")
+    password: str = key(types.REFERENCE, None,
+        "Reference that Connect resolves on its worker: ${env:VARIABLE} or ${file:/path:key}. A literal "
+        "password is refused, because Connect's REST API would show it. Required unless there is a client "
+        "certificate or the connector is adopted.",
+        unless="postgres.connector.ssl.sslcert")
+    role_password: Secret = key(SECRET, "",
+        "Password for the role when apply creates it; PostgreSQL stores a SCRAM verifier. Leave it empty if "
+        "the role exists.")
+    sslmode: str = key(types.SSL_MODE, "prefer",
+        "TLS mode for the database. The mode prefer does not verify the server; use verify-full in "
+        "production.")
+    ssl: ConnectorSsl = key(section(ConnectorSsl), "", "Files on every Connect worker.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Postgres:
+    """The section `postgres`. `database` is always filled in; `login` is None without Kafka."""
+
+    admin: Secret = key(SECRET, "",
+        "libpq connection string of a role that may create the objects. If it is empty, libpq's PG* "
+        "environment variables apply.")
+    database: str = key(TEXT, "",
+        "Database that holds the outbox. Only for RabbitMQ, where it replaces the postgres.connector "
+        "section.")
+    login: ConnectorLogin | None = key(section(ConnectorLogin), None,
+        "How Kafka Connect reaches the database.", name="connector", unless="postgres.database")
+    slot: str = key(types.SLOT, "<pipeline>_outbox", "Name of the replication slot.")
+    publication: str = key(types.PUBLICATION, "<pipeline>_outbox", "Name of the publication.")
+    shards: int = key(types.whole_number(1, MAX_SHARDS), "1",
+        "Number of slots and connectors among which the aggregates are divided. More than one needs "
+        "PostgreSQL 15 or later. `outboxctl reshard` changes it for a live outbox.")
+    failover: bool = key(FLAG, "true", "Create a failover slot on PostgreSQL 17 and later.")
+    restrict_messages: bool = key(FLAG, "false",
+        "Revoke pg_logical_emit_message from PUBLIC in this database, also for other tools.")
+
+    @property
+    def connector(self) -> ConnectorLogin:
+        """The connector's login. Raises UsageError if the pipeline has no connector."""
+        if self.login is None:
+            raise UsageError("this pipeline has no connector", remedy="outboxctl relay publishes its events")
+        return self.login
 
 
 @dataclass(frozen=True, slots=True)
+class OutboxColumns:
+    """The section `outbox.columns`. An empty field means the standard name, if the table has that column."""
+
+    id: str = _column("the event's id: uuid, bigint, integer, text or varchar")
+    aggregate_type: str = _column("the aggregate type, which names the topic")
+    aggregate_id: str = _column("the aggregate's id, which becomes the record's key")
+    event_type: str = _column("the event's type")
+    event_version: str = _column("the version of the payload")
+    payload: str = _column("the payload")
+    occurred_at: str = _column(
+        "the event's time: timestamptz, or timestamp in UTC; prune and --since need it")
+    position: str = _column("a number that increases with each row, such as a bigint id; recover needs it")
+    traceparent: str = _column("the trace context")
+    correlation_id: str = _column("the correlation id")
+    causation_id: str = _column("the causation id")
+    headers: str = _column("the application's headers")
+
+
+@dataclass(frozen=True, slots=True)
+class Outbox:
+    """The section `outbox`."""
+
+    table: TableName = key(replace(types.TABLE, parse=TableName.parse), "public.outbox",
+        "The table, as schema.table.")
+    writers: tuple[str, ...] = key(types.IDENTIFIERS, "", "Roles that get INSERT.")
+    payload: Payload = key(types.one_of(Payload), "jsonb",
+        "Type of the payload column: jsonb or bytea. For an existing json or text column write jsonb.")
+    partition: Partitioning = key(types.one_of(Partitioning), "none",
+        "Partitioning of the table: none or daily. With daily, `outboxctl prune` drops old partitions.")
+    keep: timedelta = key(types.SOME_TIME, "7 days",
+        "How long rows are kept. Choose a time longer than the longest outage that you want to recover from "
+        "and shorter than the topics' retention.ms.")
+    columns: OutboxColumns | None = none_if_absent(key(section(OutboxColumns), "",
+        "Column names of an existing table that apply did not create. Omit this for a standard outbox."))
+    owner: str = key(TEXT, "",
+        "Role that owns an existing table. It is trusted: its triggers may run in the sessions of "
+        "postgres.admin.")
+    add_position: bool = key(FLAG, "false",
+        "Add an identity column named position to an existing table. The commands relay, switch and recover "
+        "need it if the event ids are not numbers. PostgreSQL rewrites the table, and blocks readers and "
+        "writers meanwhile.")
+    add_constraints: bool = key(FLAG, "false",
+        "Add CHECK constraints (NOT VALID) to an existing table. They reject new rows that Kafka cannot "
+        "store.")
+
+    def column(self, name: str) -> str:
+        """Map a standard column name, such as `aggregate_id`, to the actual column name in this table."""
+        return (getattr(self.columns, name) if self.columns else "") or name
+
+
+@dataclass(frozen=True, slots=True)
+class RecordFormat:
+    """The section `record`. The defaults give the standard format."""
+
+    key: Encoding = types.key(types.one_of(Encoding), "plain", f"Encoding of the key: {_ENCODINGS}")
+    value: Encoding = types.key(types.one_of(Encoding), "plain", f"Encoding of the value: {_ENCODINGS}")
+    expand_json: bool = types.key(FLAG, "false",
+        "Parse the payload, so that the record's value is a JSON object instead of a JSON-encoded string.")
+    envelope: tuple[Placement, ...] = types.key(_PLACEMENTS, "",
+        "Extra columns to put into the record's value, next to the payload. Write each as column, or as "
+        "column:name to rename it.")
+    headers: tuple[Placement, ...] | None = none_if_absent(types.key(_PLACEMENTS, "",
+        "Columns that become record headers, in order, after the id header. Write each as column, or as "
+        "column:name to rename it. By default, the standard headers are used."))
+    context_headers: bool = types.key(FLAG, "false",
+        "Put Debezium's four __debezium.context headers before the id header.")
+    timestamp: str = types.key(TEXT, "",
+        "Column of type timestamp that becomes the record's timestamp. Empty: the time of publishing.")
+    tombstone_on_empty: bool = types.key(FLAG, "false", "Publish a NULL or blank payload as a tombstone.")
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSpec:
+    """The desired state of a topic."""
+
+    name: str = ""
+    partitions: int = key(types.whole_number(1, 10_000), "6",
+        "Number of partitions. More can be added later, but keys then move to other partitions.")
+    replication_factor: int = key(types.whole_number(1, 100), "1",
+        "Copies of each partition; use 3 if there are at least three brokers.")
+    config: Mapping[str, str] = key(types.PROPERTIES, "",
+        "Topic properties as Kafka names them, such as retention.ms.")
+
+
+@dataclass(frozen=True, slots=True)
+class Kafka:
+    """The section `kafka`. `client` may contain secrets. `aggregates` have the defaults applied."""
+
+    name: ClassVar[str] = "kafka"
+    title: ClassVar[str] = "Kafka"
+
+    client: Mapping[str, str] = key(types.KAFKA_CLIENT, None,
+        "Any property of librdkafka, passed to Python clients unchanged; bootstrap.servers is required. "
+        "For OAuth, set oauth_cb to the name of a Python module that has a token function named oauth_cb.",
+        repr=False)
+    topic: str = key(types.TOPIC_TEMPLATE, "outbox.event.{aggregate_type}",
+        "Template for topic names. It may have at most 49 characters besides {aggregate_type}.")
+    defaults: TopicSpec = key(section(TopicSpec), "",
+        "Settings of every topic, unless overridden in aggregates.")
+    aggregates: Mapping[str, TopicSpec] = key(types.by_aggregate_type(TopicSpec, "kafka.defaults"), "",
+        "Aggregate types whose topics `outboxctl apply` creates before their first event.")
+    only_aggregates: bool = key(FLAG, "false",
+        "Treat kafka.aggregates as the complete list of types, and hide other topics matching kafka.topic.")
+
+    def topic_of(self, aggregate_type: str) -> str:
+        """Return the name of the topic for events of this aggregate type."""
+        return self.topic.replace("{aggregate_type}", aggregate_type)
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectAuth:
+    """The section `connect.auth`."""
+
+    user: str = key(TEXT, "", "User of Basic authentication.")
+    password: Secret = key(SECRET, "", "Password for Basic authentication.")
+    bearer: Secret = key(SECRET, "", "Bearer token, instead of user and password.")
+    ca_file: str = key(TEXT, "", "CA certificate to verify the server with.")
+    cert_file: str = key(TEXT, "", "Client certificate.")
+    key_file: str = key(TEXT, "", "Key of the client certificate.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Connect:
+    """The section `connect`."""
+
+    url: str = key(types.URL, "http://connect:8083", "REST address, including a path prefix.")
+    connector: str = key(types.CONNECT_NAME, "<pipeline>-outbox", "Name of the connector.")
+    topic_prefix: str = key(types.CONNECT_NAME, "<pipeline>",
+        "Debezium's topic.prefix; stored offsets are keyed by it.")
+    auth: ConnectAuth = key(section(ConnectAuth), "", "Authentication at the REST API. Empty: none.")
+    config: Mapping[str, str] = key(types.PROPERTIES, "",
+        "Connector properties. They override those that apply sets.")
+    adopted: bool = key(FLAG, "false",
+        "Marks a pre-existing connector. It gets only the properties derived from this file, and none of "
+        "our defaults. `outboxctl adopt` sets this.")
+    keep: Mapping[str, KeptProperty] = key(replace(types.PROPERTIES, parse=KeptProperty), "",
+        "Properties of an adopted connector that `outboxctl apply` leaves unchanged. Map each property name "
+        "to what Kafka Connect holds for it: the word `absent` (not set), the word `secret` (a plaintext "
+        "secret), or its ${provider:...} reference. When outboxctl needs the real value, such as the "
+        "database host, it uses the other keys of this file.")
+    exactly_once: bool = key(FLAG, "false",
+        "Write each event to its topic exactly once, for readers with isolation.level=read_committed. Every "
+        "worker of the Connect cluster needs exactly.once.source.support=enabled.")
+    managed_by: ManagedBy = key(types.one_of(ManagedBy), "outboxctl",
+        "Who registers the connector: outboxctl, or operator (such as Strimzi). With operator, `outboxctl "
+        "plan` still shows differences, but `outboxctl apply` does not change the connector.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RabbitMQ:
+    """The section `relay` for RabbitMQ. The fields that are no keys come from `url`."""
+
+    name: ClassVar[str] = "rabbitmq"
+    title: ClassVar[str] = "RabbitMQ"
+
+    url: ClassVar[str] = key(TEXT, "", "The broker: amqp://user@host:5672/vhost, or amqps:// for TLS.")
+    host: str
+    port: int
+    virtual_host: str
+    user: str  # empty: the client certificate names the user
+    password: Secret = key(SECRET, "",
+        "The user's password: ${VARIABLE}, or a reference that is resolved for each new connection: "
+        "${env:VARIABLE}, ${file:/path} or ${file:/path.properties:key}.")
+    tls: bool
+    ca_file: str = key(TEXT, "", "CA certificate to verify the broker with. Empty: the system's.")
+    cert_file: str = key(TEXT, "", "Client certificate. Used to log in if url contains no user.")
+    key_file: str = key(TEXT, "", "Key of the client certificate.")
+    exchange: str = key(types.EXCHANGE, "outbox.event", "Exchange to which every event is published.")
+    exchange_type: str = key(types.EXCHANGE_TYPE, "topic", "Type with which the exchange is declared.")
+    routing_key: str = key(types.ROUTING_KEY, '"{aggregate_type}"',
+        "Routing key of an event; may contain {aggregate_type}, {aggregate_id} and {event_type}.")
+    declare: bool = key(FLAG, "true", "Let apply and relay --init declare a durable exchange.")
+    queues: tuple[str, ...] = key(types.TEXTS, "",
+        "Queues that must be bound to the exchange. The relay waits while one does not exist; with "
+        "management_url, status also reports one that is not bound.")
+    management_url: str = key(replace(TEXT, parse=lambda url: url.rstrip("/")), "",
+        "Management API, such as http://host:15672. With it, status and watch show the bound queues.")
+
+    def __str__(self) -> str:
+        return f"RabbitMQ at {self.host}:{self.port}"
+
+
+# `name` is the value of `relay.destination`, and the name of the module in `outbox_pipeline.destinations`.
+DestinationSettings = Kafka | RabbitMQ
+DESTINATIONS: Final[Mapping[str, type[DestinationSettings]]] = {
+    kind.name: kind for kind in get_args(DestinationSettings)
+}
+
+
+@dataclass(frozen=True, slots=True)
+class _Relay:
+    destination: str = key(types.matching("|".join(DESTINATIONS), f"write {' or '.join(DESTINATIONS)}"),
+        "kafka",
+        f"Either {' or '.join(DESTINATIONS)}. The other relay keys apply only to RabbitMQ. With RabbitMQ, "
+        "you can omit the kafka and connect sections.")
+
+
+@dataclass(frozen=True, slots=True)
+class WatchedWebhooks:
+    """The section `watch.webhooks`."""
+
+    inbox: str = key(TEXT, "",
+        "Inbox table of the endpoints, usually inbox. If it is empty, no endpoints are watched.")
+    dsn: Secret = key(SECRET, "",
+        "libpq connection string of that inbox's database. If it is empty, the outbox's database is read "
+        "as postgres.admin.")
+    max_wait: timedelta = key(types.DURATION, "5m",
+        "An endpoint lags when one of its deliveries has waited longer than this.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WatchSection:
+    """The section `watch`. `ticker` is None for off; a size in `disk_free_from` is in bytes."""
+
+    ticker: timedelta | None = key(types.TICKER, "10s",
+        "Interval of the heartbeats that `outboxctl watch` sends, 1s to 1h. With off, the connector sends "
+        "its own heartbeats.")
+    roles: tuple[str, ...] = key(types.IDENTIFIERS, "",
+        "Roles that run `outboxctl watch` and `status`. `apply` creates them if they are missing, and grants "
+        "what monitoring needs. If empty, the roles in outbox.writers may send ticks.")
+    role_password: Secret = key(SECRET, "", "Password for the roles of watch.roles that `apply` creates.")
+    warn_left: timedelta = key(types.DURATION, "4h", _LEFT,
+        inside=("warn", "Warning threshold."), name="seconds_left")
+    critical_left: timedelta = key(types.DURATION, "1h", _LEFT,
+        inside=("critical", "Critical threshold."), name="seconds_left")
+    groups: tuple[str, ...] = key(types.TEXTS, "", "Consumer groups to watch.")
+    reconcile: bool = key(FLAG, "true",
+        "Whether `outboxctl watch` and `status` compare every row with Kafka, which reads the topics once "
+        "more. With false, the best verdict is `unproven`.")
+    webhooks: WatchedWebhooks = key(section(WatchedWebhooks), "", "Webhook endpoints to watch.")
+    disk_free_from: str = key(types.DISK, "unknown",
+        "Free disk space for WAL: unknown, a size such as 200GB, or an absolute path on the disk that holds "
+        "the WAL, whose free space is then measured.",
+        inside=("disk", "Disk space for WAL."), name="free_from")
+# fmt: on
+
+
+_STANDARD_FORMAT: Final = RecordFormat()
+_RELAY: Final = section(_Relay, *(kind for kind in DESTINATIONS.values() if kind is not Kafka))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Definition:
     """One pipeline as its definition file describes it."""
 
-    pipeline: str
-    topic_prefix: str  # Debezium's topic.prefix; offsets are keyed by it
+    pipeline: str = key(
+        types.PIPELINE,
+        None,
+        "Name of the pipeline. By default, the slot, publication, connector and topic prefix are named after "
+        "it. At most 56 characters of a-z, 0-9 and _.",
+    )
     source: str  # path of the file, for messages
-    postgres: Postgres
-    outbox: Outbox
-    destination: DestinationSettings
-    connect: Connect
-    watch: WatchSection
-    record: RecordFormat = _STANDARD_FORMAT
+    postgres: Postgres = key(section(Postgres), None, "The database side.")
+    outbox: Outbox = key(section(Outbox), "", "The outbox table.")
+    record: RecordFormat = key(section(RecordFormat), "", "The Kafka record that a row becomes.")
+    destination: DestinationSettings = key(
+        section(Kafka), None, "The Kafka side.", name="kafka", unless="relay.url"
+    )
+    connect: Connect = key(section(Connect), "", "Kafka Connect and the connector.")
+    relay: ClassVar[None] = none_if_absent(key(_RELAY, "", "Where `outboxctl relay` publishes."))
+    watch: WatchSection = key(section(WatchSection), "", "How the pipeline is watched.")
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
     capture: Capture = Capture.OUTBOX  # a definition file always describes an outbox
     observed: bool = False  # derived from live servers: nothing may be written there on its behalf
@@ -399,10 +512,7 @@ class Definition:
 
     @property
     def shards(self) -> tuple[Definition, ...]:
-        """One definition per shard, each with its own slot, publication and connector.
-
-        A definition that is unsharded, or that already describes a single shard, returns `(self,)`.
-        """
+        """One definition per shard; `(self,)` if this one is unsharded or describes a single shard."""
         count = self.postgres.shards
         if count == 1 or self.shard is not None:
             return (self,)
@@ -423,12 +533,12 @@ class Definition:
             return base + separator + shard.suffix if shard else base
 
         slot, publication = renamed(self.postgres.slot, "_"), renamed(self.postgres.publication, "_")
+        connector, prefix = renamed(self.connect.connector, "-"), renamed(self.connect.topic_prefix, "-")
         return replace(
             self,
             shard=shard,
-            topic_prefix=renamed(self.topic_prefix, "-"),
             postgres=replace(self.postgres, slot=slot, publication=publication),
-            connect=replace(self.connect, connector=renamed(self.connect.connector, "-")),
+            connect=replace(self.connect, connector=connector, topic_prefix=prefix),
         )
 
     def about(self, text: str) -> str:
@@ -460,4 +570,4 @@ class Definition:
     @property
     def heartbeat_topic(self) -> str:
         """The topic of the heartbeat table's rows. Debezium replaces what Kafka does not allow in a name."""
-        return re.sub(r"[^A-Za-z0-9._-]", "_", f"{self.topic_prefix}.{self.heartbeat_table}")
+        return re.sub(r"[^A-Za-z0-9._-]", "_", f"{self.connect.topic_prefix}.{self.heartbeat_table}")

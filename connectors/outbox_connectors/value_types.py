@@ -1,4 +1,4 @@
-"""The value types of a definition file, each with a validator and a JSON Schema for editors.
+"""How a key of the definition file is declared, and the types of its values.
 
 An editor must never flag a valid file, so the schema accepts at least what the validator accepts. Editors
 cannot expand variables such as `${NAME}`, so the schema also accepts strings that contain `${`.
@@ -8,60 +8,146 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import MISSING, dataclass, field, replace
+from datetime import timedelta
+from enum import StrEnum
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from outbox_connectors import record
-from outbox_connectors.definition import Encoding, ManagedBy, Partitioning, Payload
 from outbox_connectors.errors import nearest
+from outbox_connectors.shared.text import quantities
+from outbox_connectors.shared.text.masking import Secret, refers_to_provider
 
 SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 TOPIC_PLACEHOLDER: Final = "{aggregate_type}"
 
 
+class BadValue(Exception):
+    """Raised by `ValueType.parse` with a problem and a remedy. `{}` stands for the value as written."""
+
+
 @dataclass(frozen=True, slots=True)
 class ValueType:
-    """The type of a value in the definition file, with the rules for validating it.
+    """The type of a value, or of each entry of a list.
 
-    `types` and `schema` describe the value in JSON Schema, for editors. `check` validates a string: it
-    returns "" if the string is valid, and otherwise a hint for the user. `remedy` is the hint shown if a
-    value such as a duration cannot be parsed. `low` and `high` are the bounds of an integer.
+    `types` and `schema` describe it in JSON Schema. `check` returns a hint for an invalid text, else "".
+    `remedy` is the hint for a ValueError of `parse`; only a type that has one takes numbers and flags.
     """
 
     types: tuple[str, ...]
     schema: Mapping[str, object]
     check: Callable[[str], str] = lambda _: ""
     remedy: str = ""
-    low: int = 0
-    high: int = 0
+    parse: Callable[[str], Any] = str
+    section: type | None = None  # the dataclass that a mapping is read into
+    keys: Mapping[str, Key] = field(default_factory=dict)  # of a section
+    named: bool = False  # a mapping from names that the user chooses to such sections
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """One key of the definition file.
+
+    `default` is YAML text, and can refer to another key: `<pipeline>_outbox`. If it is None, the key is
+    required, except in a file that sets the key named in `unless`.
+    """
+
+    name: str
+    type: ValueType
+    default: str | None
+    meaning: str
+    unless: str = ""
+
+
+def key(
+    kind: ValueType,
+    default: str | None,
+    meaning: str,
+    *,
+    name: str = "",
+    unless: str = "",
+    inside: tuple[str, str] | None = None,
+    **options: Any,
+) -> Any:
+    """Declare a field as a key, from which loading, the JSON Schema and the reference page follow.
+
+    The key has the field's name, or `name`. `inside` is the name and meaning of a section that holds only
+    this key. A key that is not kept in the data is declared on a ClassVar. `options` are those of `field`.
+    """
+    declared = Key(name, kind, default, meaning, unless)
+    if inside:
+        declared = Key(inside[0], replace(section(), keys={name: declared}), "", inside[1])
+    if default is None:
+        return field(metadata={Key: declared}, **options)
+    if "object" in kind.types:
+        return field(default_factory=dict if kind.named else kind.section or dict, metadata={Key: declared})
+    value = () if "array" in kind.types else "" if "<" in default else kind.parse(default.strip('"'))
+    return field(default=value, metadata={Key: declared}, **options)
+
+
+def none_if_absent(declared: Any) -> Any:
+    """Make None the value of a key that the file does not set."""
+    declared.default, declared.default_factory = None, MISSING
+    return declared
+
+
+def keys_of(cls: type) -> dict[str, Key]:
+    """Return the keys that a dataclass declares, by the names of their fields."""
+    found = {
+        name: one.metadata[Key] for name, one in vars(cls)["__dataclass_fields__"].items() if one.metadata
+    }
+    return {name: replace(one, name=one.name or name) for name, one in found.items()}
+
+
+def section(*classes: type) -> ValueType:
+    """Build the type of a mapping with the keys of `classes`, which is read into the first of them."""
+    keys = {one.name: one for cls in classes for one in keys_of(cls).values()}
+    return ValueType(("object",), {}, section=next(iter(classes), None), keys=keys)
+
+
+def by_aggregate_type(cls: type, defaults: str) -> ValueType:
+    """Build the type of one section for each aggregate type, with defaults from the section `defaults`."""
+    keys = {
+        name: replace(one, default=one.default and f"<{defaults}.{name}>")
+        for name, one in keys_of(cls).items()
+    }
+    names = {"pattern": rf"^[a-zA-Z0-9._-]{{1,{record.MAX_AGGREGATE_TYPE}}}$"}
+    return ValueType(("object",), {"propertyNames": names}, section=cls, keys=keys, named=True)
 
 
 def _or_variable(pattern: str) -> str:
     return rf"^({pattern})$|\$\{{"
 
 
-def _text(pattern: str, check: Callable[[str], str] = lambda _: "", remedy: str = "") -> ValueType:
-    return ValueType(("string",), {"pattern": _or_variable(pattern)}, check, remedy)
+def _text(pattern: str, **rules: Any) -> ValueType:
+    return ValueType(("string",), {"pattern": _or_variable(pattern)}, **rules)
 
 
-def _matching(pattern: str, usable: str) -> ValueType:
+def matching(pattern: str, usable: str) -> ValueType:
     """Build a string type that must match `pattern`. `usable` is the hint shown for an invalid value."""
-    return _text(pattern, lambda text: "" if re.fullmatch(pattern, text) else usable)
+    return _text(pattern, check=lambda text: "" if re.fullmatch(pattern, text) else usable)
 
 
 def _enum_or_variable(words: Iterable[str]) -> Mapping[str, object]:
     return {"anyOf": [{"enum": [str(word) for word in words]}, {"pattern": r"\$\{"}]}
 
 
-def _one_of(words: Iterable[str]) -> ValueType:
-    return ValueType(("string",), _enum_or_variable(words), remedy=f"one of {', '.join(words)}")
+def one_of(words: type[StrEnum]) -> ValueType:
+    """Build the type of an enumeration."""
+    return ValueType(("string",), _enum_or_variable(words), remedy=f"one of {', '.join(words)}", parse=words)
 
 
 def whole_number(low: int, high: int) -> ValueType:
     """Build the type of an integer from `low` to `high`, which may also be written as text."""
+
+    def parse(text: str) -> int:
+        if not low <= int(text) <= high:
+            raise BadValue("is out of range: {}", f"{low} to {high}")
+        return int(text)
+
     schema = {"minimum": low, "maximum": high, "pattern": _or_variable("[0-9]+")}
-    return ValueType(("integer", "string"), schema, remedy="write a whole number", low=low, high=high)
+    return ValueType(("integer", "string"), schema, remedy="write a whole number", parse=parse)
 
 
 def _is_identifier(name: str) -> str:
@@ -76,10 +162,7 @@ def _is_publication(name: str) -> str:
 
 
 def is_aggregate_type(name: str) -> str:
-    """Check whether `name` is a valid aggregate type.
-
-    Returns "" if it is valid. Otherwise returns a hint that describes the expected format.
-    """
+    """Return "" for a valid aggregate type, otherwise a hint."""
     usable = re.fullmatch(record.AGGREGATE_TYPE_PATTERN, name) and name not in (".", "..")
     if usable and len(name) <= record.MAX_AGGREGATE_TYPE:
         return ""
@@ -115,18 +198,53 @@ def is_base_url(url: str) -> str:
     return "" if usable else "write http://host:8083 or https://host/path"
 
 
-SECTION: Final = ValueType(("object",), {})
-TOPICS: Final = ValueType(
-    ("object",),
-    {
-        "propertyNames": {"pattern": rf"^[a-zA-Z0-9._-]{{1,{record.MAX_AGGREGATE_TYPE}}}$"},
-    },
-)
+def _connect_url(text: str) -> str:
+    if "@" in text:
+        raise BadValue("contains a login", "put it under connect.auth")
+    if remedy := is_base_url(text.rstrip("/")):
+        raise BadValue("is not usable: {}", remedy)
+    return text.rstrip("/")
+
+
+def _reference(text: str) -> str:
+    if text and not refers_to_provider(text):
+        remedy = "let Connect resolve it: ${env:VARIABLE} or ${file:/path/on/the/worker.properties:key}"
+        raise BadValue("would be readable through Connect's REST API", remedy)
+    return text
+
+
+def _flag(text: str) -> bool:
+    if text.lower() not in (*_TRUE, *_FALSE):
+        raise ValueError(text)
+    return text.lower() in _TRUE
+
+
+def _some_time(text: str) -> timedelta:
+    if not (found := quantities.duration(text)):
+        raise BadValue("must be longer than 0", DURATION.remedy)
+    return found
+
+
+def _ticker(text: str) -> timedelta | None:
+    if text.lower() in ("off", "no", "false"):
+        return None
+    if not timedelta(seconds=1) <= (found := quantities.duration(text)) <= timedelta(hours=1):
+        raise BadValue("is out of range", "1s to 1h, or off")
+    return found
+
+
+def _free_from(text: str) -> str:
+    return text if text == "unknown" or text.startswith("/") else str(quantities.size(text))
+
+
+_TRUE: Final = ("true", "yes", "on", "enabled")
+_FALSE: Final = ("false", "no", "off", "disabled")
 _PROPERTY: Final = {"type": ["string", "number", "boolean"]}
 PROPERTIES: Final = ValueType(("object",), {"additionalProperties": _PROPERTY})
 KAFKA_CLIENT: Final = ValueType(("object",), {**PROPERTIES.schema, "required": ["bootstrap.servers"]})
 
 TEXT: Final = ValueType(("string",), {})
+SECRET: Final = replace(TEXT, parse=Secret)
 SOME_TEXT: Final = ValueType(("string",), {"minLength": 1})
 TEXTS: Final = ValueType(("array",), {"items": {"type": "string", "minLength": 1}})
 _IDENTIFIER_SCHEMA: Final = {"minLength": 1, "maxLength": 63}
@@ -137,27 +255,28 @@ IDENTIFIERS: Final = ValueType(
 PUBLICATION: Final = ValueType(("string",), {**_IDENTIFIER_SCHEMA}, _is_publication)
 
 # The slot's name has `_outbox` appended, and PostgreSQL limits it to 63 of these characters.
-PIPELINE: Final = _matching(r"[a-z0-9_]{1,56}", "use at most 56 lower-case letters, digits and underscores")
-SLOT: Final = _matching(r"[a-z0-9_]{1,63}", "use at most 63 lower-case letters, digits and underscores")
+PIPELINE: Final = matching(r"[a-z0-9_]{1,56}", "use at most 56 lower-case letters, digits and underscores")
+SLOT: Final = matching(r"[a-z0-9_]{1,63}", "use at most 63 lower-case letters, digits and underscores")
 # Debezium replaces other characters when it derives a topic from the name, and lists are split at
 # commas; a name that survives both unchanged cannot be misread.
-TABLE: Final = _matching(
+TABLE: Final = matching(
     r"([A-Za-z_][A-Za-z0-9_-]{0,62}\.)?[A-Za-z_][A-Za-z0-9_-]{0,62}",
     "write schema.table, each of letters, digits, '_' and '-'",
 )
-CONNECT_NAME: Final = _matching(r"[A-Za-z0-9._-]{1,200}", "use at most 200 letters, digits, '.', '_' and '-'")
-TOPIC_TEMPLATE: Final = _text(r"[a-zA-Z0-9._-]*(\{aggregate_type\})?[a-zA-Z0-9._-]*", _is_topic_template)
+CONNECT_NAME: Final = matching(r"[A-Za-z0-9._-]{1,200}", "use at most 200 letters, digits, '.', '_' and '-'")
+TOPIC_TEMPLATE: Final = _text(
+    r"[a-zA-Z0-9._-]*(\{aggregate_type\})?[a-zA-Z0-9._-]*", check=_is_topic_template
+)
 SSL_MODE: Final = ValueType(("string",), _enum_or_variable(SSL_MODES), _is_ssl_mode)
-URL: Final = _text(r"https?://[^@\s]+")
-DESTINATION: Final = _matching("kafka|rabbitmq", "write kafka or rabbitmq")
+URL: Final = _text(r"https?://[^@\s]+", parse=_connect_url)
 AMQP_URL_PATTERN: Final = r"amqps?://[^\s/?#]+(/[^\s/?#@]{0,255})?"
-EXCHANGE: Final = _matching(
+EXCHANGE: Final = matching(
     r"[A-Za-z0-9._:-]{1,255}", "use at most 255 letters, digits, '.', '_', ':' and '-'"
 )
-EXCHANGE_TYPE: Final = _matching(
+EXCHANGE_TYPE: Final = matching(
     "topic|direct|fanout|headers|x-[a-z-]{1,60}", "write topic, direct, fanout, headers or a plugin's x-type"
 )
-ROUTING_KEY: Final = _matching(
+ROUTING_KEY: Final = matching(
     r"([A-Za-z0-9._:/-]|\{(aggregate_type|aggregate_id|event_type)\}){0,200}",
     "use letters, digits, . _ : / - and {aggregate_type}, {aggregate_id}, {event_type}",
 )
@@ -167,23 +286,25 @@ REFERENCE: Final = ValueType(
     {
         "pattern": r"^$|^\$\{[A-Za-z0-9_.-]+:(?!-)[^}]*\}$|\$\{[A-Za-z_][A-Za-z0-9_]*(:-[^}]*)?\}",
     },
+    parse=_reference,
 )
+TEXT_REFERENCE: Final = replace(TEXT, parse=_reference)
 
 FLAG: Final = ValueType(
     ("boolean", "string"),
     {"pattern": _or_variable("true|false|yes|no|on|off|enabled|disabled")},
     remedy="write true or false",
+    parse=_flag,
 )
-PAYLOAD: Final = _one_of(Payload)
-ENCODING: Final = _one_of(Encoding)
-MANAGED_BY: Final = _one_of(ManagedBy)
 PLACEMENTS: Final = ValueType(("array",), TEXTS.schema, _is_placement)
-PARTITIONING: Final = _one_of(Partitioning)
 _DURATION_WORDS: Final = (
     r"(\s*(\d+(\.\d+)?\s*(ms|[sS]|[sS]ecs?|[sS]econds?|[mM]|[mM]ins?|[mM]inutes?|[hH]|[hH]ours?"
     r"|[dD]|[dD]ays?|[wW]|[wW]eeks?)\s*)+)"
 )
-DURATION: Final = _text(_DURATION_WORDS, remedy="write it like 30s, 4h, 7 days or 1h 30m")
+DURATION: Final = _text(
+    _DURATION_WORDS, remedy="write it like 30s, 4h, 7 days or 1h 30m", parse=quantities.duration
+)
+SOME_TIME: Final = replace(DURATION, parse=_some_time)
 TICKER: Final = ValueType(
     ("string", "boolean"),
     {
@@ -191,8 +312,10 @@ TICKER: Final = ValueType(
         "pattern": _or_variable(f"off|no|false|Off|OFF|{_DURATION_WORDS}"),
     },
     remedy=f"{DURATION.remedy}, or off",
+    parse=_ticker,
 )
 DISK: Final = _text(
     r"unknown|/.*|\s*\d+(\.\d+)?\s*([kKmMgGtT]([iI])?)?[bB]\s*",
     remedy="write unknown, an absolute path, or a size like 200GB",
+    parse=_free_from,
 )

@@ -15,7 +15,7 @@ from fuzz.runner import SECRET, fuzz, outboxctl
 from outbox_connectors import checks
 from outbox_connectors.connector import drift, ownership, profile, wire_form
 from outbox_connectors.definition_file import loading
-from outbox_connectors.definition_file.keys import KEYS
+from outbox_connectors.definition_file.key_reference import all_keys
 
 EXAMPLE = Path(__file__).parents[2] / "connectors/outbox.yaml"
 RENDER = ("render", "--debezium", "3.7.0", "--postgres", "18")
@@ -58,7 +58,7 @@ def test_definition_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         if outboxctl("-f", str(path), *command) == 0:
             checks.retention(loading.load(path, {}))
 
-    values = st.dictionaries(st.sampled_from([key.path for key in KEYS]), TEXTS, min_size=1, max_size=1)
+    values = st.dictionaries(st.sampled_from([path for path, _ in all_keys()]), TEXTS, min_size=1, max_size=1)
     fuzz(st.tuples(st.one_of(EDITS, SPLICES, values), st.sampled_from(COMMANDS)), check, examples=150)
 
 

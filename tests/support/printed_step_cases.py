@@ -153,7 +153,9 @@ def wal_passes_such_an_offset(p: OperatedPipeline, follow: Follow) -> None:
 @case("offset_unreadable", CAPTURED)
 def text_as_offset(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
-    body = {"offsets": [{"partition": {"server": p.shard.topic_prefix}, "offset": {"lsn": "nonsense"}}]}
+    body = {
+        "offsets": [{"partition": {"server": p.shard.connect.topic_prefix}, "offset": {"lsn": "nonsense"}}]
+    }
     url = f"{p.stack.connect_url}/connectors/{p.connector}/offsets"
     requests.patch(url, json=body, timeout=PATIENCE_SECONDS).raise_for_status()
     follow()

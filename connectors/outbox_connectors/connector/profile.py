@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import cache
 from importlib import resources
 from typing import Final, Self
@@ -193,20 +193,19 @@ def _filled(value: str, values: Mapping[str, str]) -> str:
 def _values(definition: Definition, postgres_major: int, captured: Sequence[TableName]) -> dict[str, str]:
     login, table = definition.postgres.connector, definition.outbox.table
     heartbeat = definition.heartbeat_table
-    ssl = {key: login.ssl.get(key, "") for key in ("sslrootcert", "sslcert", "sslkey", "sslpassword")}
-    return ssl | {
+    return asdict(login.ssl) | {
         "host": login.host,
         "port": str(login.port),
         "database": login.database,
         "user": login.user,
         "password": login.password,
         "sslmode": login.sslmode,
-        "topic_prefix": definition.topic_prefix,
+        "topic_prefix": definition.connect.topic_prefix,
         "slot": definition.postgres.slot,
         "failover": _flag(definition.postgres.failover and postgres_major >= 17),
         "publication": definition.postgres.publication,
         "table_patterns": ",".join(pattern(str(name)) for name in captured),
-        "topic_pattern": pattern(f"{definition.topic_prefix}.{table}"),
+        "topic_pattern": pattern(f"{definition.connect.topic_prefix}.{table}"),
         "heartbeat_table": f"{_quoted(heartbeat.schema)}.{_quoted(heartbeat.name)}",
         "shard": definition.heartbeat_shard,
         "partitions": str(definition.kafka.defaults.partitions),
@@ -249,7 +248,7 @@ def _topic_creation(definition: Definition) -> dict[str, str]:
     config = {f"topic.creation.default.{key}": value for key, value in defaults.config.items()}
     heartbeats = [pattern(definition.heartbeat_topic)]
     if definition.watch.ticker is None:
-        heartbeats.append(pattern(f"__debezium-heartbeat.{definition.topic_prefix}"))
+        heartbeats.append(pattern(f"__debezium-heartbeat.{definition.connect.topic_prefix}"))
     retention = {"retention.ms": str(HEARTBEAT_TOPIC_RETENTION_MS)}
     spec = TopicSpec("", 1, defaults.replication_factor, retention)
     groups = {"heartbeats": _group("heartbeats", ",".join(heartbeats), spec)}

@@ -109,7 +109,7 @@ class RouterRecords:
 
     def _headers(self, values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         if self.definition.record.context_headers:
-            yield f"{CONTEXT}connectorLogicalName", self.definition.topic_prefix
+            yield f"{CONTEXT}connectorLogicalName", self.definition.connect.topic_prefix
             yield f"{CONTEXT}taskId", "0"
             yield f"{CONTEXT}connectorName", "postgresql"
             yield RUN_ID, self.run_id

@@ -1,18 +1,18 @@
-"""Generate `outbox.schema.json` and the documentation site's table of definition file keys.
-
-After changing `keys`, run `python -m outbox_connectors.definition_file.key_reference connectors`.
-"""
+"""Generate `outbox.schema.json` and the documentation site's table of definition file keys."""
 
 from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from outbox_connectors.definition_file.keys import KEYS, SECTIONS, Key
+from outbox_connectors.definition import Definition
+from outbox_connectors.value_types import Key, section
 
 SCHEMA_FILE: Final = "outbox.schema.json"  # the first line of the file that `init` writes refers to it
+_ROOT: Final = section(Definition).keys
 _ABOUT: Final = (
     "One pipeline: an outbox table in PostgreSQL, its slot and publication, a Debezium connector and the "
     "topics. ${NAME} and ${NAME:-default} come from the environment, ${provider:path:key} is resolved by "
@@ -20,14 +20,20 @@ _ABOUT: Final = (
 )
 
 
+def all_keys(keys: Mapping[str, Key] = _ROOT, prefix: str = "") -> Iterator[tuple[str, Key]]:
+    """Yield every key with its dotted path, in which `*` stands for a name that the user chooses."""
+    for name, key in keys.items():
+        yield prefix + name, key
+        yield from all_keys(key.type.keys, f"{prefix}{name}.{'*.' if key.type.named else ''}")
+
+
 def json_schema() -> dict[str, Any]:
     """Build the JSON Schema that editors use to complete, explain and check a definition file."""
     head = {"$schema": "https://json-schema.org/draft/2020-12/schema", "title": "outbox-pipeline definition"}
-    return head | {"description": _ABOUT, "type": "object"} | _members("")
+    return head | {"description": _ABOUT, "type": "object"} | _members(_ROOT)
 
 
-def _members(path: str) -> dict[str, Any]:
-    keys = SECTIONS[path]
+def _members(keys: Mapping[str, Key]) -> dict[str, Any]:
     required = [name for name, key in keys.items() if key.default is None and not key.unless]
     return {
         "additionalProperties": False,
@@ -44,19 +50,17 @@ def _described(key: Key) -> dict[str, Any]:
         "type": types if len(types) > 1 else types[0],
         **key.type.schema,
     }
-    if key.path in SECTIONS:
-        return schema | _members(key.path)
-    if f"{key.path}.*" in SECTIONS:
-        return schema | {"additionalProperties": {"type": ["object", "null"], **_members(f"{key.path}.*")}}
-    return schema
+    if key.type.named:
+        return schema | {"additionalProperties": {"type": ["object", "null"], **_members(key.type.keys)}}
+    return schema | _members(key.type.keys) if key.type.keys else schema
 
 
 def markdown_table() -> str:
     """Build the Markdown table of keys for the documentation site, marking required keys with an asterisk."""
     rows = [
-        f"| `{key.path}`{'' if key.default is not None else ' *'} |{_shown(key)}| {key.meaning} |\n"
-        for key in KEYS
-        if key.path not in SECTIONS
+        f"| `{path}`{'' if key.default is not None else ' *'} |{_shown(key)}| {key.meaning} |\n"
+        for path, key in all_keys()
+        if key.type.named or not key.type.keys
     ]
     return "".join(("| key | default | meaning |\n", "|---|---|---|\n", *rows))
 

@@ -6,19 +6,17 @@ messages never show values from environment variables, because those values may 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, fields
 from enum import StrEnum
-from typing import Final, TypeVar
+from functools import reduce
+from typing import Any, TypeVar, cast
 
-from outbox_connectors.definition_file.keys import SECTIONS, Key
 from outbox_connectors.errors import DefinitionError, nearest
-from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.value_types import FLAG, BadValue, Key, keys_of
 
 T = TypeVar("T")
-
-_TRUE: Final = ("true", "yes", "on", "enabled")
-_FALSE: Final = ("false", "no", "off", "disabled")
 
 
 class Kind(StrEnum):
@@ -72,209 +70,149 @@ def _kind_of(node: Node) -> str:
 
 
 class Section:
-    """Typed, validated access to one mapping in the definition file.
+    """Validated access to one mapping of the file. `path` is its dotted name, such as `postgres.connector`.
 
-    `path` is the mapping's dotted name, such as `postgres.connector`. The constructor raises DefinitionError
-    if the mapping has a key that is not allowed there.
-
-    Some paths contain a name that the user chose, such as `kafka.aggregates.order`. In that case, also pass
-    `keys="kafka.aggregates.*"`, the path under which the allowed keys are listed.
+    The constructor raises DefinitionError for a key that is not among `keys`.
     """
 
-    def __init__(self, node: Members, path: str, keys: str | None = None) -> None:
-        self.where = node.where
-        self.path = path
-        self._node = node
-        self._keys: Mapping[str, Key] = SECTIONS[path if keys is None else keys]
+    def __init__(
+        self, node: Node, keys: Mapping[str, Key], path: str = "", root: Section | None = None
+    ) -> None:
+        if not isinstance(node, Members):
+            raise DefinitionError(f"{path} must be a mapping, not {_kind_of(node)}", where=node.where)
+        self.keys, self._node, self._path, self._root = keys, node, path, root or self
         for key in node.members:
-            if key not in self._keys:
-                raise DefinitionError(
-                    f"unknown key {self._name(key)}",
-                    where=node.key_where[key],
-                    remedy=nearest(key, self._keys),
-                )
+            if key not in keys:
+                problem = f"unknown key {self._name(key)}"
+                raise DefinitionError(problem, where=node.key_where[key], remedy=nearest(key, keys))
 
-    def _name(self, key: str) -> str:
-        return f"{self.path}.{key}" if self.path else key
+    def read(self, cls: type[T], **given: object) -> T:
+        """Build a dataclass from the keys that it declares, except for the fields that are `given`."""
+        declared, kind = keys_of(cls), cast(Any, cls)
+        for field in fields(kind):
+            key = declared.get(field.name)
+            if key and field.name not in given and (self.has(key.name) or field.default is not None):
+                given[field.name] = self.value(key.name)
+        return cls(**given)
 
-    def _get(self, key: str) -> Node | None:
-        node = self._node.members.get(key)
-        return None if isinstance(node, Scalar) and node.kind is Kind.NOTHING else node
+    def value(self, key: str, *, required: bool = True) -> Any:
+        """Return the value of a key, or else its default. Without `required`, a missing text is ""."""
+        kind = self.keys[key].type
+        if kind.keys:
+            inner = self.section(key)
+            return inner.read(kind.section) if kind.section else inner.value(*kind.keys)
+        if "object" in kind.types:
+            return {name: kind.parse(text) for name, text in self._properties(key)}
+        if "array" in kind.types:
+            return tuple(map(kind.parse, self._items(key)))
+        text = self._text(key, required)
+        if remedy := kind.check(text):
+            raise self.fault(key, f"is not usable: {self.shown(key, text)}", remedy)
+        try:
+            return kind.parse(text)
+        except BadValue as bad:
+            raise self.fault(key, bad.args[0].format(self.shown(key, text)), bad.args[1]) from None
+        except ValueError:
+            raise self.fault(key, f"cannot be understood: {self.shown(key, text)}", kind.remedy) from None
+
+    def section(self, key: str) -> Section:
+        """Return the subsection at `key`, which is empty if the key is absent and optional."""
+        node = self._get(key)
+        if node is None and self.keys[key].default is None:
+            raise self._missing(key)
+        empty = Members(self._node.key_where.get(key, self._node.where), {}, {})
+        return Section(node or empty, self.keys[key].type.keys, self._name(key), self._root)
+
+    def sections(self, key: str) -> Mapping[str, Section]:
+        """Return the subsections under `key`, by the names that the user gave them."""
+        outer, keys = self._members(key), self.keys[key].type.keys
+        nodes = {
+            name: _given(node) or Members(outer.key_where[name], {}, {})
+            for name, node in outer.members.items()
+        }
+        return {
+            name: Section(node, keys, f"{self._name(key)}.{name}", self._root) for name, node in nodes.items()
+        }
 
     def has(self, key: str) -> bool:
         """Return whether the file gives a value for a key."""
         return self._get(key) is not None
 
-    def fault(self, key: str, problem: str, remedy: str = "") -> DefinitionError:
-        """Build a DefinitionError for `key` that points to the key's line in the definition file."""
-        where = self._node.key_where.get(key, self.where)
-        return DefinitionError(f"{self._name(key)} {problem}", where=where, remedy=remedy)
-
-    def _scalar(self, key: str) -> Scalar | None:
-        node = self._get(key)
-        if node is None or isinstance(node, Scalar):
-            return node
-        raise self.fault(key, f"must be a single value, not {_kind_of(node)}")
-
-    def _required(self, key: str) -> DefinitionError:
-        return DefinitionError(f"{self._name(key)} is missing", where=self.where, remedy="add it")
-
-    def text(self, key: str, *, pipeline: str = "", required: bool = True) -> str:
-        """Read the string value of `key`, and validate it against the key's type.
-
-        If the key is absent, its default is used. The placeholder `<pipeline>` in a default is replaced by
-        the `pipeline` argument.
-
-        If the key has no default and its value is absent or empty, raises DefinitionError. Pass
-        `required=False` to get "" instead of that error.
-        """
-        row, scalar = self._keys[key], self._scalar(key)
-        default = "" if row.default is None and not required else row.default
-        if scalar is None:
-            if default is None:
-                raise self._required(key)
-            value = default.strip('"').replace("<pipeline>", pipeline)
-        else:
-            value = _text(scalar, self.fault, key)
-            if not value and default is None:
-                raise self.fault(key, "is empty")
-        remedy = row.type.check(value)
-        if remedy:
-            raise self.fault(key, f"is not usable: {self.shown(key, value)}", remedy)
-        return value
-
-    def secret(self, key: str) -> Secret:
-        """Read a string value as a Secret, which is empty if the key is absent."""
-        return Secret(self.text(key))
-
     def shown(self, key: str, value: str) -> str:
-        """Return the value of `key` as written in the file, quoted for use in an error message.
-
-        Variable references are not expanded, because their values may be secrets.
-        """
+        """Quote the value of `key` for an error message, as written: a variable's value may be a secret."""
         node = self._get(key)
         return repr(node.written if isinstance(node, Scalar) else value)
 
-    def parsed(self, key: str, parse: Callable[[str], T]) -> T:
-        """Read the value of `key` and convert it with the function `parse`.
+    def fault(self, key: str, problem: str, remedy: str = "") -> DefinitionError:
+        """Build an error that points to the line of `key`."""
+        where = self._node.key_where.get(key, self._node.where)
+        return DefinitionError(f"{self._name(key)} {problem}", where=where, remedy=remedy)
 
-        An absent key gets its default value. Raises DefinitionError if `parse` rejects the value in the file
-        with a ValueError.
-        """
-        row, scalar = self._keys[key], self._scalar(key)
-        if scalar is None:
-            return parse(row.default or "")
-        try:
-            return parse(scalar.text.strip())
-        except ValueError:
-            problem = f"cannot be understood: {scalar.written!r}"
-            raise self.fault(key, problem, row.type.remedy) from None
+    def key_fault(self, key: str, member: str, problem: str, remedy: str = "") -> DefinitionError:
+        """Build an error that points to the line of the nested entry `key.member`."""
+        where = self._members(key).key_where.get(member, self._node.where)
+        return DefinitionError(f"{self._name(key)}.{member} {problem}", where=where, remedy=remedy)
 
-    def integer(self, key: str, default: int | None = None) -> int:
-        """Return the value of `key` as an integer, after checking that it is in the allowed range.
+    def _name(self, key: str) -> str:
+        return f"{self._path}.{key}" if self._path else key
 
-        If the file does not set `key`, the `default` argument is returned. Without that argument, the
-        key's built-in default is used.
-        """
-        if default is not None and self._scalar(key) is None:
-            return default
-        value, bounds = self.parsed(key, int), self._keys[key].type
-        if not bounds.low <= value <= bounds.high:
-            problem = f"is out of range: {self.shown(key, str(value))}"
-            raise self.fault(key, problem, f"{bounds.low} to {bounds.high}")
-        return value
+    def _get(self, key: str) -> Node | None:
+        return _given(self._node.members.get(key))
 
-    def flag(self, key: str) -> bool:
-        """Read true or false."""
-        return self.parsed(key, _flag)
+    def _missing(self, key: str) -> DefinitionError:
+        return DefinitionError(f"{self._name(key)} is missing", where=self._node.where, remedy="add it")
 
-    def texts(self, key: str) -> tuple[str, ...]:
-        """Read and validate a list of non-empty strings. Return an empty tuple if the key is absent."""
-        found = []
-        for value, scalar in self._items(key):
-            remedy = self._keys[key].type.check(value)
-            if remedy:
-                problem = f"{self._name(key)} has an unusable entry: {scalar.written!r}"
-                raise DefinitionError(problem, where=scalar.where, remedy=remedy)
-            found.append(value)
-        return tuple(found)
-
-    def _items(self, key: str) -> Iterator[tuple[str, Scalar]]:
-        node = self._get(key)
+    def _text(self, key: str, required: bool) -> str:
+        node, default = self._get(key), self.keys[key].default
+        required = required and default is None
         if node is None:
-            return
+            if required:
+                raise self._missing(key)
+            return re.sub(r"<([\w.]+)>", self._referred_to, (default or "").strip('"'))
+        if not isinstance(node, Scalar):
+            raise self.fault(key, f"must be a single value, not {_kind_of(node)}")
+        if self.keys[key].type.remedy:
+            return node.text.strip()
+        if not self._only_text(key, node) and required:
+            raise self.fault(key, "is empty")
+        return node.text
+
+    def _referred_to(self, match: re.Match[str]) -> str:
+        *outer, key = match[1].split(".")
+        return str(reduce(Section.section, outer, self._root).value(key))
+
+    def _only_text(self, key: str, scalar: Scalar) -> str:
+        if scalar.kind in (Kind.NUMBER, Kind.FLAG) and not scalar.interpolated:
+            raise self.fault(key, f"must be text, but YAML parses it as {scalar.kind}", "put it in quotes")
+        return scalar.text
+
+    def _items(self, key: str) -> Iterator[str]:
+        node, name = self._get(key) or Items("", ()), self._name(key)
         if not isinstance(node, Items):
             raise self.fault(key, f"must be a list, not {_kind_of(node)}", "write [a, b]")
         for item in node.items:
             if not isinstance(item, Scalar):
-                raise DefinitionError(f"{self._name(key)} holds {_kind_of(item)}", where=item.where)
-            value = _text(item, self.fault, key)
-            if not value:
-                raise DefinitionError(f"{self._name(key)} has an empty entry", where=item.where)
-            yield value, item
-
-    def section(self, key: str) -> Section:
-        """Return the subsection at `key`, or an empty section if the key is absent and optional.
-
-        Raises DefinitionError if a required section is absent.
-        """
-        node = self._get(key)
-        if node is None:
-            if self._keys[key].default is None:
-                raise self._required(key)
-            node = Members(self._node.key_where.get(key, self.where), {}, {})
-        return self._opened(key, node)
-
-    def sections(self, key: str) -> Mapping[str, Section]:
-        """Return the subsections under `key`, keyed by the names that the user gave them."""
-        outer = self._members(key)
-        found = {}
-        for name, node in outer.members.items():
-            empty = isinstance(node, Scalar) and node.kind is Kind.NOTHING
-            inner = Members(outer.key_where[name], {}, {}) if empty else node
-            found[name] = self._opened(f"{key}.{name}", inner, f"{self._name(key)}.*")
-        return found
-
-    def _opened(self, key: str, node: Node, keys: str | None = None) -> Section:
-        if not isinstance(node, Members):
-            raise DefinitionError(
-                f"{self._name(key)} must be a mapping, not {_kind_of(node)}", where=node.where
-            )
-        return Section(node, self._name(key), keys)
+                raise DefinitionError(f"{name} holds {_kind_of(item)}", where=item.where)
+            if not self._only_text(key, item):
+                raise DefinitionError(f"{name} has an empty entry", where=item.where)
+            if remedy := self.keys[key].type.check(item.text):
+                problem = f"{name} has an unusable entry: {item.written!r}"
+                raise DefinitionError(problem, where=item.where, remedy=remedy)
+            yield item.text
 
     def _members(self, key: str) -> Members:
-        node = self._get(key)
-        if node is None:
-            return Members(self.where, {}, {})
+        node = self._get(key) or Members(self._node.where, {}, {})
         if not isinstance(node, Members):
             raise self.fault(key, f"must be a mapping, not {_kind_of(node)}")
         return node
 
-    def key_fault(self, key: str, member: str, problem: str, remedy: str = "") -> DefinitionError:
-        """Build an error about the nested entry `key.member`, pointing to that entry's line."""
-        where = self._members(key).key_where.get(member, self.where)
-        return DefinitionError(f"{self._name(key)}.{member} {problem}", where=where, remedy=remedy)
-
-    def properties(self, key: str) -> dict[str, str]:
-        """Read a mapping of arbitrary Kafka or Connect properties, converting each value to a string."""
-        found = {}
+    def _properties(self, key: str) -> Iterator[tuple[str, str]]:
         for name, node in self._members(key).members.items():
             if not isinstance(node, Scalar) or node.kind is Kind.NOTHING:
                 problem = f"must be a single value, not {_kind_of(node)}"
                 raise self.key_fault(key, name, problem, "write '' for an empty value")
-            found[name] = str(_flag(node.text)).lower() if node.kind is Kind.FLAG else node.text
-        return found
+            yield name, str(FLAG.parse(node.text)).lower() if node.kind is Kind.FLAG else node.text
 
 
-def _text(scalar: Scalar, fault: Callable[[str, str, str], DefinitionError], key: str) -> str:
-    if scalar.kind in (Kind.NUMBER, Kind.FLAG) and not scalar.interpolated:
-        raise fault(key, f"must be text, but YAML parses it as {scalar.kind}", "put it in quotes")
-    return scalar.text
-
-
-def _flag(text: str) -> bool:
-    if text.lower() in _TRUE:
-        return True
-    if text.lower() in _FALSE:
-        return False
-    raise ValueError(text)
+def _given(node: Node | None) -> Node | None:
+    return None if isinstance(node, Scalar) and node.kind is Kind.NOTHING else node

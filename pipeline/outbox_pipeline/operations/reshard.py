@@ -22,7 +22,7 @@ from typing import Any, LiteralString
 from psycopg import sql
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_file import shard_limits
+from outbox_connectors.definition_file import sections
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
@@ -135,7 +135,7 @@ def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
     """
     conn, definition = pipeline.conn, pipeline.definition
     wanted, where = definition.with_shards(count), f"pipeline {definition.pipeline}"
-    if found := shard_limits.obstacle(wanted):
+    if found := sections.shard_obstacle(wanted):
         raise UsageError(f"cannot have {count} shards: {found[0]}", where=where, remedy=found[1])
     cutover.refuse_operator(definition)
     if publisher.read_current(conn, definition) is Publisher.RELAY:

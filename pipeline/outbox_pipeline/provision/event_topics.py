@@ -57,7 +57,7 @@ def heartbeat_topics(definition: Definition) -> Iterator[str]:
     for shard in definition.shards:
         yield shard.heartbeat_topic
         if shard.watch.ticker is None:
-            yield f"__debezium-heartbeat.{shard.topic_prefix}"  # with the default topic.heartbeat.prefix
+            yield f"__debezium-heartbeat.{shard.connect.topic_prefix}"  # the default topic.heartbeat.prefix
 
 
 def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = False) -> ObjectPlan:

@@ -42,7 +42,7 @@ def go_on(pipeline: Pipeline) -> list[UUID]:
 
 def patch(pipeline: Pipeline, **offset: object) -> None:
     """Store any offset in a STOPPED connector, as no command of ours would."""
-    partition = {"server": pipeline.definition.topic_prefix}
+    partition = {"server": pipeline.definition.connect.topic_prefix}
     url = f"{pipeline.definition.connect.url}/connectors/{pipeline.connector}/offsets"
     body = {"offsets": [{"partition": partition, "offset": offset}]}
     requests.patch(url, json=body, timeout=30).raise_for_status()

@@ -84,7 +84,7 @@ def books(pipeline: Pipeline) -> AuditReport:
 def records(pipeline: Pipeline) -> list[Message]:
     """Read the events; the topics of transactions and heartbeats have the same prefix."""
     definition = pipeline.site.definition
-    others = (f"{definition.topic_prefix}.transaction", definition.heartbeat_topic)
+    others = (f"{definition.connect.topic_prefix}.transaction", definition.heartbeat_topic)
     read = Relayed(pipeline.site, pipeline.folder / "none.yaml").read()
     return [message for message in read if message.topic() not in others]
 

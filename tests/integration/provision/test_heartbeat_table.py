@@ -155,7 +155,7 @@ def test_without_a_ticker_the_connector_writes_the_table(own_pipeline: Pipeline)
 def test_apply_upgrades_a_pipeline_that_used_logical_messages(own_pipeline: Pipeline) -> None:
     pipeline = own_pipeline.changed(outbox={"payload": "bytea"})
     definition, name = pipeline.site.definition, pipeline.site.definition.connect.connector
-    old_topic = f"{definition.topic_prefix}.message"
+    old_topic = f"{definition.connect.topic_prefix}.message"
     assert pipeline.run("apply", "--no-wait").code == 0
     topics.create(definition.kafka, [TopicSpec(old_topic, 1, 1, {})])
     with pipeline.site.admin() as conn, pipeline.client() as client:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.definition import Definition, Partitioning, Payload, TableName
+from outbox_connectors.definition import ConnectorSsl, Definition, Partitioning, Payload, TableName
 from outbox_connectors.definition_file.loading import MAX_FILE_BYTES, load, loads
 from outbox_connectors.errors import DefinitionError, ExitCode
 from unit.connectors.definitions import FULL, MINIMAL, definition
@@ -58,7 +58,7 @@ def test_the_shipped_file_follows_the_environment() -> None:
 
 def test_defaults() -> None:
     found = definition()
-    assert found.topic_prefix == "shop"
+    assert found.connect.topic_prefix == "shop"
     assert (found.postgres.slot, found.postgres.publication) == ("shop_outbox", "shop_outbox")
     assert found.connect.connector == "shop-outbox"
     assert found.postgres.failover
@@ -74,9 +74,9 @@ def test_defaults() -> None:
 
 def test_every_key_is_read() -> None:
     found = loads(FULL, source="outbox.yaml", environ={})
-    assert found.topic_prefix == "p"
+    assert found.connect.topic_prefix == "p"
     assert found.postgres.admin.value == "host=db user=postgres"
-    assert found.postgres.connector.ssl == {"sslrootcert": "/ca.pem"}
+    assert found.postgres.connector.ssl == ConnectorSsl(sslrootcert="/ca.pem")
     assert not found.postgres.failover
     assert found.outbox.table == TableName("sales", "events")
     assert found.outbox.keep == timedelta(minutes=90)

@@ -1,4 +1,4 @@
-"""What is written from the table of keys, and that the schema refuses nothing that the loader accepts."""
+"""What is written from the declared keys, and that the schema refuses nothing that the loader accepts."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import jsonschema
 import pytest
 import yaml
 
-from outbox_connectors.definition_file.key_reference import json_schema, markdown_table, write
-from outbox_connectors.definition_file.keys import KEYS, SECTIONS
+from outbox_connectors.definition import Outbox, RecordFormat, WatchSection
+from outbox_connectors.definition_file.key_reference import all_keys, json_schema, markdown_table, write
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError
 from unit.connectors.definitions import FULL, MINIMAL
@@ -22,6 +22,8 @@ from unit.connectors.definitions import FULL, MINIMAL
 ROOT = Path(__file__).parents[3]
 SCHEMA: dict[str, Any] = json.loads((ROOT / "connectors/outbox.schema.json").read_text("utf-8"))
 WRITE_ANEW = "run python -m outbox_connectors.definition_file.key_reference connectors"
+KEYS = dict(all_keys())
+SECTIONS = {path for path, key in KEYS.items() if key.type.keys and not key.type.named}
 VALIDATOR = jsonschema.Draft202012Validator(SCHEMA)
 
 
@@ -35,7 +37,7 @@ def test_the_written_schema_is_that_of_the_keys() -> None:
 
 def test_the_table_has_every_key_that_holds_a_value() -> None:
     listed = [row.split("`")[1] for row in markdown_table().splitlines()[2:]]
-    assert listed == [key.path for key in KEYS if key.path not in SECTIONS]
+    assert listed == [path for path in KEYS if path not in SECTIONS]
 
 
 def test_writing_anew_changes_nothing(tmp_path: Path) -> None:
@@ -45,21 +47,20 @@ def test_writing_anew_changes_nothing(tmp_path: Path) -> None:
 
 
 def test_every_key_says_what_it_means() -> None:
-    assert [key.path for key in KEYS if not key.meaning.endswith(".")] == []
+    assert [path for path, key in KEYS.items() if not key.meaning.endswith(".")] == []
 
 
-def test_a_key_stands_once_and_in_a_section() -> None:
-    paths = [key.path for key in KEYS]
-    assert len(set(paths)) == len(paths)
-    assert {path.removesuffix(".*") for path in SECTIONS} - {""} <= set(paths)
+def test_the_data_has_the_defaults_of_the_file() -> None:
+    loaded = loads(MINIMAL, source="outbox.yaml", environ={})
+    assert (loaded.outbox, loaded.record, loaded.watch) == (Outbox(), RecordFormat(), WatchSection())
 
 
 def test_every_default_is_one_that_the_file_could_give() -> None:
     """The defaults are written as in a file: a file that gives them all means the same as none."""
     document: dict[str, Any] = yaml.safe_load(MINIMAL)
-    for key in KEYS:
-        if key.default and "*" not in key.path:
-            *outer, name = key.path.split(".")
+    for path, key in KEYS.items():
+        if key.default and "*" not in path:
+            *outer, name = path.split(".")
             parent = document
             for part in outer:
                 parent = parent.setdefault(part, {})

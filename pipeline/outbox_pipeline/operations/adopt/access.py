@@ -9,7 +9,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from outbox_connectors import value_types
-from outbox_connectors.definition import Connect, ConnectAuth, Kafka, TopicSpec
+from outbox_connectors.definition import Connect, ConnectAuth, Kafka
 from outbox_connectors.shared.clients import kafka_refusals
 from outbox_connectors.shared.text.masking import Secret, is_literal_secret
 from outbox_pipeline.errors import UsageError
@@ -67,8 +67,8 @@ def server_access(url: str | None, bootstrap: str | None, properties: Path | Non
         "kafka": {"client": {key: written("kafka", key, value) for key, value in client.items()}},
         **({"connect": {"url": address, **({"auth": login} if auth.user else {})}} if url else {}),
     }
-    kafka = Kafka(client, ANY_TOPIC, TopicSpec(ANY_TOPIC, 1, 1, {}), {})
-    return ServerAccess(Connect(address, "", auth, {}), kafka, keys, secrets)
+    kafka = Kafka(client, ANY_TOPIC)
+    return ServerAccess(Connect(url=address, auth=auth), kafka, keys, secrets)
 
 
 def access_from(

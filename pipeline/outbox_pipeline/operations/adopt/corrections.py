@@ -89,8 +89,8 @@ def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
     """
     if len(survey.captured) > 1 and not survey.connector.option("predicate"):
         yield "errors_tolerance"  # its router fails on the rows of the other tables
-    topic = f"{definition.topic_prefix}.{survey.connector.view.get('topic.transaction') or 'transaction'}"
-    if topic in survey.used_topics:
+    name = survey.connector.view.get("topic.transaction") or "transaction"
+    if f"{definition.connect.topic_prefix}.{name}" in survey.used_topics:
         yield "transaction_metadata"  # somebody may read that topic
     if survey.debezium is None or survey.debezium < profile.Version(2, 6):
         yield "snapshot_mode"  # no_data does not exist yet
@@ -170,7 +170,7 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
     filtered = config.get("message.prefix.include.list") or config.get(EXCLUDED)
     supported = survey.debezium is not None and survey.debezium >= profile.OLDEST
     # Without any used topic nothing is known: Connect's topic tracking may be off, or may have been reset.
-    unused = survey.used_topics and f"{definition.topic_prefix}.message" not in survey.used_topics
+    unused = survey.used_topics and f"{definition.connect.topic_prefix}.message" not in survey.used_topics
     if supported and unused and not filtered:
         cause = "any role can write a logical message that blocks the connector; the slot may then be lost"
         yield Correction("foreign_messages", cause, {EXCLUDED: profile.ALL_PREFIXES})
