@@ -10,16 +10,17 @@ from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Sender, Slot
 from outbox_pipeline.watch.assessment.assess import assess
 from outbox_pipeline.watch.past.history import History, remember
-from outbox_pipeline.watch.sources.relay_sample import RelaySample, StoredPublisher
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
     GroupSample,
     KafkaSample,
     OutboxSample,
     PostgresSample,
+    RelaySample,
     Sample,
     ServerSample,
     ServerSettings,
+    StoredPublisher,
     TaskSample,
     WatchedNames,
 )

@@ -20,7 +20,7 @@ from outbox_pipeline.operations.maintenance import create_partitions
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import admin_rights, catalog, slots
 from outbox_pipeline.servers.plan import State, text_of
-from outbox_pipeline.watch.rules import quoting
+from outbox_pipeline.watch.rules import next_steps
 
 pytestmark = pytest.mark.matrix
 
@@ -272,4 +272,4 @@ def test_a_comment_on_the_publication_is_kept(site: Site) -> None:
 def test_printed_sql_quotes_every_reserved_word(server: Stack) -> None:
     with psycopg.connect(server.conninfo()) as conn:
         words = conn.execute("SELECT word FROM pg_get_keywords() WHERE catcode IN ('R', 'T')").fetchall()
-    assert [word for (word,) in words if quoting.identifier(word) != f'"{word}"'] == []
+    assert [word for (word,) in words if next_steps.identifier(word) != f'"{word}"'] == []

@@ -10,8 +10,7 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.servers.publisher import SWITCH_TO_RELAY, slot_seen
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import stages
-from outbox_pipeline.watch.sources.relay_sample import RelaySample, StoredPublisher
-from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.sources.sample import RelaySample, Sample, StoredPublisher
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import (
     CONNECT,

@@ -39,7 +39,7 @@ from outbox_pipeline.watch.rules import (
     since,
 )
 from outbox_pipeline.watch.rules.formatting import count
-from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED
+from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
 
 
 class RabbitMQDestination(Destination):

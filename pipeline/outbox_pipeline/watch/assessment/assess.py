@@ -19,10 +19,10 @@ from outbox_pipeline.watch.rules import (
     declared,
     delivery,
     groups,
-    live_shards,
     pins,
     relay,
     rules_in,
+    slot,
     tables,
     time_left,
     waiting,
@@ -67,7 +67,7 @@ def _setup_of(facts: Facts) -> Setup:
         return Setup.TABLES if facts.names.capture is Capture.TABLES else Setup.UNKNOWN
     if relay.relayed(facts):
         return Setup.RELAY
-    return Setup.OTHER_SHARDS if live_shards.others_are_live(facts) else Setup.OUTBOX
+    return Setup.OTHER_SHARDS if slot.others_are_live(facts) else Setup.OUTBOX
 
 
 def findings_of(facts: Facts) -> list[Finding]:

@@ -21,9 +21,8 @@ from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.assessment.long_running import WatchCounts
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.estimates.pins import nearest
-from outbox_pipeline.watch.output import relay_metrics
 from outbox_pipeline.watch.rules import declared
-from outbox_pipeline.watch.rules.relay import oldest_event_seconds
+from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed
 from outbox_pipeline.watch.verdict import End, rank
 
 BOUNDS = ("earliest", "expected")
@@ -83,8 +82,8 @@ def _families(answer: Assessment) -> Iterator[Metric]:
         _outbox,
         _events,
         _connector,
-        relay_metrics.collected,
-        relay_metrics.of_destination,
+        _relay,
+        _destination,
         _kafka,
     ):
         yield from collect(answer.facts)
@@ -324,3 +323,41 @@ def _kafka(facts: Facts) -> Iterator[Metric]:
     yield lag
     yield age
     yield members
+
+
+def _relay(facts: Facts) -> Iterator[Metric]:
+    relay, publishes = facts.postgres.relay if facts.postgres else None, relayed(facts)
+    pipeline = facts.names.pipeline
+    yield from _gauges(
+        pipeline, ("outbox_relay_publishes", "1 if the relay publishes the outbox.", float(publishes))
+    )
+    if relay is None or not relay.set_up:
+        return
+    waits = relay.oldest_seconds if relay.oldest_seconds is not None or not relay.stripes else 0.0
+    unowned = relay.unowned if relay.stripes else None
+    yield from _gauges(
+        pipeline,
+        ("outbox_relay_workers", "Sessions of the relay's workers.", relay.workers),
+        ("outbox_relay_stripes", "Stripes of the relay.", relay.stripes),
+        ("outbox_relay_unowned_stripes", "Stripes that no worker owns.", unowned),
+        (
+            "outbox_relay_dead_letter_rows",
+            "Rows that could not be published. Counting stops at 10000.",
+            relay.dead_letters,
+        ),
+        (
+            "outbox_relay_oldest_unpublished_seconds",
+            "Age of the oldest row that the relay has not published; 0 if there is none. Measured from "
+            "occurred_at on the database server's clock.",
+            waits if publishes else None,
+        ),
+    )
+
+
+def _destination(facts: Facts) -> Iterator[Metric]:
+    """Yield the gauges of the destination's sample."""
+    for gauge in facts.destination.gauges:
+        family = GaugeMetricFamily(gauge.name, gauge.meaning, labels=("pipeline", gauge.label))
+        for name, value in gauge.values.items():
+            family.add_metric([facts.names.pipeline, name], value)
+        yield family

@@ -21,8 +21,7 @@ from outbox_pipeline.watch.rules.formatting import count, duration, number, size
 from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, records_expired
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
-from outbox_pipeline.watch.sources.relay_sample import RelaySample
-from outbox_pipeline.watch.sources.sample import ConnectSample, WebhooksSample
+from outbox_pipeline.watch.sources.sample import ConnectSample, RelaySample, WebhooksSample
 from outbox_pipeline.watch.verdict import Unseen, rank
 
 TOPICS_SHOWN = 12

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from outbox_pipeline.watch.sources import publishing
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample, Sample
 
 WAITING_KEPT = 32  # per group, the partitions whose next record is the oldest
+LATELY_SECONDS = 600.0
+CALM = 2.0  # the restarts are over when a session lasts this many times longer than those before it
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +104,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
     relay = postgres.relay
     point = replace(
         point,
-        relayed=publishing.by_relay(postgres, slot_name),
+        relayed=postgres.by_relay(slot_name),
         relay_workers=relay.workers if relay else None,
         unowned_stripes=relay.unowned if relay else None,
     )
@@ -126,3 +127,35 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
 def _other_restart(postgres: PostgresSample, slot_name: str) -> int | None:
     others = [slot for slot in postgres.slots if slot.name != slot_name and not slot.lost]
     return min((slot.restart_lsn for slot in others if slot.restart_lsn is not None), default=None)
+
+
+@dataclass(frozen=True, slots=True)
+class Restarts:
+    """A restart loop: the slot's consumer reconnected `sessions` times within `seconds`."""
+
+    sessions: int
+    seconds: float
+
+
+def restarts_of(points: Sequence[Point], at_least: int) -> Restarts | None:
+    """Detect whether the connector keeps reconnecting to the slot. Return None if it does not.
+
+    Each change of the process id that holds the slot counts as one reconnection. It takes `at_least`
+    reconnections within the last LATELY_SECONDS to make a restart loop. The loop is over once a connection
+    lasts much longer than the earlier ones.
+    """
+    now = points[-1].at
+    began: list[float] = []
+    last: int | None = None
+    for point in points:
+        if point.pid is None or point.pid == last:
+            continue
+        if last is not None and now - point.at <= LATELY_SECONDS:
+            began.append(point.at)
+        last = point.pid
+    if len(began) < at_least:
+        return None
+    usual = (began[-1] - began[0]) / (len(began) - 1)
+    if now - began[-1] > max(usual * CALM, LATELY_SECONDS / 10):
+        return None
+    return Restarts(len(began), now - began[0])

@@ -8,7 +8,7 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep, Severity
 from outbox_pipeline.servers.positions import SET_UP, HolderKind, PositionCode
 from outbox_pipeline.watch.estimates.facts import Facts, standing_since
-from outbox_pipeline.watch.past.sessions import restarts_of
+from outbox_pipeline.watch.past.points import restarts_of
 from outbox_pipeline.watch.rules import (
     NO_KAFKA,
     NO_TASK,

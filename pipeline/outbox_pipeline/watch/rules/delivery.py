@@ -9,9 +9,9 @@ from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.estimates.facts import Facts, standing_since
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind, slot
-from outbox_pipeline.watch.rules.divergence import remembered
 from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
+from outbox_pipeline.watch.rules.slot_and_offset import remembered
 
 # The absence of a fault. One unproven shard makes the pipeline unproven.
 VerdictKind("unproven", "", "Delivery is not proven", Severity.OK, precedence=9000, alerts=())

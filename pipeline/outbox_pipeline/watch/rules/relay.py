@@ -6,8 +6,7 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.watch.estimates.facts import SECOND_LOOK_SECONDS, Facts, rate
 from outbox_pipeline.watch.rules import Diagnosis, Effect, Setup, VerdictKind, delivery, rule_of, since
 from outbox_pipeline.watch.rules.formatting import count, duration, number
-from outbox_pipeline.watch.sources import publishing
-from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample
+from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, RelaySample
 
 START = "outboxctl relay"
 LIST_DEAD_LETTERS = "outboxctl dead-letters outbox list"
@@ -23,7 +22,7 @@ def relayed(facts: Facts) -> bool:
     if facts.names.destination.only_relay:
         return True
     if facts.postgres is not None:
-        return publishing.by_relay(facts.postgres, facts.names.slot)
+        return facts.postgres.by_relay(facts.names.slot)
     return next((p.relayed for p in reversed(facts.sample_past) if p.relayed is not None), False)
 
 
@@ -64,7 +63,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
         return Diagnosis("another process is switching the outbox to the connector", severity=Severity.OK)
     if relay.switch_begun and facts.slot is not None:
         to = "cdc"
-    elif facts.slot is None and publishing.slot_dropped_by_switch(relay):
+    elif facts.slot is None and relay.slot_dropped_by_switch:
         to = "relay"
     else:
         return None
@@ -92,7 +91,7 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None
-    if facts.slot is not None and publishing.slot_appeared(relay, names.slot):
+    if facts.slot is not None and relay.slot_appeared(names.slot):
         return Diagnosis(
             f"slot {names.slot} was created while the relay published outbox {names.table}, so the relay "
             f"stops. Connector {names.connector} repeats rows that the relay has already published. It also "

@@ -19,8 +19,14 @@ from outbox_pipeline.watch.rules import (
     waiting,
 )
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size
-from outbox_pipeline.watch.rules.next_steps import change_setting, look_at, look_at_connector
-from outbox_pipeline.watch.rules.quoting import identifier, quoted, table
+from outbox_pipeline.watch.rules.next_steps import (
+    change_setting,
+    identifier,
+    look_at,
+    look_at_connector,
+    quoted,
+    table,
+)
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.verdict import Unseen
 

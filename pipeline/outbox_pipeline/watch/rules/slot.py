@@ -1,18 +1,19 @@
-"""Rules that detect problems with the slot, publication, outbox table and connector offset."""
+"""Rules that detect problems with the slot, shards, publication, outbox table and offset."""
 
 from __future__ import annotations
 
-from outbox_connectors.findings import NextStep, Severity
-from outbox_pipeline.servers import lsn
+from dataclasses import replace
+
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline.servers import lsn, shard_layout
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.positions import APPLY, RECOVER, SET_UP, PositionCode
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind
+from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind, time_left
 from outbox_pipeline.watch.rules.formatting import duration, size
-from outbox_pipeline.watch.rules.next_steps import change_setting
-from outbox_pipeline.watch.rules.quoting import add_table, identifier, quoted, table
+from outbox_pipeline.watch.rules.next_steps import add_table, change_setting, identifier, quoted, table
 from outbox_pipeline.watch.rules.slot_and_offset import confirmed_before, position, seen_before
 from outbox_pipeline.watch.sources.sample import PostgresSample, ServerSettings, WatchedNames
 
@@ -404,3 +405,53 @@ def offset_unreadable(facts: Facts) -> Diagnosis | None:
         return None
     cause = f"connector {facts.names.connector}: {found.cause}"
     return Diagnosis(cause, found.next_step, severity=found.severity)
+
+
+def others_are_live(facts: Facts) -> bool:
+    """Return whether the pipeline runs with a different shard count than its definition specifies.
+
+    For example, the definition says 4 shards, but the pipeline still runs with 2. The definition then
+    names slots that are not in use, so findings about those slots would be misleading.
+    """
+    return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
+
+
+@VerdictKind(
+    "shards_differ",
+    "slot",
+    "The live shards differ from the definition",
+    Severity.CRITICAL,
+    precedence=120,
+    setups=Setup.OUTBOX | Setup.OTHER_SHARDS,
+    alerts=("OutboxShardsDiffer",),
+    effect=Effect.NO_PROOF,
+)
+def shards_differ(facts: Facts) -> Finding | None:
+    """Report that the live pipeline's shard count differs from the definition's."""
+    return _found(facts, "shards_differ")
+
+
+@VerdictKind(
+    "reshard_unfinished",
+    "slot",
+    "A change of the number of shards is unfinished",
+    Severity.CRITICAL,
+    precedence=100,
+    setups=Setup.OUTBOX | Setup.OTHER_SHARDS,
+    alerts=("OutboxShardsDiffer",),
+    effect=Effect.NO_PROOF,
+)
+def reshard_unfinished(facts: Facts) -> Finding | None:
+    """Report a reshard that is running or was interrupted."""
+    return _found(facts, "reshard_unfinished")
+
+
+def _found(facts: Facts, key: str) -> Finding | None:
+    if facts.postgres is None:
+        return None
+    found = shard_layout.judge(facts.postgres.layout, facts.names.shard_count)
+    if found is None or found.code != key:
+        return None
+    if not others_are_live(facts):
+        return found
+    return replace(found, severity=Severity.CRITICAL, cause=found.cause + time_left(facts))

@@ -17,7 +17,7 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.shell_commands import psql, shell_word
-from outbox_pipeline.watch.rules.quoting import add_table, identifier, table
+from outbox_pipeline.watch.rules.next_steps import add_table, identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
 
 RESTART = "outboxctl connectors restart --failed"

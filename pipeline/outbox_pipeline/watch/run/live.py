@@ -39,7 +39,6 @@ from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.run import pacing, served_status
 from outbox_pipeline.watch.run.gap_memory import GapMemory
-from outbox_pipeline.watch.sources import publishing
 from outbox_pipeline.watch.sources.reconciliation import STEP_SECONDS, ReconciliationSource
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
 from outbox_pipeline.watch.sources.sampling import APPLICATION_NAME, LONGEST_SECONDS, TICKER_NAME, Sampler
@@ -109,9 +108,7 @@ class _WatchedShard:
         sample = self.sampler.take(self.latency.seconds(within) if self.ticks_itself() else None)
         postgres = sample.postgres
         self._relayed = (
-            publishing.by_relay(postgres, sample.names.slot)
-            if isinstance(postgres, PostgresSample)
-            else self._relayed
+            postgres.by_relay(sample.names.slot) if isinstance(postgres, PostgresSample) else self._relayed
         )
         if not self._relayed:
             return sample

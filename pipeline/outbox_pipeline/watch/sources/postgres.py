@@ -2,35 +2,51 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cache
-from typing import Any, LiteralString
+from math import inf
+from typing import Any, Final, LiteralString
 
 import psycopg
 from psycopg import errors
 from psycopg import sql as composed
+from psycopg.conninfo import make_conninfo
+from psycopg.rows import TupleRow
 
-from outbox_connectors.definition import OutboxColumns, TableName
+from outbox_connectors.definition import Definition, OutboxColumns, TableName
+from outbox_connectors.errors import Failed
 from outbox_pipeline import sql
 from outbox_pipeline.errors import AccessDenied, Refused, Unreachable
-from outbox_pipeline.servers import catalog, gap_table, outbox_shape, shard_filter, shard_layout, trust
+from outbox_pipeline.servers import (
+    captured_tables,
+    catalog,
+    gap_table,
+    outbox_shape,
+    postgres,
+    shard_filter,
+    shard_layout,
+    trust,
+)
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication
 from outbox_pipeline.servers.gaps import read_gap
 from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.positions import publication_of
 from outbox_pipeline.servers.relay_names import RelayNames
 from outbox_pipeline.watch.sources.relay import RelaySource, first
 from outbox_pipeline.watch.sources.sample import (
+    EndpointSample,
     GapTable,
     OutboxSample,
     PostgresSample,
     ServerSample,
     ServerSettings,
     WatchedNames,
+    WebhooksSample,
 )
 
-STATEMENT_TIMEOUT = "3s"
-LOCK_TIMEOUT = "300ms"
+TIMEOUTS = {"statement_timeout": "3s", "lock_timeout": "300ms"}
 PAGE_BYTES = 8192
 SETTINGS = (
     "wal_level",
@@ -54,6 +70,7 @@ HARMLESS = (
     errors.QueryCanceled,
 )
 _UNITS = {"B": 1, "kB": 1024, "8kB": 8192, "MB": 1024**2, "ms": 0.001, "s": 1, "min": 60}
+TABLES_SECONDS: Final = 60.0  # a new table may be noticed this late
 
 
 class PostgresSource:
@@ -123,9 +140,8 @@ class PostgresSource:
 
     def _open(self) -> psycopg.Connection[Any]:
         conn = self._connect()
-        timeouts = {"statement_timeout": STATEMENT_TIMEOUT, "lock_timeout": LOCK_TIMEOUT}
         try:
-            psycopg.Cursor(conn).execute(sql.get("watch_session"), timeouts)
+            psycopg.Cursor(conn).execute(sql.get("watch_session"), TIMEOUTS)
             self._has_events = self._read_shape(conn)
             conn.prepare_threshold = 0  # the trust check runs again for the gap table, and is slow to plan
             # Reading a view, or a table with a policy, runs code of its owner.
@@ -319,3 +335,94 @@ def _outbox(raw: Mapping[str, Any]) -> OutboxSample:
         readable=raw["readable"],
         unlogged=raw["unlogged"],
     )
+
+
+class TablesSource:
+    """Samples the server, and counts the changes in the tables that a connector's `config` captures.
+
+    Not thread-safe. The connection is opened lazily and reopened if it is lost.
+    """
+
+    def __init__(self, connect: Callable[[], psycopg.Connection[Any]], config: Mapping[str, str]) -> None:
+        self._connect, self._config = connect, config
+        self._conn: psycopg.Connection[Any] | None = None
+        self._tables: list[int] = []
+        self._listed_at = -inf
+
+    def look(self) -> PostgresSample:
+        """Read the state of the server and its slots. Raises Unreachable."""
+        try:
+            if self._conn is None or self._conn.closed:
+                self._conn = self._connect()
+                self._conn.execute(sql.get("watch_session"), TIMEOUTS)
+            return self._look(self._conn)
+        except psycopg.Error as error:
+            self.close()
+            problem = " ".join(str(error).split()) or type(error).__name__
+            raise Unreachable(f"PostgreSQL did not answer the status query: {problem}") from error
+
+    def close(self) -> None:
+        """Close the connection. The next sample opens a new one."""
+        if self._conn is not None:
+            self._conn.close()
+        self._conn = None
+
+    def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
+        if time.monotonic() - self._listed_at >= TABLES_SECONDS:
+            self._tables = [table.oid for table in captured_tables.read(conn, self._config).captured]
+            self._listed_at = time.monotonic()
+        major = conn.info.server_version // 10000
+        no_outbox = catalog.publication_values(publication_of(self._config), None, members=False)
+        values = {**no_outbox, "settings": list(SETTINGS), "ticker": ""}
+        document = first(conn.execute(sample_statement(), values, prepare=True))
+        sample = read(document, first(conn.execute(sql.get("read_publication", major), values, prepare=True)))
+        if document["server"]["may_list_wal"]:
+            wal = int(first(conn.execute(sql.get("watch_wal_size"), prepare=True)))
+            sample = replace(sample, server=replace(sample.server, wal_dir_bytes=wal))
+        changed = first(conn.execute(sql.get("watch_changed_rows"), {"tables": self._tables}, prepare=True))
+        return replace(sample, changed_rows=changed)
+
+
+class WebhooksSource:
+    """Reads the status of the webhook endpoints from PostgreSQL.
+
+    It keeps one connection open, and reconnects after an error.
+    """
+
+    def __init__(self, definition: Definition) -> None:
+        self._watched = watched = definition.watch.webhooks
+        self._dsn = watched.dsn or definition.postgres.admin
+        self._database = None if watched.dsn else definition.postgres.database
+        self._view = composed.Identifier(*f"{watched.inbox}_webhook_status".split(".", 1))
+        self._conn: psycopg.Connection[TupleRow] | None = None
+
+    def look(self) -> WebhooksSample:
+        """Read the state of every webhook endpoint. Raises OutboxError on failure."""
+        try:
+            return self._read()
+        except psycopg.errors.UndefinedTable:
+            raise Failed(
+                f"{self._watched.inbox} has no tables for webhooks",
+                remedy="check watch.webhooks, or run outboxctl inbox init --webhooks",
+            ) from None
+        except psycopg.Error as error:
+            self.close()
+            raise postgres.failure(error) from error
+
+    def _read(self) -> WebhooksSample:
+        conn = self._conn = self._conn or postgres.connect(
+            self._dsn, application_name="outboxctl watch webhooks", dbname=self._database, pooler=True
+        )
+        trust.refuse_first(trust.find_untrusted(conn, [self._view.as_string(None)]))
+        rows = conn.execute(
+            composed.SQL(sql.get("watch_webhook_endpoints")).format(webhook_status=self._view)
+        )
+        info = conn.info
+        conninfo = make_conninfo(host=info.host, port=info.port, dbname=info.dbname)
+        return WebhooksSample(self._watched.inbox, conninfo, tuple(EndpointSample(*row) for row in rows))
+
+    def close(self) -> None:
+        """Close the database connection."""
+        if self._conn is not None:
+            self._conn.close()
+            self._conn = None

@@ -16,11 +16,66 @@ from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot
 from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
 from outbox_pipeline.servers.gaps import Gap
+from outbox_pipeline.servers.publisher import SWITCH_TO_RELAY, Publisher, slot_seen
 from outbox_pipeline.servers.shard_layout import ShardLayout
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.servers.unread_records import Unread
-from outbox_pipeline.watch.sources.relay_sample import RelaySample
 from outbox_pipeline.watch.verdict import Unseen
+
+DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have grown for months
+
+
+@dataclass(frozen=True, slots=True)
+class StoredPublisher:
+    """A database entry that says who published the outbox last: the Debezium connector or the relay."""
+
+    publisher: str  # cdc or relay
+    why: str
+    at: float  # epoch, the server's clock
+
+
+@dataclass(frozen=True, slots=True)
+class RelaySample:
+    """The state of an outbox's relay in PostgreSQL.
+
+    A field is None if it cannot be read or if no relay is set up.
+    """
+
+    stored: StoredPublisher | None = None  # None also if no publisher was ever stored
+    set_up: bool = False
+    unreadable: tuple[str, ...] = ()  # tables that this role may not read
+    pipeline: str | None = None  # the pipeline whose relay publishes the outbox
+    stripes: int | None = None
+    workers: int = 0  # sessions of workers
+    held: frozenset[int] = frozenset()  # stripes that have an owner
+    switching: bool = False  # a switch to the connector is locking out the workers at this moment
+    switch_begun: bool = False  # a switch to the connector has begun and has not ended
+    dead_letters: int | None = None  # rows that can never be published; at most DEAD_LETTERS_COUNTED
+    dead_letter_ids: tuple[str, ...] = ()  # of the newest ones
+    blocking: int | None = None  # dead letters that block later rows of the same aggregate
+    unroutable: int | None = None  # dead letters that RabbitMQ has returned
+    oldest_seconds: float | None = None  # age of the oldest row; None also if there is none
+    oldest_free_seconds: float | None = None  # age of the oldest row that is not blocked by a dead letter
+
+    @property
+    def unowned(self) -> int:
+        """The number of stripes without a worker."""
+        return max(0, (self.stripes or 0) - len(self.held))
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the database says that the relay, not the connector, publishes the outbox."""
+        return self.stored is not None and self.stored.publisher == Publisher.RELAY
+
+    @property
+    def slot_dropped_by_switch(self) -> bool:
+        """Whether a switch to the relay has reached the step that drops the slot, and has not finished."""
+        stored = self.stored
+        return stored is not None and stored.publisher == Publisher.CDC and stored.why == SWITCH_TO_RELAY
+
+    def slot_appeared(self, slot: str) -> bool:
+        """Return whether `slot`, which exists, was created while the relay published, and not by a switch."""
+        return self.is_stored or (self.stored is not None and self.stored.why == slot_seen(slot))
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +191,17 @@ class PostgresSample:
     gap_table: GapTable | None = None  # None: no such table
     relay: RelaySample | None = None  # None: not looked for
     layout: ShardLayout = field(default_factory=ShardLayout)
+
+    def by_relay(self, slot: str) -> bool:
+        """Return whether the relay publishes the outbox: never while `slot` exists, even if it is lost.
+
+        If the stored publisher cannot be read, running workers decide. That guess is good enough only for
+        monitoring, so commands that make changes use `servers.publisher` instead.
+        """
+        relay = self.relay
+        if relay is None or any(found.name == slot for found in self.slots):
+            return False
+        return relay.is_stored if relay.stored else relay.workers > 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,29 +18,29 @@ from confluent_kafka import KafkaException
 from psycopg.rows import TupleRow
 
 from outbox_connectors.connector import drift, ownership, profile
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Connect, Definition
 from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
 from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect import registration
+from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.transport import NotKafkaConnect
 from outbox_pipeline.destination import DestinationSample, destination_of
-from outbox_pipeline.servers import postgres, shard_filter, slots
+from outbox_pipeline.servers import postgres, shard_filter, slots, time_limits
 from outbox_pipeline.servers.expired_records import Expiries, ExpiryMemory
 from outbox_pipeline.servers.shell_commands import CommandTarget
-from outbox_pipeline.watch.sources.connect import ConnectSource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
-from outbox_pipeline.watch.sources.postgres import PostgresSource
+from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource, WebhooksSource
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
     KafkaSample,
     PostgresSample,
     Sample,
+    TaskSample,
     WatchedNames,
     WebhooksSample,
 )
-from outbox_pipeline.watch.sources.tables import TablesSource
-from outbox_pipeline.watch.sources.webhooks import WebhooksSource
 from outbox_pipeline.watch.verdict import Unseen
 
 RECONCILIATION_SECONDS = 3.0  # a step that takes longer goes on, and the sample gets the previous result
@@ -52,6 +52,43 @@ TICKER_NAME = slots.TICKER_APPLICATION
 ANSWERED = (LoginFailed, AccessDenied, NotKafkaConnect)  # the server answered, but gave no sample
 
 Seen = TypeVar("Seen", covariant=True)
+
+
+class ConnectSource:
+    """Samples a connector through the Kafka Connect REST API. Not thread-safe."""
+
+    def __init__(self, connect: Connect) -> None:
+        self._client = ConnectClient(
+            connect, timeout=time_limits.SAMPLE_ANSWER, patience=time_limits.SAMPLE_REBALANCE
+        )
+        self._name = connect.connector
+
+    def look(self) -> ConnectSample:
+        """Read the connector's status, stored offset and configuration. Raises Unreachable or Failed."""
+        status = self._client.status(self._name)
+        if status is None:
+            return ConnectSample(state=None)
+        offset = self._client.offsets(self._name)
+        config = self._client.config(self._name)
+        return ConnectSample(
+            state=status.state,
+            worker=status.worker_id,
+            tasks=tuple(
+                TaskSample(task.id, task.state, task.trace_line, task.worker_id, task.exceptions)
+                for task in status.tasks
+            ),
+            trace_line=status.trace_line,
+            exceptions=status.exceptions,
+            offset_lsn=offset.resume_at if offset else None,
+            offset_type=offset.message_type if offset else None,
+            offset_unreadable=offset is not None and offset.resume_at is None,
+            config=None if config is None else {key: shown(key, text) for key, text in config.items()},
+            incremental_snapshot=offset is not None and offset.incremental_snapshot,
+        )
+
+    def close(self) -> None:
+        """Close the HTTP session."""
+        self._client.close()
 
 
 @dataclass(frozen=True, slots=True)
