@@ -49,7 +49,7 @@ def classify(error: Exception, *, connected: bool, of_attempt: bool = False) -> 
     return Failure(FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT, error)
 
 
-class Destination(Enum):
+class Disposition(Enum):
     """Where an event goes after a failed attempt."""
 
     RETRY = auto()  # stays at the head of its partition or parked queue until the delay is over
@@ -58,7 +58,7 @@ class Destination(Enum):
     STOP = auto()  # stops the consumer, which resumes at this event after a restart
 
 
-def destination(kind: FailureKind, on_failure: OnFailure, *, exhausted: bool) -> Destination:
+def disposition(kind: FailureKind, on_failure: OnFailure, *, exhausted: bool) -> Disposition:
     """Decide whether to retry, park or dead-letter a failed event, or to stop the consumer.
 
     `exhausted` means that the event has no attempts left. An outage or a transient error is not the event's
@@ -66,13 +66,13 @@ def destination(kind: FailureKind, on_failure: OnFailure, *, exhausted: bool) ->
     that may be parked then stops blocking its partition.
     """
     if kind is FailureKind.TRANSIENT and on_failure == "park" and exhausted:
-        return Destination.PARKED
+        return Disposition.PARKED
     if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
-        return Destination.RETRY
+        return Disposition.RETRY
     if kind is FailureKind.REJECTED:
-        return Destination.DEAD_LETTER
+        return Disposition.DEAD_LETTER
     if on_failure == "park":
-        return Destination.PARKED
+        return Disposition.PARKED
     if on_failure == "block" or not exhausted:
-        return Destination.RETRY
-    return Destination.STOP if on_failure == "stop" else Destination.DEAD_LETTER
+        return Disposition.RETRY
+    return Disposition.STOP if on_failure == "stop" else Disposition.DEAD_LETTER

@@ -26,7 +26,7 @@ from confluent_kafka import Message
 
 from outbox_consumers.errors import NotDelivered, Reject, Stopped
 from outbox_consumers.event import Event, about
-from outbox_consumers.failures.classification import Destination, Failure, FailureKind, classify, destination
+from outbox_consumers.failures.classification import Disposition, Failure, FailureKind, classify, disposition
 from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften, ProcessCrashes
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
@@ -418,14 +418,14 @@ class Loop:
         exhausted = route.gives_up(history.attempts, self._settings.retry)
         if failure.kind is FailureKind.TRANSIENT:
             exhausted = history.setbacks >= SETBACKS_BEFORE_PARKING
-        match destination(failure.kind, route.on_failure, exhausted=exhausted):
-            case Destination.RETRY:
+        match disposition(failure.kind, route.on_failure, exhausted=exhausted):
+            case Disposition.RETRY:
                 return False
-            case Destination.PARKED:
+            case Disposition.PARKED:
                 self._transaction.park(event, history, failure.error, delay)
-            case Destination.DEAD_LETTER:
+            case Disposition.DEAD_LETTER:
                 self._transaction.add_dead_letter(event, history, failure.error)
-            case Destination.STOP:
+            case Disposition.STOP:
                 raise Stopped(
                     f"{event!r} failed {history.attempts} times: {_describe(failure.error, event)}",
                     remedy="fix the cause and start again: the consumer continues with this event",

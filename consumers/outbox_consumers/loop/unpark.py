@@ -14,7 +14,7 @@ import psycopg
 
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event, about
-from outbox_consumers.failures.classification import Destination, Failure, FailureKind, classify, destination
+from outbox_consumers.failures.classification import Disposition, Failure, FailureKind, classify, disposition
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
 from outbox_consumers.failures.parked import Parked, ParkedEvent
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften
@@ -145,8 +145,8 @@ class Unparker:
         attempts = parked.history.attempts + (failure.kind is not FailureKind.TRANSIENT)
         # Whatever on_failure its handler has, an event in this table either waits in its queue or becomes a
         # dead letter.
-        target = destination(failure.kind, "dead_letter", exhausted=self._gives_up(event, attempts))
-        if target is Destination.DEAD_LETTER:
+        target = disposition(failure.kind, "dead_letter", exhausted=self._gives_up(event, attempts))
+        if target is Disposition.DEAD_LETTER:
             self._add_dead_letter(parked, attempts, failure.error)
         else:
             self._postpone(parked, failure, attempts)

@@ -186,7 +186,7 @@ class Invocation:
 
 
 def _refuse_unsupported(definition: Definition, what: str) -> None:
-    from outbox_pipeline.destination import NEED_KAFKA, destination_of
+    from outbox_pipeline.servers.destination import NEED_KAFKA, destination_of
 
     if what in NEED_KAFKA and (remedy := destination_of(definition).unsupported.get(what)):
         raise definition.needs_kafka(what, remedy)

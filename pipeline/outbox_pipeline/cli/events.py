@@ -24,10 +24,10 @@ from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.destination import destination_of
 from outbox_pipeline.outbox_table import OutboxTable, parameters
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import outbox_shape, postgres, topic_reader
+from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.relay_names import internal_topics
 

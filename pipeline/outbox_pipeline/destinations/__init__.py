@@ -1,1 +1,1 @@
-"""The implementations of `outbox_pipeline.destination`, which finds each by its name."""
+"""The implementations of `outbox_pipeline.servers.destination`, which finds each by its name."""

@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
-from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import spool
@@ -27,6 +26,7 @@ from outbox_pipeline.operations.spool import Spool, temporary_spool
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.relay_names import relay_names
 
 _LIMITS = (

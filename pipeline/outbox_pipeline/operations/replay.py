@@ -27,7 +27,6 @@ from outbox_connectors.record import Record, Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.destination import Fault
 from outbox_pipeline.destinations.kafka.producers import fault_of, producer_config
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.handle import Pipeline
@@ -44,6 +43,7 @@ from outbox_pipeline.servers import (
     topics,
     wide_publications,
 )
+from outbox_pipeline.servers.destination import Fault
 from outbox_pipeline.servers.expired_records import ExpiryCount, GroupPartition
 from outbox_pipeline.servers.kafka import administrator, new_client
 from outbox_pipeline.servers.outbox_shape import EventId

@@ -15,7 +15,6 @@ from psycopg import sql
 from outbox_connectors.definition import DESTINATIONS, Definition, TableName
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
-from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
@@ -37,6 +36,7 @@ from outbox_pipeline.servers import (
     shard_layout,
     slots,
 )
+from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.relay_names import relay_names

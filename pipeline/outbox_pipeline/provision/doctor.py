@@ -19,7 +19,6 @@ from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeat_check, offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
-from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
@@ -43,6 +42,7 @@ from outbox_pipeline.servers import (
     shard_layout,
     slots,
 )
+from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
 from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres import server_major

@@ -24,7 +24,6 @@ from psycopg import sql
 
 from outbox_connectors.definition import DESTINATIONS, Definition
 from outbox_pipeline import sql as statements
-from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.provision import tables
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
@@ -41,6 +40,7 @@ from outbox_pipeline.servers import (
     publisher,
     row_format,
 )
+from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.plan import ChangeKind, State
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.relay_names import RelayNames, relay_names

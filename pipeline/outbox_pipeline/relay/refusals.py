@@ -10,9 +10,9 @@ from typing import Final
 from outbox_connectors import record
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
-from outbox_pipeline.destination import UNROUTABLE, BrokenRows, Fault, RefusedBatch
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.relay.settings import OnPoison
+from outbox_pipeline.servers.destination import UNROUTABLE, BrokenRows, Fault, RefusedBatch
 
 _AGGREGATE_TYPE: Final = re.compile(record.AGGREGATE_TYPE_PATTERN)
 _NEEDED: Final = ("aggregate_type", "aggregate_id", "event_type", "event_version", "occurred_at")

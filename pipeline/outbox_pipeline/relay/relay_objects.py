@@ -17,7 +17,6 @@ from psycopg.rows import dict_row
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
-from outbox_pipeline.destination import destination_of
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import auxiliary, indexes, tables
@@ -40,6 +39,7 @@ from outbox_pipeline.servers import (
     row_format,
     wide_publications,
 )
+from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import (
     FieldChange,

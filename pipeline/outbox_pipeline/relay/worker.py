@@ -20,7 +20,6 @@ import psycopg
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.service import backoff
-from outbox_pipeline.destination import Abandoned, Fenced, RefusedBatch, UnconfirmedBatch, destination_of
 from outbox_pipeline.errors import AccessDenied, Failed, Unreachable
 from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.health import RelayCounters, WorkerReport
@@ -30,6 +29,13 @@ from outbox_pipeline.relay.stripes import Phase, Progress, StripePublisher, move
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import Say, postgres, publisher
+from outbox_pipeline.servers.destination import (
+    Abandoned,
+    Fenced,
+    RefusedBatch,
+    UnconfirmedBatch,
+    destination_of,
+)
 from outbox_pipeline.servers.relay_names import RelayNames
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers

@@ -19,7 +19,7 @@ from outbox_consumers.errors import (
     UnreadablePayload,
     UntypedRecords,
 )
-from outbox_consumers.failures.classification import Destination, Failure, FailureKind, classify, destination
+from outbox_consumers.failures.classification import Disposition, Failure, FailureKind, classify, disposition
 from outbox_consumers.failures.process_crashes import CrashedTooOften
 from outbox_consumers.handlers.routes import OnFailure
 
@@ -74,25 +74,25 @@ def test_other_errors_are_of_one_kind(error: Exception, kind: FailureKind | None
         assert classify(error, connected=connected) == Failure(kind, error)
 
 
-NEVER_EXHAUSTED: dict[OnFailure, Destination] = {
-    "block": Destination.RETRY,
-    "park": Destination.PARKED,
-    "dead_letter": Destination.RETRY,
-    "stop": Destination.RETRY,
+NEVER_EXHAUSTED: dict[OnFailure, Disposition] = {
+    "block": Disposition.RETRY,
+    "park": Disposition.PARKED,
+    "dead_letter": Disposition.RETRY,
+    "stop": Disposition.RETRY,
 }
-EXHAUSTED: dict[OnFailure, Destination] = {
-    "block": Destination.RETRY,
-    "park": Destination.PARKED,
-    "dead_letter": Destination.DEAD_LETTER,
-    "stop": Destination.STOP,
+EXHAUSTED: dict[OnFailure, Disposition] = {
+    "block": Disposition.RETRY,
+    "park": Disposition.PARKED,
+    "dead_letter": Disposition.DEAD_LETTER,
+    "stop": Disposition.STOP,
 }
 
 
 @pytest.mark.parametrize("on_failure", EXHAUSTED)
 def test_where_a_failing_event_goes(on_failure: OnFailure) -> None:
     kind = FailureKind.EVENT
-    assert destination(kind, on_failure, exhausted=False) is NEVER_EXHAUSTED[on_failure]
-    assert destination(kind, on_failure, exhausted=True) is EXHAUSTED[on_failure]
+    assert disposition(kind, on_failure, exhausted=False) is NEVER_EXHAUSTED[on_failure]
+    assert disposition(kind, on_failure, exhausted=True) is EXHAUSTED[on_failure]
 
 
 @pytest.mark.parametrize("exhausted", [False, True])
@@ -100,6 +100,6 @@ def test_where_a_failing_event_goes(on_failure: OnFailure) -> None:
 def test_the_attempts_count_only_for_faults_of_the_event(on_failure: OnFailure, exhausted: bool) -> None:
     for kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
         parked = (kind, on_failure, exhausted) == (FailureKind.TRANSIENT, "park", True)
-        expected = Destination.PARKED if parked else Destination.RETRY
-        assert destination(kind, on_failure, exhausted=exhausted) is expected
-    assert destination(FailureKind.REJECTED, on_failure, exhausted=exhausted) is Destination.DEAD_LETTER
+        expected = Disposition.PARKED if parked else Disposition.RETRY
+        assert disposition(kind, on_failure, exhausted=exhausted) is expected
+    assert disposition(FailureKind.REJECTED, on_failure, exhausted=exhausted) is Disposition.DEAD_LETTER

@@ -16,9 +16,9 @@ from outbox_connectors.record import Row
 from outbox_connectors.shared.clients.secret_reference import resolve
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import cli
-from outbox_pipeline.destination import NEED_KAFKA, destination_of
 from outbox_pipeline.destinations.rabbitmq.message import rounds
 from outbox_pipeline.interruption import Interruption
+from outbox_pipeline.servers.destination import NEED_KAFKA, destination_of
 
 REFUSED = (
     "render",

@@ -8,11 +8,11 @@ import pytest
 from confluent_kafka import KafkaError
 
 from outbox_connectors.record import Record, Row
-from outbox_pipeline.destination import Fault
 from outbox_pipeline.destinations.kafka.producers import fault_of, size_of
 from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Search, UnwritableTopics, why_undeliverable
 from outbox_pipeline.relay.stripes import Progress, moves, resume
 from outbox_pipeline.relay.wakeup import PollingDelay
+from outbox_pipeline.servers.destination import Fault
 
 ROW = Row("id", "order", "42", "OrderPlaced", "1", "{}", "2026-11-29 12:00:00+00", None, None, None, None)
 

@@ -19,8 +19,6 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 from outbox_connectors.connector.connect_json import NoRecord
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES, MAX_TOPIC, Record, Row
-from outbox_pipeline import destination
-from outbox_pipeline.destination import Abandoned, Fault, Fenced, RefusedBatch
 from outbox_pipeline.destinations.kafka.progress import (
     CALL_SECONDS,
     RECONNECT_MS,
@@ -29,7 +27,8 @@ from outbox_pipeline.destinations.kafka.progress import (
     read_number,
 )
 from outbox_pipeline.errors import AccessDenied, Failed
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers import destination, topics
+from outbox_pipeline.servers.destination import Abandoned, Fault, Fenced, RefusedBatch
 from outbox_pipeline.servers.kafka import client_settings, new_client
 from outbox_pipeline.servers.relay_names import RelayNames, relay_names
 from outbox_pipeline.servers.row_format import RowFormat

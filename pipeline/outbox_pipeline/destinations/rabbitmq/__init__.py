@@ -17,15 +17,15 @@ from outbox_connectors.definition import Definition, RabbitMQ
 from outbox_connectors.errors import UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import OutboxEvent
-from outbox_pipeline.destination import (
+from outbox_pipeline.destinations.rabbitmq.message import routing_key_of
+from outbox_pipeline.servers import Say
+from outbox_pipeline.servers.destination import (
     NEED_KAFKA,
     Destination,
     DestinationNames,
     DestinationSource,
     NewProducer,
 )
-from outbox_pipeline.destinations.rabbitmq.message import routing_key_of
-from outbox_pipeline.servers import Say
 from outbox_pipeline.servers.plan import ProvisioningStep, RemovalStep
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import (

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from itertools import pairwise, takewhile
 
 from outbox_connectors.definition import CaptureShard
-from outbox_pipeline.destination import DestinationSample
 from outbox_pipeline.servers.catalog import Sender, Slot
+from outbox_pipeline.servers.destination import DestinationSample
 from outbox_pipeline.servers.unread_records import COUNTED, Unread
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts

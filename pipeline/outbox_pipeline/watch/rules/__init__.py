@@ -12,8 +12,8 @@ from typing import TypeAlias
 
 from outbox_connectors.definition import DESTINATIONS
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.destination import implementation
 from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.destination import implementation
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size, span
 from outbox_pipeline.watch.sources.sample import PostgresSample

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
-from outbox_pipeline.destination import DestinationNames, DestinationSample
 from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot
+from outbox_pipeline.servers.destination import DestinationNames, DestinationSample
 from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
 from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.servers.publisher import SWITCH_TO_RELAY, Publisher, slot_seen

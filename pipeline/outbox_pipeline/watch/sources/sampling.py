@@ -25,8 +25,8 @@ from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.transport import NotKafkaConnect
-from outbox_pipeline.destination import DestinationSample, destination_of
 from outbox_pipeline.servers import postgres, shard_filter, slots, time_limits
+from outbox_pipeline.servers.destination import DestinationSample, destination_of
 from outbox_pipeline.servers.expired_records import Expiries, ExpiryMemory
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.watch.sources.kafka import KafkaSource
