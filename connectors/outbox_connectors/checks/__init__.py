@@ -6,27 +6,33 @@ The checks contact no server. A configuration that this project generates has no
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from outbox_connectors.checks import (
-    foreign_rules,
     liveness_rules,
     renamed_rules,
     router_rules,
     table_rules,
     value_rules,
 )
-from outbox_connectors.checks.finding_kinds import as_difference, with_kind
+from outbox_connectors.checks.finding_kinds import (
+    C,
+    W,
+    adapt_remedy,
+    as_difference,
+    has_standard_columns,
+    mistake,
+)
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View
 from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, OLDEST, Version
 from outbox_connectors.definition import Definition
-from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.shared.text.masking import holds_reference
 
 __all__ = ["CapturedTable", "Finding", "Severity", "TableColumn", "check", "releases", "retention", "worst"]
 
-_RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
+_RULES: Final = (
     *renamed_rules.RULES,
     *value_rules.RULES,
     *liveness_rules.RULES,
@@ -57,13 +63,12 @@ def check(
     found = [finding for rule in _RULES for finding in rule(view)]
     if not view.is_for_outbox:
         found, table = [finding for finding in found if finding.code in _OF_ANY_CONNECTOR], None
-    ours = not own_format and foreign_rules.follows_contract(view)
+    ours = not own_format and has_standard_columns(view)
     if table is not None:
         rules = table_rules.RULES if ours else table_rules.FOREIGN_RULES
         found += [finding for rule in rules for finding in rule(view, table)]
-    found = [with_kind(finding) for finding in found]
     if not ours:
-        found = [foreign_rules.adapt_remedy(finding, view) for finding in found]
+        found = [adapt_remedy(finding, view) for finding in found]
     found = [as_difference(finding) for finding in found]
     found = [finding for finding in found if not _about_a_reference(finding, view)] + list(_references(view))
     order = (Severity.CRITICAL, Severity.WARNING, Severity.OK)
@@ -127,11 +132,11 @@ def _references(view: View) -> Iterator[Finding]:
         count = sum(holds_reference(text) for text in view.config.values())
         words = "values are references and were" if count > 1 else "value is a reference and was"
         cause = f"{count} {words} not checked"
-        yield Finding(
+        yield mistake(
             "references",
             Severity.OK,
             cause,
-            NextStep("check their resolved values on the Connect worker"),
+            "check their resolved values on the Connect worker",
             "Kafka documentation, ConfigProvider",
         )
 
@@ -141,15 +146,7 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
     found = []
     if debezium is not None and debezium < OLDEST:
         cause = f"Debezium {debezium} is older than {OLDEST}, the oldest tested version"
-        found.append(
-            Finding(
-                "old_debezium",
-                Severity.CRITICAL,
-                cause,
-                NextStep("upgrade to 3.7 or later"),
-                "Debezium releases",
-            )
-        )
+        found.append(mistake("old_debezium", C, cause, "upgrade to 3.7 or later", "Debezium releases"))
     elif debezium is not None and debezium < FIXES_COMMIT_OFFSETS:
         cause = (
             f"Debezium {debezium} can lose rows at a restart if they were written by interleaved "
@@ -159,20 +156,10 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
             "upgrade to 3.7 or later; until then, leave watch.ticker on and do not drop the outbox's row "
             "trigger"
         )
-        found.append(
-            Finding("old_debezium", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76 and dbz#1554")
-        )
+        found.append(mistake("old_debezium", W, cause, remedy, "Debezium dbz#76 and dbz#1554"))
     if postgres_major is not None and postgres_major < 14:
         cause = f"PostgreSQL {postgres_major} is older than 14, the oldest tested version"
-        found.append(
-            Finding(
-                "old_postgresql",
-                Severity.CRITICAL,
-                cause,
-                NextStep("upgrade the server"),
-                "PostgreSQL versioning",
-            )
-        )
+        found.append(mistake("old_postgresql", C, cause, "upgrade the server", "PostgreSQL versioning"))
     return found
 
 
@@ -193,11 +180,7 @@ def retention(definition: Definition) -> list[Finding]:
                 f"({keep_ms} ms): a row whose record has expired is never pruned"
             )
             remedy = f"set its retention.ms well above {keep_ms}, or outbox.keep below it"
-            found.append(
-                Finding(
-                    "short_retention", Severity.WARNING, cause, NextStep(remedy), "Kafka topic configuration"
-                )
-            )
+            found.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
     return found
 
 

@@ -1,13 +1,24 @@
-"""Classify connector configuration findings by their effect, and select the findings to print."""
+"""What each code of a finding means for a pipeline, and for one with its own table or record format.
+
+A finding normally advises the user to switch to this project's settings. With another format, that could stop
+delivery or change the records that existing consumers receive. Such advice is replaced with what to
+investigate first.
+"""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.profile import PLACEMENT
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_connectors.record import COLUMNS, Place
 
+W, C = Severity.WARNING, Severity.CRITICAL
+MEASURED: Final = "measured on Debezium 3.7.0.Final"
 _CODES: Final = {
     FindingKind.LOSES_EVENTS: (
         "conversion_failures",
@@ -96,9 +107,20 @@ _CODES: Final = {
 KINDS: Final = {code: kind for kind, codes in _CODES.items() for code in codes}
 
 
-def with_kind(finding: Finding) -> Finding:
-    """Return the finding with `kind` looked up from its code, unless `kind` is already set."""
-    return finding if finding.kind is not None else replace(finding, kind=KINDS.get(finding.code))
+def mistake(
+    code: str,
+    severity: Severity,
+    cause: str,
+    advice: str,
+    source: str = MEASURED,
+    *,
+    kind: FindingKind | None = None,
+    assumes: tuple[str, ...] = (),
+    any_format: bool = False,
+) -> Finding:
+    """Build a finding about a configuration. `kind` defaults to that of its code."""
+    kind = kind or KINDS.get(code)
+    return Finding(code, severity, cause, NextStep(advice), source, {}, kind, assumes, any_format)
 
 
 def as_difference(finding: Finding) -> Finding:
@@ -113,3 +135,199 @@ def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple
     this project uses. These findings are left out unless `everything` is true.
     """
     return tuple(found for found in findings if everything or found.kind is not FindingKind.DIFFERS)
+
+
+EMITS_MESSAGE: Final = re.compile(r"pg_logical_emit_message\s*\(\s*(\w+)", re.IGNORECASE)
+_READERS: Final = "leave it if consumers expect this format: a change would alter the records that they get"
+_KEYS: Final = f"{_READERS}; a changed key can move an aggregate to another partition"
+_OFFSETS: Final = (
+    "compare offset and slot first (outboxctl connectors offsets show): with {}, the connector starts only "
+    "if the stored offset is not older than the slot's restart_lsn"
+)
+_PUBLICATION: Final = (
+    "find out whether the publication exists and has the table (psql: \\dRp+): "
+    "publication.autocreate.mode=disabled is safe only if it does"
+)
+_NAME: Final = "do not change the name of an existing connector; choose another one only for a new connector"
+_HEARTBEAT: Final = (
+    "find out first whether the heartbeat topic ({}) exists and whether the value converter can "
+    "write a Struct: the producer waits forever for a missing topic and delivers no later event"
+)
+_FAILING: Final = (
+    "find out in the worker's log which rows are dropped before you change this property: once errors are "
+    "no longer tolerated, the first such row stops the connector"
+)
+
+# Maps a finding's code to its new severity and advice. None and "" keep the original ones.
+FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
+    "contract_columns": (Severity.WARNING, _READERS),
+    "contract_headers": (Severity.WARNING, _READERS),
+    "placement": (Severity.WARNING, _READERS),
+    "key_converter": (Severity.WARNING, _KEYS),
+    "header_converter": (Severity.WARNING, _READERS),
+    "extended_headers": (Severity.WARNING, _READERS),
+    "binary_mode": (Severity.WARNING, _READERS),
+    "expand_json": (
+        Severity.WARNING,
+        "find out whether payloads have null members or mixed arrays before you turn this option off, "
+        "because that changes what consumers get: JsonConverter then writes the payload as a quoted string",
+    ),
+    "no_router": (
+        Severity.WARNING,
+        "find out how this connector routes its rows; another transformation may do it",
+    ),
+    "unlisted_alias": (
+        Severity.WARNING,
+        "find out whether this alias should be active; if not, nothing needs to be done",
+    ),
+    "unknown_router_key": (Severity.WARNING, ""),
+    "unwrap_before_router": (
+        None,
+        "find out whether this transformation has a predicate that excludes the outbox; if so, nothing "
+        "needs to be done",
+    ),
+    "no_predicate": (
+        None,
+        "find out whether the connector captures other tables too; if so, give the router a predicate that "
+        "matches the outbox's topic, <topic.prefix>.<schema>.<table>",
+    ),
+    "predicate_pattern": (
+        None,
+        "find out which topics the router sees: <topic.prefix>.<schema>.<table>",
+    ),
+    "op_invalid_behavior": (
+        None,
+        "find out whether the application updates rows of the table: with the value fatal, the first "
+        "UPDATE stops the connector",
+    ),
+    "route_regex": (
+        None,
+        "find out which aggregate types go to which topic: a new expression can reroute them",
+    ),
+    "plugin_name": (
+        Severity.WARNING,
+        "keep the plug-in that the slot was created with: SELECT plugin FROM pg_replication_slots",
+    ),
+    "publication_autocreate": (Severity.WARNING, _PUBLICATION),
+    "filtered_publication": (None, _PUBLICATION),
+    "lsn_flush_mode": (None, _OFFSETS.format("lsn.flush.mode=connector")),
+    "offset_mismatch_strategy": (None, _OFFSETS.format("offset.mismatch.strategy=no_validation")),
+    "errors_tolerance": (None, _FAILING),
+    "event_failures": (None, _FAILING),
+    "conversion_failures": (None, _FAILING),
+    "guardrail": (
+        None,
+        "count the tables that table.include.list matches: a guardrail.collections.max below that number "
+        "stops the connector",
+    ),
+    "tombstones_on_delete": (
+        None,
+        "find out whether the connector captures a table whose topic is compacted",
+    ),
+    "topic_prefix": (
+        None,
+        "find out which prefix the stored offsets are keyed by, and set topic.prefix to that value",
+    ),
+    "slot_name": (None, _NAME),
+    "publication_name": (None, _NAME),
+    "table_include_list": (None, "find out which tables should be captured, and list them as schema\\.table"),
+    "snapshot_mode": (
+        None,
+        "find out whether an offset is stored (outboxctl connectors offsets show): if so, "
+        "snapshot.mode=no_data changes nothing; if not, it skips the rows that the table already contains",
+    ),
+    "slot_retry_delay": (
+        None,
+        "find out how long a failover takes: slot.retry.delay.ms times slot.max.retries must be longer",
+    ),
+    "unlimited_retries": (
+        None,
+        "leave it if the slot is monitored (outboxctl status); if you set a limit, the task fails during a "
+        "longer outage",
+    ),
+    "skipped_inserts": (
+        None,
+        "find out which table's inserts should be skipped: skipping outbox inserts loses events",
+    ),
+    "topic_creation": (
+        Severity.WARNING,
+        "find out whether the brokers create topics (auto.create.topics.enable)",
+    ),
+    "unchecked_option": (None, "find out what it is for before you change it"),
+    "no_tls": (None, "find out whether the server offers TLS (SHOW ssl) before setting verify-full"),
+    "bare_heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
+    "heartbeat_query": (
+        None,
+        "find out whether the connector captures the query's writes; nothing to do if so",
+    ),
+    "heartbeat_query_unused": (None, _HEARTBEAT.format("__debezium-heartbeat.<topic.prefix>")),
+    "excluded_ticks": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),
+    "no_heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
+    "foreign_messages": (
+        None,
+        "find out which message prefixes your consumers need, and list them in message.prefix.include.list",
+    ),
+    "no_row_trigger": (None, "find out whether the table is written with COPY; nothing to do if not"),
+}
+# These findings are harmless with a custom format: they concern only our own format, or a workable default.
+_DIFFERS: Final = frozenset(
+    (
+        "binary_mode",
+        "contract_columns",
+        "contract_headers",
+        "header_converter",
+        "key_converter",
+        "placement",
+        "queue_bytes",
+        "unchecked_option",
+        "unlimited_retries",
+        "value_converter",
+    )
+)
+
+
+def has_standard_columns(view: View) -> bool:
+    """Return whether the outbox table has this project's standard columns.
+
+    If the live table is unknown, the answer is inferred from the EventRouter's column settings.
+    """
+    if view.table is not None:
+        return all(view.table.column(c.name) for c in COLUMNS if c.place is not Place.NOWHERE)
+    router = f"transforms.{view.routers[0]}." if view.routers else "transforms.?."
+    return (
+        view.get(f"{router}table.field.event.key") == "aggregate_id"
+        and view.get(f"{router}route.by.field") == "aggregate_type"
+        and view.get(f"{router}table.fields.additional.placement") == PLACEMENT
+    )
+
+
+def adapt_remedy(finding: Finding, view: View) -> Finding:
+    """Adjust a finding for a connector that does not use this project's record format.
+
+    If the usual remedy would be risky for such a connector, the finding advises the user to investigate
+    first.
+    """
+    if finding.any_format:
+        return finding
+    if _only_differs(finding, view):
+        finding = replace(finding, kind=FindingKind.DIFFERS)
+    if finding.code not in FOREIGN_REMEDIES:
+        return finding
+    severity, question = FOREIGN_REMEDIES[finding.code]
+    return replace(
+        finding, severity=severity or finding.severity, next_step=NextStep(question) or finding.next_step
+    )
+
+
+def _only_differs(finding: Finding, view: View) -> bool:
+    """Return whether `finding` reports only a harmless difference from this project's settings."""
+    if finding.kind is FindingKind.LOSES_EVENTS:
+        return False
+    if finding.code == "publication_autocreate":
+        return view.get("publication.autocreate.mode") == "filtered"
+    if finding.code == "heartbeat_query":
+        query = view.get("heartbeat.action.query")
+        return bool(query) and EMITS_MESSAGE.search(query) is None  # so it writes to a table
+    if finding.code == "no_predicate":
+        return finding.severity is not Severity.CRITICAL  # it captures one table
+    return finding.code in _DIFFERS

@@ -6,29 +6,18 @@ The checks report a connector that has none of them, and heartbeat settings that
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
-from outbox_connectors.checks.value_rules import MEASURED, C, W
+from outbox_connectors.checks.finding_kinds import EMITS_MESSAGE, C, W, mistake
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.profile import ALL_PREFIXES, FIXES_COMMIT_OFFSETS
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
-from outbox_connectors.findings import Finding, NextStep
+from outbox_connectors.findings import Finding
 
 _QUERY: Final = "heartbeat.action.query"
 _INTERVAL: Final = "heartbeat.interval.ms"
 _TABLE: Final = "capture a heartbeat table, as outboxctl apply and outboxctl adopt set it up"
-_EMITS: Final = re.compile(r"pg_logical_emit_message\s*\(\s*(\w+)", re.IGNORECASE)
-
-
-def heartbeat_writes_table(view: View) -> bool:
-    """Return whether the connector's `heartbeat.action.query` appears to write to a table.
-
-    Any query that does not emit a logical message is assumed to write to a table.
-    """
-    query = view.get(_QUERY)
-    return bool(query) and _EMITS.search(query) is None
 
 
 def _bare_heartbeat(view: View) -> Iterator[Finding]:
@@ -40,30 +29,23 @@ def _bare_heartbeat(view: View) -> Iterator[Finding]:
             "loses rows at a restart"
         )
         remedy = f"set {_INTERVAL}=0 and run outboxctl watch, or set {_QUERY}"
-        yield Finding("bare_heartbeat", C, cause, NextStep(remedy), "Debezium dbz#76")
+        yield mistake("bare_heartbeat", C, cause, remedy, "Debezium dbz#76")
         return
     cause = f"{_INTERVAL} without {_QUERY} does not advance the slot while only other tables change"
-    yield Finding("bare_heartbeat", W, cause, NextStep(_TABLE), MEASURED)
+    yield mistake("bare_heartbeat", W, cause, _TABLE)
 
 
 def _unused_query(view: View) -> Iterator[Finding]:
     if view.get(_QUERY) and not view.heartbeats:
         cause = f"without {_INTERVAL}, {_QUERY} never runs, and no error is reported"
-        yield Finding(
-            "heartbeat_query_unused",
-            W,
-            cause,
-            NextStep(f"set {_INTERVAL}=10000"),
-            MEASURED,
-            assumes=(_INTERVAL,),
-        )
+        yield mistake("heartbeat_query_unused", W, cause, f"set {_INTERVAL}=10000", assumes=(_INTERVAL,))
 
 
 def _query(view: View) -> Iterator[Finding]:
     query = view.get(_QUERY)
     if not query:
         return
-    message = _EMITS.search(query)
+    message = EMITS_MESSAGE.search(query)
     if message is None:
         if view.names_heartbeat_table and HEARTBEAT_SUFFIX in query:
             return
@@ -71,13 +53,13 @@ def _query(view: View) -> Iterator[Finding]:
             f"{_QUERY} writes to a table; that advances the slot only if the table is published and the "
             "connector's role may write to it"
         )
-        yield Finding("heartbeat_query", W, cause, NextStep(_TABLE), MEASURED)
+        yield mistake("heartbeat_query", W, cause, _TABLE)
     elif message[1].lower() not in ("false", "f"):
         cause = (
             f"{_QUERY} sends transactional messages; the connector then stores offsets at a COMMIT, and a "
             "restart from there can lose rows"
         )
-        yield Finding("heartbeat_query", W, cause, NextStep(_TABLE), "Debezium dbz#76")
+        yield mistake("heartbeat_query", W, cause, _TABLE, "Debezium dbz#76")
 
 
 def _often(view: View) -> Iterator[Finding]:
@@ -87,7 +69,7 @@ def _often(view: View) -> Iterator[Finding]:
             f"{_INTERVAL}={interval} makes it more likely that a heartbeat falls between BEGIN and a "
             "transaction's first row, which can lose rows"
         )
-        yield Finding("heartbeat_too_often", W, cause, NextStep(f"set {_INTERVAL}=10000"), "Debezium dbz#76")
+        yield mistake("heartbeat_too_often", W, cause, f"set {_INTERVAL}=10000", "Debezium dbz#76")
 
 
 def _nothing_moves(view: View) -> Iterator[Finding]:
@@ -100,32 +82,26 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
             "excludes does not advance the slot"
         )
         remedy = "use message.prefix.include.list with the heartbeat's prefix"
-        yield Finding("excluded_ticks", C, cause, NextStep(remedy), MEASURED)
+        yield mistake("excluded_ticks", C, cause, remedy)
     elif not view.get("message.prefix.include.list"):
         cause = (
             "the connector neither sends heartbeats nor captures a heartbeat table: WAL "
             "accumulates while only other tables change"
         )
-        yield Finding("no_heartbeat", W, cause, NextStep(f"{_TABLE}, and run outboxctl watch"), MEASURED)
+        yield mistake("no_heartbeat", W, cause, f"{_TABLE}, and run outboxctl watch")
 
 
 def _prefixes(view: View) -> Iterator[Finding]:
     include, exclude = view.get("message.prefix.include.list"), view.get("message.prefix.exclude.list")
     if include and exclude:
         cause = "message.prefix.include.list and .exclude.list are mutually exclusive"
-        yield Finding("message_prefixes", C, cause, NextStep("keep the include list"), MEASURED)
+        yield mistake("message_prefixes", C, cause, "keep the include list")
     elif not include and not exclude:
         cause = "the connector also publishes the logical messages that other tools write to this database"
-        yield Finding(
-            "foreign_messages",
-            W,
-            cause,
-            NextStep(f"set message.prefix.exclude.list={ALL_PREFIXES}"),
-            MEASURED,
-        )
+        yield mistake("foreign_messages", W, cause, f"set message.prefix.exclude.list={ALL_PREFIXES}")
 
 
-RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
+RULES: Final = (
     _bare_heartbeat,
     _unused_query,
     _query,

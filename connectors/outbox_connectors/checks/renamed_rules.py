@@ -7,11 +7,12 @@ release numbers are approximate.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
+from outbox_connectors.checks.finding_kinds import C, mistake
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import Finding, Severity
 
 SOURCE: Final = "Debezium release notes, breaking changes"
 # old property -> (release, what it is now; empty: nothing replaces it)
@@ -72,9 +73,7 @@ def _values(view: View) -> Iterator[Finding]:
     for (key, value), (release, new) in VALUES.items():
         if view.get(key).lower() == value:
             cause = f"{key}={value} was removed in Debezium {release}, which refuses it"
-            yield Finding(
-                "renamed_option", Severity.CRITICAL, cause, NextStep(f"it is now {key}={new}"), SOURCE
-            )
+            yield mistake("renamed_option", C, cause, f"it is now {key}={new}", SOURCE)
 
 
 def _classes(view: View) -> Iterator[Finding]:
@@ -82,14 +81,12 @@ def _classes(view: View) -> Iterator[Finding]:
         if view.get(key) == CONVERTER:
             cause = f"{key}={CONVERTER} was removed in Debezium 2.0, and Connect refuses a missing class"
             remedy = f"it is now {CONVERTER_NOW}, which needs {key}.{_DELEGATE}"
-            yield Finding("renamed_option", Severity.CRITICAL, cause, NextStep(remedy), SOURCE)
+            yield mistake("renamed_option", C, cause, remedy, SOURCE)
     for alias in view.names("transforms"):
         key = f"transforms.{alias}.type"
         if view.get(key) == _UNWRAP:
             cause = f"{key}={_UNWRAP} was removed, and Connect refuses a missing class"
-            yield Finding(
-                "renamed_option", Severity.CRITICAL, cause, NextStep(f"it is now {_EXTRACT}"), SOURCE
-            )
+            yield mistake("renamed_option", C, cause, f"it is now {_EXTRACT}", SOURCE)
 
 
 def _finding(key: str, release: str, new: str, *, present: bool) -> Finding:
@@ -101,10 +98,10 @@ def _finding(key: str, release: str, new: str, *, present: bool) -> Finding:
     remedy = "remove it"
     if new:
         remedy = f"remove it: its replacement {new} is already set" if present else f"it is now {new}"
-    return Finding("renamed_option", severity, cause, NextStep(remedy), SOURCE, assumes=(key,))
+    return mistake("renamed_option", severity, cause, remedy, SOURCE, assumes=(key,))
 
 
-RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
+RULES: Final = (
     _properties,
     _router_options,
     _values,

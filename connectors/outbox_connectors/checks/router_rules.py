@@ -6,11 +6,11 @@ Kafka Connect's own validation misses most typos in these properties.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
+from outbox_connectors.checks.finding_kinds import C, W, mistake
 from outbox_connectors.checks.renamed_rules import CONVERTER, ROUTER_RENAMED
-from outbox_connectors.checks.value_rules import MEASURED, C, W
 from outbox_connectors.connector.config_view import View, matches
 from outbox_connectors.connector.profile import PLACEMENT
 from outbox_connectors.connector.record_format import (
@@ -22,7 +22,7 @@ from outbox_connectors.connector.record_format import (
     parse_placement,
 )
 from outbox_connectors.errors import nearest
-from outbox_connectors.findings import Finding, FindingKind, NextStep
+from outbox_connectors.findings import Finding, FindingKind
 
 ROUTER_KEYS: Final = frozenset(
     (
@@ -73,13 +73,8 @@ def _no_router(view: View) -> Iterator[Finding]:
         )
         kind = FindingKind.DIFFERS if view.names("transforms") else FindingKind.STOPS
         kind = FindingKind.STOPS if ROUTER in view.config.values() else kind
-        yield Finding(
-            "no_router",
-            C,
-            cause,
-            NextStep(f"add a transformation of type {ROUTER} to transforms"),
-            MEASURED,
-            kind=kind,
+        yield mistake(
+            "no_router", C, cause, f"add a transformation of type {ROUTER} to transforms", kind=kind
         )
 
 
@@ -90,11 +85,11 @@ def _undefined_aliases(view: View) -> Iterator[Finding]:
         for alias in sorted(used - set(listed)):
             cause = f"{kind}.{alias}.* is ignored: {alias} is not listed in {kind}"
             remedy = nearest(alias, listed) if listed else f"set {kind}={alias}"
-            yield Finding("unlisted_alias", C, cause, NextStep(remedy), MEASURED, assumes=(kind,))
+            yield mistake("unlisted_alias", C, cause, remedy, assumes=(kind,))
         for alias in listed:
             if not view.get(key := f"{kind}.{alias}.type"):
                 cause = f"{kind} lists {alias}, which has no type"
-                yield Finding("untyped_alias", C, cause, NextStep(f"set {key}"), MEASURED, assumes=(key,))
+                yield mistake("untyped_alias", C, cause, f"set {key}", assumes=(key,))
 
 
 def _unknown_keys(view: View) -> Iterator[Finding]:
@@ -104,14 +99,7 @@ def _unknown_keys(view: View) -> Iterator[Finding]:
             name = key.removeprefix(prefix)
             if key.startswith(prefix) and name not in ROUTER_KEYS and name not in ROUTER_RENAMED:
                 cause = f"{key} is not an option of EventRouter, so it is ignored"
-                yield Finding(
-                    "unknown_router_key",
-                    C,
-                    cause,
-                    NextStep(nearest(name, ROUTER_KEYS)),
-                    MEASURED,
-                    assumes=(key,),
-                )
+                yield mistake("unknown_router_key", C, cause, nearest(name, ROUTER_KEYS), assumes=(key,))
 
 
 def _predicate(view: View) -> Iterator[Finding]:
@@ -125,15 +113,14 @@ def _predicate(view: View) -> Iterator[Finding]:
                 f"set transforms.{alias}.predicate to a TopicNameMatches predicate that matches the outbox's "
                 "topic"
             )
-            yield Finding("no_predicate", severity, cause, NextStep(remedy), MEASURED)
+            yield mistake("no_predicate", severity, cause, remedy)
         elif name not in view.names("predicates"):
             cause = f"predicate {name} is not listed in predicates, which fails the task"
-            yield Finding(
+            yield mistake(
                 "undefined_predicate",
                 C,
                 cause,
-                NextStep(f"set predicates={','.join((*view.names('predicates'), name))}"),
-                MEASURED,
+                f"set predicates={','.join((*view.names('predicates'), name))}",
                 assumes=("predicates",),
             )
         else:
@@ -156,7 +143,7 @@ def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
                 "instead of the event topics"
             )
         remedy = "match <topic.prefix>.<schema>.<table>, the topic before routing"
-        yield Finding("predicate_pattern", C, cause, NextStep(remedy), MEASURED, assumes=("topic.prefix",))
+        yield mistake("predicate_pattern", C, cause, remedy, assumes=("topic.prefix",))
 
 
 def _placements(view: View) -> Iterator[Finding]:
@@ -169,24 +156,22 @@ def _placements(view: View) -> Iterator[Finding]:
                     f"placement {entry} fails the task: it must be column:header, column:envelope or "
                     "column:partition"
                 )
-                yield Finding(
-                    "placement", C, cause, NextStep("write column:header:name"), MEASURED, any_format=True
-                )
+                yield mistake("placement", C, cause, "write column:header:name", any_format=True)
             elif place != "header":
                 yield from _other_place(entry, place)
             elif name == "id":
                 cause = f"placement {entry} adds a second header named id"
-                yield Finding("placement", C, cause, NextStep("remove it; the router adds one"), MEASURED)
+                yield mistake("placement", C, cause, "remove it; the router adds one")
             placed.append(f"{column}:{place}:{name}")
         missing = [entry for entry in PLACEMENT.split(",") if entry not in placed]
         if missing:
             names = ", ".join(entry.partition(":")[0] for entry in missing)
             cause = f"headers of this project's record format are missing: {names}"
             remedy = f"set transforms.{alias}.table.fields.additional.placement={PLACEMENT}"
-            yield Finding("contract_headers", C, cause, NextStep(remedy), "the contract")
+            yield mistake("contract_headers", C, cause, remedy, "the contract")
         elif placed[: len(PLACEMENT.split(","))] != PLACEMENT.split(","):
             cause = "the headers are ordered differently from this project's record format"
-            yield Finding("contract_headers", W, cause, NextStep(f"use {PLACEMENT}"), "the contract")
+            yield mistake("contract_headers", W, cause, f"use {PLACEMENT}", "the contract")
 
 
 def _other_place(entry: str, place: str) -> Iterator[Finding]:
@@ -197,7 +182,7 @@ def _other_place(entry: str, place: str) -> Iterator[Finding]:
         )
     else:
         cause = f"placement {entry} chooses the partition: a nonexistent partition blocks the connector"
-    yield Finding("placement", C, cause, NextStep("place it as a header"), MEASURED)
+    yield mistake("placement", C, cause, "place it as a header")
 
 
 def _enums(view: View) -> Iterator[Finding]:
@@ -206,12 +191,12 @@ def _enums(view: View) -> Iterator[Finding]:
             value = _option(view, alias, key)
             if value and value.lower() not in words:
                 cause = f"transforms.{alias}.{key}={value} makes the task fail at startup"
-                yield Finding("router_value", C, cause, NextStep(nearest(value, words)), MEASURED)
+                yield mistake("router_value", C, cause, nearest(value, words))
         behavior = _option(view, alias, "table.op.invalid.behavior") or "warn"
         if behavior.lower() in ("warn", "error"):
             cause = "an UPDATE of an outbox row is only logged and then ignored"
             remedy = f"set transforms.{alias}.table.op.invalid.behavior=fatal"
-            yield Finding("op_invalid_behavior", W, cause, NextStep(remedy), "Debezium documentation")
+            yield mistake("op_invalid_behavior", W, cause, remedy, "Debezium documentation")
 
 
 def _routing(view: View) -> Iterator[Finding]:
@@ -220,24 +205,24 @@ def _routing(view: View) -> Iterator[Finding]:
         known = matches(regex, "order")
         if known is None:
             cause = f"route.topic.regex={regex} is not a regular expression, which fails the task"
-            yield Finding("route_regex", C, cause, NextStep("remove it"), MEASURED)
+            yield mistake("route_regex", C, cause, "remove it")
         elif not known:
             cause = (
                 f"route.topic.regex={regex} does not match every aggregate type: rows that it misses go to a "
                 "topic named after their type"
             )
-            yield Finding("route_regex", W, cause, NextStep("remove it"), MEASURED, kind=FindingKind.DIFFERS)
+            yield mistake("route_regex", W, cause, "remove it", kind=FindingKind.DIFFERS)
         replacement = _option(view, alias, "route.topic.replacement")
         for group in re.findall(r"\$\{(\w+)\}", replacement):
             if f"(?<{group}>" not in regex:
                 cause = f"route.topic.replacement uses {group}, which route.topic.regex does not define"
-                yield Finding("route_regex", C, cause, NextStep("use ${routedByValue}"), MEASURED)
+                yield mistake("route_regex", C, cause, "use ${routedByValue}")
         for column, (key, default) in COLUMN_OPTIONS.items():
             value = _option(view, alias, key) or default
             if value != column:
                 cause = f"{key} is {value}, but this project's column is {column}"
                 remedy = f"set transforms.{alias}.{key}={column}"
-                yield Finding("contract_columns", C, cause, NextStep(remedy), "the contract")
+                yield mistake("contract_columns", C, cause, remedy, "the contract")
 
 
 def _shapes(view: View) -> Iterator[Finding]:
@@ -245,19 +230,15 @@ def _shapes(view: View) -> Iterator[Finding]:
         if _option(view, alias, "table.expand.json.payload").lower() == "true":
             cause = "table.expand.json.payload drops null members and empty arrays, and fails on mixed arrays"
             remedy = "remove it: the jsonb text is then sent unchanged"
-            yield Finding("expand_json", C, cause, NextStep(remedy), MEASURED)
+            yield mistake("expand_json", C, cause, remedy)
         column = _option(view, alias, "table.field.event.timestamp")
         live = view.table.column(column) if view.table and column else None
         if (column == "occurred_at" and view.table is None) or (
             live is not None and "with time zone" in live.sql_type
         ):
             cause = f"table.field.event.timestamp={column} is a timestamptz, which fails the task"
-            yield Finding(
-                "timestamp_column",
-                C,
-                cause,
-                NextStep("remove it: the event's time is sent in the occurred_at header"),
-                MEASURED,
+            yield mistake(
+                "timestamp_column", C, cause, "remove it: the event's time is sent in the occurred_at header"
             )
 
 
@@ -268,7 +249,7 @@ def _before_the_router(view: View) -> Iterator[Finding]:
             return
         if kind.endswith("ExtractNewRecordState"):
             cause = f"{alias} unwraps rows before EventRouter: they are not routed"
-            yield Finding("unwrap_before_router", C, cause, NextStep(f"remove {alias}"), "EventRouter")
+            yield mistake("unwrap_before_router", C, cause, f"remove {alias}", "EventRouter")
 
 
 _WITH_DELEGATE: Final = (
@@ -303,33 +284,27 @@ def _value_converter(view: View) -> Iterator[Finding]:
         pass  # the payload is binary, as far as the configuration tells
     elif converter != STRING_CONVERTER:
         if kind in _TEXT_TYPES and _sets_contract(view):
-            yield Finding(
+            yield mistake(
                 "value_converter",
                 C,
                 f"{shown} does not write the payload's JSON unchanged",
-                NextStep(f"set value.converter={STRING_CONVERTER}"),
-                MEASURED,
+                f"set value.converter={STRING_CONVERTER}",
                 assumes=("value.converter",),
             )
         else:
             severity = W if converter else C
             text = "may not write the payload unchanged; the right converter depends on the payload's type"
-            yield Finding(
-                "value_converter",
-                severity,
-                f"{shown} {text}",
-                NextStep(_ASK_TYPE),
-                MEASURED,
-                assumes=("value.converter",),
+            yield mistake(
+                "value_converter", severity, f"{shown} {text}", _ASK_TYPE, assumes=("value.converter",)
             )
     if converter in DELEGATING_CONVERTERS and not view.get("value.converter.delegate.converter.type"):
         cause = "BinaryDataConverter without a delegate fails the task at the first heartbeat or message"
         remedy = "set value.converter.delegate.converter.type=org.apache.kafka.connect.json.JsonConverter"
-        yield Finding("no_delegate", C, cause, NextStep(remedy), MEASURED)
+        yield mistake("no_delegate", C, cause, remedy)
     if (kind == "bytea" or converter in DELEGATING_CONVERTERS) and as_text:
         cause = f"binary.handling.mode={view.get('binary.handling.mode')} turns a bytea payload into text"
         remedy = f"set binary.handling.mode=bytes and {_WITH_DELEGATE.removeprefix('set ')}"
-        yield Finding("binary_mode", C, cause, NextStep(remedy), "Debezium documentation")
+        yield mistake("binary_mode", C, cause, remedy, "Debezium documentation")
 
 
 def _bytea(shown: str, converter: str) -> Iterator[Finding]:
@@ -337,19 +312,13 @@ def _bytea(shown: str, converter: str) -> Iterator[Finding]:
     if converter == STRING_CONVERTER:
         cause = f"{shown} cannot write a bytea payload unchanged"
         kind = FindingKind.LOSES_EVENTS
-        yield Finding("value_converter", C, cause, NextStep(_WITH_DELEGATE), MEASURED, kind=kind)
+        yield mistake("value_converter", C, cause, _WITH_DELEGATE, kind=kind)
     elif converter not in BINARY_CONVERTERS:
         cause = f"{shown} writes a bytea payload in another format"
         remedy = "leave it if its consumers expect this format; to write the bytes unchanged use "
         remedy += "BinaryDataConverter"
-        yield Finding(
-            "value_converter",
-            W,
-            cause,
-            NextStep(remedy),
-            MEASURED,
-            kind=FindingKind.DIFFERS,
-            assumes=("value.converter",),
+        yield mistake(
+            "value_converter", W, cause, remedy, kind=FindingKind.DIFFERS, assumes=("value.converter",)
         )
 
 
@@ -357,7 +326,7 @@ def _sets_contract(view: View) -> bool:
     return any(_option(view, alias, "route.by.field") == "aggregate_type" for alias in view.routers)
 
 
-RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
+RULES: Final = (
     _no_router,
     _undefined_aliases,
     _unknown_keys,

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
+from outbox_connectors.checks.finding_kinds import C, mistake
 from outbox_connectors.connector.config_view import CapturedTable, View, passes_filters
 from outbox_connectors.connector.profile import FIXES_COPY_PAGES
 from outbox_connectors.connector.record_format import COLUMN_OPTIONS
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.record import COLUMNS, Place
 
 _LAST_DIGIT: Final = re.compile(r"(?<=\d)\d$")  # of a number such as a year or a date
@@ -20,9 +21,7 @@ def _missing_columns(_: View, table: CapturedTable) -> Iterator[Finding]:
     for column in COLUMNS:
         if column.place is not Place.NOWHERE and table.column(column.name) is None:
             cause = f"column {column.name} is missing, so the router fails on the first row"
-            yield Finding(
-                "missing_column", Severity.CRITICAL, cause, NextStep("run outboxctl plan"), "EventRouter"
-            )
+            yield mistake("missing_column", C, cause, "run outboxctl plan", "EventRouter")
 
 
 def _column_types(_: View, table: CapturedTable) -> Iterator[Finding]:
@@ -36,7 +35,7 @@ def _column_types(_: View, table: CapturedTable) -> Iterator[Finding]:
         if _SPELLINGS.get(live.sql_type, live.sql_type) not in wanted:
             cause = f"column {live.name} is {live.sql_type}: consumers get its values in an unexpected format"
             remedy = f"make it {' or '.join(sorted(wanted))}"
-            yield Finding("column_type", Severity.CRITICAL, cause, NextStep(remedy), "Debezium type mapping")
+            yield mistake("column_type", C, cause, remedy, "Debezium type mapping")
 
 
 def _defaults(_: View, table: CapturedTable) -> Iterator[Finding]:
@@ -46,9 +45,7 @@ def _defaults(_: View, table: CapturedTable) -> Iterator[Finding]:
             continue
         cause = f"column {live.name} is nullable with a DEFAULT: Debezium sends the default instead of NULL"
         remedy = f"ALTER TABLE ... ALTER COLUMN {live.name} DROP DEFAULT"
-        yield Finding(
-            "default_on_nullable", Severity.CRITICAL, cause, NextStep(remedy), "Struct.get in Kafka Connect"
-        )
+        yield mistake("default_on_nullable", C, cause, remedy, "Struct.get in Kafka Connect")
 
 
 def _nullable(_: View, table: CapturedTable) -> Iterator[Finding]:
@@ -57,7 +54,7 @@ def _nullable(_: View, table: CapturedTable) -> Iterator[Finding]:
         if live is not None and live.nullable and not column.nullable and column.place is not Place.NOWHERE:
             cause = f"column {live.name} may be NULL, and a row with NULL there cannot be delivered in order"
             remedy = f"ALTER TABLE ... ALTER COLUMN {live.name} SET NOT NULL"
-            yield Finding("nullable_column", Severity.CRITICAL, cause, NextStep(remedy), "EventRouter")
+            yield mistake("nullable_column", C, cause, remedy, "EventRouter")
 
 
 def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
@@ -67,7 +64,7 @@ def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
     severity = Severity.CRITICAL if loses else Severity.WARNING
     cause = "the outbox has no row trigger, so rows that COPY writes to the same page share one WAL position"
     cause += "; a restart in the middle of such a page loses its remaining rows" if loses else ""
-    yield Finding("no_row_trigger", severity, cause, NextStep("run outboxctl apply"), "Debezium dbz#1554")
+    yield mistake("no_row_trigger", severity, cause, "run outboxctl apply", "Debezium dbz#1554")
 
 
 def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
@@ -87,9 +84,7 @@ def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
             "capture: no event arrives"
         )
         remedy = "ALTER PUBLICATION ... SET (publish_via_partition_root = true)"
-    yield Finding(
-        "partition_root", Severity.CRITICAL, cause, NextStep(remedy), "PostgreSQL CREATE PUBLICATION"
-    )
+    yield mistake("partition_root", C, cause, remedy, "PostgreSQL CREATE PUBLICATION")
 
 
 def _configured_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
@@ -108,7 +103,7 @@ def _configured_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
             if table.column(column) is None:
                 cause = f"{key} is {column}, but the table has no such column: the first row fails the task"
                 remedy = f"find out which of its columns is meant: {names}"
-                yield Finding("missing_column", Severity.CRITICAL, cause, NextStep(remedy), "EventRouter")
+                yield mistake("missing_column", C, cause, remedy, "EventRouter")
 
 
 # Router options that name a column, with Debezium's defaults; those without a default count only when set.
@@ -117,12 +112,12 @@ ROUTER_COLUMNS: Final = {
     "table.field.event.timestamp": "",
     "table.field.event.schema.version": "",
 }
-FOREIGN_RULES: Final[tuple[Callable[[View, CapturedTable], Iterator[Finding]], ...]] = (
+FOREIGN_RULES: Final = (
     _configured_columns,
     _row_trigger,
     _partition_root,
 )
-RULES: Final[tuple[Callable[[View, CapturedTable], Iterator[Finding]], ...]] = (
+RULES: Final = (
     _missing_columns,
     _column_types,
     _defaults,

@@ -4,25 +4,22 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
 
 from outbox_connectors.checks import renamed_rules
-from outbox_connectors.checks.finding_kinds import with_kind
+from outbox_connectors.checks.finding_kinds import MEASURED, C, W, mistake
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.profile import Version
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
 from outbox_connectors.definition import Connect
 from outbox_connectors.errors import nearest
-from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.shared.text.masking import is_literal_secret
-
-W, C = Severity.WARNING, Severity.CRITICAL
-MEASURED: Final = "measured on Debezium 3.7.0.Final"
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,9 +139,7 @@ def _expectations(view: View) -> Iterator[Finding]:
         remedy = f"set {wanted.key}={wanted.good[0]}"
         if (wanted.key, value.lower()) not in renamed_rules.VALUES:
             cause = f"{shown} {wanted.cause}"
-            yield Finding(
-                wanted.code, wanted.severity, cause, NextStep(remedy), wanted.source, assumes=(wanted.key,)
-            )
+            yield mistake(wanted.code, wanted.severity, cause, remedy, wanted.source, assumes=(wanted.key,))
 
 
 def _identity(view: View) -> Iterator[Finding]:
@@ -159,33 +154,24 @@ def _identity(view: View) -> Iterator[Finding]:
             cause = f"{key} is absent" + (
                 f", so it defaults to {default}, which other connectors may use too" * bool(default)
             )
-            yield Finding(code, severity, cause, NextStep(f"set {key}"), MEASURED, assumes=(key,))
+            yield mistake(code, severity, cause, f"set {key}", assumes=(key,))
     slot = view.get("slot.name")
     if slot and not re.fullmatch(r"[a-z0-9_]{1,63}", slot):
         cause = f"slot.name={slot} is not a slot name"
-        yield Finding("slot_name", C, cause, NextStep("use lower-case letters, digits and '_'"), "PostgreSQL")
+        yield mistake("slot_name", C, cause, "use lower-case letters, digits and '_'", "PostgreSQL")
 
 
 def _failover(view: View) -> Iterator[Finding]:
     if view.true("slot.failover") and view.postgres_major is not None and view.postgres_major < 17:
         cause = f"slot.failover=true has no effect on PostgreSQL {view.postgres_major}"
-        yield Finding(
-            "slot_failover", W, cause, NextStep("remove it, or use PostgreSQL 17 or later"), MEASURED
-        )
+        yield mistake("slot_failover", W, cause, "remove it, or use PostgreSQL 17 or later")
 
 
 def _include_list(view: View) -> Iterator[Finding]:
     names = view.names("table.include.list")
     if not names:
         cause = "table.include.list is absent: every table of the publication is captured"
-        yield Finding(
-            "table_include_list",
-            C,
-            cause,
-            NextStep("name the outbox"),
-            MEASURED,
-            assumes=("table.include.list",),
-        )
+        yield mistake("table_include_list", C, cause, "name the outbox", assumes=("table.include.list",))
     for name in names:
         if "." not in name:
             cause = (
@@ -193,20 +179,16 @@ def _include_list(view: View) -> Iterator[Finding]:
                 "reported"
             )
             remedy = "write schema\\.table"
-            yield Finding(
-                "table_include_list", C, cause, NextStep(remedy), MEASURED, kind=FindingKind.LOSES_EVENTS
-            )
+            yield mistake("table_include_list", C, cause, remedy, kind=FindingKind.LOSES_EVENTS)
         elif re.search(r"(?<![\\\])])\.(?![*+?])", name):
             cause = f"table.include.list has {name}: an unescaped dot matches any character"
-            yield Finding("table_regex", W, cause, NextStep("write schema\\.table"), "Debezium documentation")
+            yield mistake("table_regex", W, cause, "write schema\\.table", "Debezium documentation")
 
 
 def _skipped_operations(view: View) -> Iterator[Finding]:
     if "c" in view.names("skipped.operations"):
         cause = "skipped.operations contains c: the connector skips inserts, and therefore every event"
-        yield Finding(
-            "skipped_inserts", C, cause, NextStep("set skipped.operations=u,d,t"), "Debezium documentation"
-        )
+        yield mistake("skipped_inserts", C, cause, "set skipped.operations=u,d,t", "Debezium documentation")
 
 
 def _snapshot(view: View) -> Iterator[Finding]:
@@ -226,18 +208,10 @@ def _snapshot(view: View) -> Iterator[Finding]:
         severity, kind, cause = causes[mode]
         remedy = "set snapshot.mode=no_data"
         cause = f"snapshot.mode={mode} {cause}"
-        yield Finding(
-            "snapshot_mode",
-            severity,
-            cause,
-            NextStep(remedy),
-            MEASURED,
-            kind=kind,
-            assumes=("snapshot.mode",),
-        )
+        yield mistake("snapshot_mode", severity, cause, remedy, kind=kind, assumes=("snapshot.mode",))
     if mode not in ("no_data", "never") and view.number("snapshot.max.threads", 1) > 1:
         cause = "snapshot.max.threads above 1 breaks the order of the rows"
-        yield Finding("snapshot_threads", W, cause, NextStep("remove it"), "Debezium documentation")
+        yield mistake("snapshot_threads", W, cause, "remove it", "Debezium documentation")
 
 
 def _offset_strategy(view: View) -> Iterator[Finding]:
@@ -250,15 +224,13 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
             "no_validation"
         )
         remedy = nearest(strategy, known)
-        yield Finding(
-            "offset_mismatch_strategy", W, cause, NextStep(remedy), MEASURED, kind=FindingKind.STOPS
-        )
+        yield mistake("offset_mismatch_strategy", W, cause, remedy, kind=FindingKind.STOPS)
     elif strategy.lower() == "trust_offset":
         cause = "offset.mismatch.strategy=trust_offset discards unread rows after a restore"
-        yield Finding("offset_mismatch_strategy", C, cause, NextStep(remedy), MEASURED)
+        yield mistake("offset_mismatch_strategy", C, cause, remedy)
     elif strategy.lower() != "no_validation":
         cause = f"offset.mismatch.strategy={strategy} recreates a lost slot without an error"
-        yield Finding("offset_mismatch_strategy", C, cause, NextStep(remedy), MEASURED)
+        yield mistake("offset_mismatch_strategy", C, cause, remedy)
 
 
 def _limits(view: View) -> Iterator[Finding]:
@@ -269,32 +241,32 @@ def _limits(view: View) -> Iterator[Finding]:
             "holds the slot at a restart, the connector waits this long before it tries again"
         )
         remedy, kind = f"set {key}=2000", _slow(delay, 10_000)
-        yield Finding("slot_retry_delay", W, cause, NextStep(remedy), MEASURED, kind=kind, assumes=(key,))
+        yield mistake("slot_retry_delay", W, cause, remedy, kind=kind, assumes=(key,))
     key = "errors.max.retries"
     if view.number(key, -1) < 0:
         cause = f"{key} is unlimited: a task that always fails stays RUNNING"
-        yield Finding("unlimited_retries", W, cause, NextStep(f"set {key}=30"), MEASURED, assumes=(key,))
+        yield mistake("unlimited_retries", W, cause, f"set {key}=30", assumes=(key,))
     key = "poll.interval.ms"
     if (interval := view.number(key, 500)) > 50:
         cause = f"{key} is above 50 (the default is 500), which delays events"
         remedy, kind = f"set {key}=10", _slow(interval, 500)
-        yield Finding("poll_interval", W, cause, NextStep(remedy), MEASURED, kind=kind, assumes=(key,))
+        yield mistake("poll_interval", W, cause, remedy, kind=kind, assumes=(key,))
     key = "max.queue.size.in.bytes"
     if view.number(key, 0) <= 0:
         cause = f"{key} is unlimited: large payloads fill the worker's memory"
         remedy = f"set {key}=67108864"
-        yield Finding("queue_bytes", W, cause, NextStep(remedy), "Debezium documentation", assumes=(key,))
+        yield mistake("queue_bytes", W, cause, remedy, "Debezium documentation", assumes=(key,))
     queue, batch = "max.queue.size", "max.batch.size"
     if view.number(queue, 8192) <= view.number(batch, 2048):
         cause = f"{queue} must be above {batch}"
-        yield Finding("queue_size", C, cause, NextStep(f"raise {queue}"), MEASURED, assumes=(queue, batch))
+        yield mistake("queue_size", C, cause, f"raise {queue}", assumes=(queue, batch))
     key = "guardrail.collections.max"
     if view.number(key, 0) <= 0:
         cause = f"{key} is off: a wrong include list would publish more than the outbox"
-        yield Finding("guardrail", W, cause, NextStep(f"set {key}=2"), MEASURED, assumes=(key,))
+        yield mistake("guardrail", W, cause, f"set {key}=2", assumes=(key,))
     if view.number("status.update.interval.ms", 10_000) >= 60_000:
         cause = "status.update.interval.ms is not below PostgreSQL's wal_sender_timeout (60 s by default)"
-        yield Finding("status_interval", W, cause, NextStep("set it to 10000"), "Debezium documentation")
+        yield mistake("status_interval", W, cause, "set it to 10000", "Debezium documentation")
 
 
 def _slow(value: int, default: int) -> FindingKind:
@@ -306,7 +278,7 @@ def _record_limits(view: View) -> Iterator[Finding]:
         cause = (
             "producer.override.max.request.size is too small for the largest event that the outbox accepts"
         )
-        yield Finding("request_limit", C, cause, NextStep("remove it"), MEASURED)
+        yield mistake("request_limit", C, cause, "remove it")
     for key in view.config:
         topic_limit = key.startswith("topic.creation.") and key.endswith(".max.message.bytes")
         if topic_limit and view.number(key, DEFAULT_TOPIC_LIMIT_BYTES) < DEFAULT_TOPIC_LIMIT_BYTES:
@@ -314,10 +286,10 @@ def _record_limits(view: View) -> Iterator[Finding]:
                 f"{key} is too small for the largest event that the outbox accepts: one large row stops the "
                 "connector"
             )
-            yield Finding("topic_limit", C, cause, NextStep("remove it"), MEASURED)
+            yield mistake("topic_limit", C, cause, "remove it")
     if view.get("producer.override.max.block.ms"):
         cause = "producer.override.max.block.ms makes a broker outage fail the task"
-        yield Finding("max_block", W, cause, NextStep("remove it"), MEASURED)
+        yield mistake("max_block", W, cause, "remove it")
 
 
 def _topic_creation(view: View) -> Iterator[Finding]:
@@ -325,10 +297,10 @@ def _topic_creation(view: View) -> Iterator[Finding]:
     absent = [key for key in keys if not view.get(key)]
     if len(absent) == 2:
         cause = "topic.creation.default.* is absent: one row of a new aggregate type can stop the connector"
-        yield Finding("topic_creation", C, cause, NextStep(f"set {keys[0]} and {keys[1]}"), MEASURED)
+        yield mistake("topic_creation", C, cause, f"set {keys[0]} and {keys[1]}")
     elif absent:
         cause = f"{absent[0]} is absent, which makes the connector fail"
-        yield Finding("topic_creation", C, cause, NextStep(f"set {absent[0]}"), MEASURED)
+        yield mistake("topic_creation", C, cause, f"set {absent[0]}")
 
 
 def _secrets(view: View) -> Iterator[Finding]:
@@ -336,7 +308,7 @@ def _secrets(view: View) -> Iterator[Finding]:
         if is_literal_secret(key, value):
             cause = f"{key} holds a plaintext secret that is readable through Connect's REST API"
             remedy = "let Connect resolve it: ${env:VARIABLE} or ${file:/path:key}"
-            yield Finding("literal_secret", C, cause, NextStep(remedy), MEASURED)
+            yield mistake("literal_secret", C, cause, remedy)
 
 
 def _tls(view: View) -> Iterator[Finding]:
@@ -355,9 +327,7 @@ def _overridden_streams(view: View) -> Iterator[Finding]:
         ("column.exclude.list", "can remove a column that the router needs"),
     ):
         if view.get(key):
-            yield Finding(
-                "unchecked_option", W, f"{key} {cause}", NextStep("remove it"), "Debezium documentation"
-            )
+            yield mistake("unchecked_option", W, f"{key} {cause}", "remove it", "Debezium documentation")
 
 
 def _misspelt(view: View) -> Iterator[Finding]:
@@ -366,7 +336,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
             cause = (
                 f"{key}={view.get(key)} is neither true nor false; Connect's validation does not report this"
             )
-            yield Finding("misspelt_value", W, cause, NextStep(f"set {key}=false"), MEASURED)
+            yield mistake("misspelt_value", W, cause, f"set {key}=false")
     ours = {prop.key for prop in profile.properties()}
     for key in view.config:
         if (
@@ -378,9 +348,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
         twin = next((own for own in ours if _letters(own) == _letters(key)), None)
         if twin is not None:
             cause = f"{key} is not an option, so it is ignored"
-            yield Finding(
-                "misspelt_option", W, cause, NextStep(f"did you mean {twin}?"), MEASURED, assumes=(key,)
-            )
+            yield mistake("misspelt_option", W, cause, f"did you mean {twin}?", assumes=(key,))
 
 
 def _letters(key: str) -> str:
@@ -398,10 +366,10 @@ def _old_bug(view: View) -> Iterator[Finding]:
             "skipped.operations with publication.autocreate.mode=filtered makes Debezium 3.6 send invalid SQL"
         )
         remedy = "set publication.autocreate.mode=disabled"
-        yield Finding("filtered_publication", C, cause, NextStep(remedy), "measured on Debezium 3.6.3.Final")
+        yield mistake("filtered_publication", C, cause, remedy, "measured on Debezium 3.6.3.Final")
 
 
-RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
+RULES: Final = (
     _expectations,
     _identity,
     _failover,
@@ -434,7 +402,7 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
         )
         remedy = f"change it to verify-full, and set {prefix}sslrootcert"
         source, key = "libpq documentation", f"{prefix}sslmode"
-        yield with_kind(Finding("no_tls", Severity.WARNING, cause, NextStep(remedy), source, assumes=(key,)))
+        yield mistake("no_tls", W, cause, remedy, source, assumes=(key,))
 
 
 def plain_http_findings(connect: Connect) -> Iterator[Finding]:
@@ -448,9 +416,7 @@ def plain_http_findings(connect: Connect) -> Iterator[Finding]:
         secret = "token" if connect.auth.bearer else "password"
         cause = f"the {secret} of connect.auth is sent to {url.hostname} without encryption"
         remedy = "give the worker an HTTPS listener, and write its https:// address in connect.url"
-        yield with_kind(
-            Finding("plain_http_login", Severity.WARNING, cause, NextStep(remedy), "RFC 7617, RFC 6750")
-        )
+        yield mistake("plain_http_login", W, cause, remedy, "RFC 7617, RFC 6750")
 
 
 def is_local(host: str) -> bool:

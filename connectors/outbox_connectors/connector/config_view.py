@@ -58,9 +58,9 @@ class View:
     """
 
     config: Mapping[str, str]
-    debezium: Version | None
-    postgres_major: int | None
-    table: CapturedTable | None
+    debezium: Version | None = None
+    postgres_major: int | None = None
+    table: CapturedTable | None = None
     routers: tuple[str, ...] = field(init=False)  # the aliases of the transformations that are an EventRouter
 
     def __post_init__(self) -> None:
@@ -133,7 +133,7 @@ def passes_filters(config: Mapping[str, str], table: str) -> bool:
 
     An entry must match the whole name, ignoring case (Debezium documentation).
     """
-    view = View(config, None, None, None)
+    view = View(config)
     for kind, name in (("schema", table.partition(".")[0]), ("table", table)):
         for key, wanted in ((f"{kind}.include.list", True), (f"{kind}.exclude.list", False)):
             entries = view.names(key)

@@ -78,7 +78,7 @@ def why_no_heartbeat(
     name, topic = definition.connect.connector, definition.heartbeat_topic
     if live is None:
         return f"there is no connector {name}"
-    if reason := next(_obstacles(definition, View(live, None, None, None)), ""):
+    if reason := next(_obstacles(definition, View(live)), ""):
         return reason
     if topic_exists is None:
         return f"cannot determine whether topic {topic} exists"

@@ -54,7 +54,7 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     The value behind a `${provider:...}` reference is unknown here. A property with such a value is therefore
     reported if it could affect the records. Performs no I/O.
     """
-    view = View(config, None, None, None)
+    view = View(config)
     found = {
         key: _deviation(view, key, "only the worker knows its value")
         for key, value in config.items()
@@ -77,7 +77,7 @@ def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str
 
     A topic is unexpected if it does not match the definition's `kafka.topic` template.
     """
-    view = View(config, None, None, None)
+    view = View(config)
     types = (f"transforms.{alias}.type" for alias in view.names("transforms"))
     harmless = {key for key in types if view.get(key) in _ADDING}
     routes = (found for alias in view.routers for found in _routed(view, alias, definition))
@@ -93,7 +93,7 @@ def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
     2. The header names that the router option `table.fields.additional.placement` gives to the column.
     3. The column's own name.
     """
-    view = View(config, None, None, None)
+    view = View(config)
     names = []
     for alias in view.routers:
         if column == (_option(view, alias, "table.field.event.id") or "id"):

@@ -220,7 +220,7 @@ def verdicts(positions: Positions) -> tuple[Finding, ...]:
     There is always at least one finding.
     """
     found = judge(state_of(positions))
-    if "connector.class" not in positions.config or View(positions.config, None, None, None).is_for_outbox:
+    if "connector.class" not in positions.config or View(positions.config).is_for_outbox:
         return found
     # For ordinary tables a snapshot is no fault, and nothing can be published again.
     target = CommandTarget(("--connector",), capture=Capture.TABLES)

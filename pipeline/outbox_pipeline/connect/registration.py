@@ -146,7 +146,7 @@ def foreign(
     adopted_table = (
         str(definition.outbox.table) if definition and not definition.ownership.our_connector else ""
     )
-    same_tables = View(live, None, None, None).tables == View(wanted, None, None, None).tables
+    same_tables = View(live).tables == View(wanted).tables
     # `adopt` narrows a list that would match our own tables; adding the heartbeat table changes no event.
     if (adopted_table and passes_filters(live, adopted_table)) or (
         same_tables and live.get("table.include.list")

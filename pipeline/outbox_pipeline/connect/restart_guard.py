@@ -113,7 +113,7 @@ def protect_slot(client: ConnectClient, name: str, action: str) -> None:
         raise Refused(
             f"{action} of connector {name} refused, rows could be lost: {DROPS_SLOT}",
             remedy="outboxctl recover  # fixes this setting and publishes the rows written meanwhile"
-            if View(config, None, None, None).is_for_outbox
+            if View(config).is_for_outbox
             else "plan a new snapshot: even changing this setting stops the task once",
         )
 

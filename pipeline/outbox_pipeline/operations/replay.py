@@ -21,7 +21,7 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 from psycopg import sql
 from psycopg.rows import args_row
 
-from outbox_connectors.connector.connect_json import NoRecord
+from outbox_connectors.connector.router_records import NoRecord
 from outbox_connectors.definition import Definition
 from outbox_connectors.record import Record, Row
 from outbox_pipeline import sql as statements

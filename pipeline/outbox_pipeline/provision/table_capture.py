@@ -25,7 +25,7 @@ _SOURCE: Final = "measured on Debezium 3.7.1.Final"
 
 def findings(live: CapturedTables) -> Iterator[Finding]:
     """Yield the findings about a connector's tables, publication and heartbeat."""
-    view = View(live.config, None, None, None)
+    view = View(live.config)
     yield from _replica_identity(live)
     if "ReselectColumnsPostProcessor" not in "".join(live.config.values()):
         yield from _toast(live)

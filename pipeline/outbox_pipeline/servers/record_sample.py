@@ -14,8 +14,7 @@ from typing import Final
 from psycopg import sql
 from psycopg.rows import args_row
 
-from outbox_connectors.connector.connect_json import NoRecord
-from outbox_connectors.connector.router_records import RUN_ID
+from outbox_connectors.connector.router_records import RUN_ID, NoRecord
 from outbox_connectors.definition import Kafka
 from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements

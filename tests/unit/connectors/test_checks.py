@@ -441,7 +441,7 @@ def test_a_negated_predicate_that_lets_the_outbox_through_is_right() -> None:
 
 def test_every_code_has_a_case() -> None:
     sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("*.py"))
-    codes = set(re.findall(r"Finding\(\s*\"([^\"]+)\"", sources))
+    codes = set(re.findall(r"mistake\(\s*\"([^\"]+)\"", sources))
     codes |= {expectation.code for expectation in value_rules.EXPECTATIONS}
     codes |= {"topic_prefix", "slot_name", "publication_name"}
     tested = {code for code, _ in (*CASES, *BINARY_CASES)} | {code for code, _ in TABLE_CASES}

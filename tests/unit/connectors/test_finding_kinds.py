@@ -115,7 +115,7 @@ def codes(config: dict[str, str]) -> list[str]:
 
 def test_every_code_of_the_checks_has_a_kind() -> None:
     sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("*_rules.py"))
-    found = set(re.findall(r"Finding\(\s*\"([a-z0-9-]+)\"", sources))
+    found = set(re.findall(r"mistake\(\s*\"([a-z0-9_]+)\"", sources))
     found |= {expectation.code for expectation in value_rules.EXPECTATIONS}
     found |= {"topic_prefix", "slot_name", "publication_name"}
     assert found == set(KINDS)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.connector import connect_json, strimzi
+from outbox_connectors.connector import router_records, strimzi
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.drift import drift
 from outbox_connectors.connector.profile import Version, render, render_for_oldest
@@ -99,7 +99,7 @@ def test_a_format_that_cannot_be_reproduced_is_named(record: str, named: str) ->
 def test_a_row_without_a_predictable_record_is_refused(payload: str | None) -> None:
     expanded = definition("record: {headers: [], value: json, expand_json: true}")
     router = RouterRecords(expanded, {**COLUMNS, "payload": TableColumn("payload", "text", True, "'{}'")}, "")
-    with pytest.raises(connect_json.NoRecord):
+    with pytest.raises(router_records.NoRecord):
         router.record({"id": "1", "aggregate_type": "order", "aggregate_id": "1"}, payload)
 
 

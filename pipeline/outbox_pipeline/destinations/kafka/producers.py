@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
-from outbox_connectors.connector.connect_json import NoRecord
+from outbox_connectors.connector.router_records import NoRecord
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES, MAX_TOPIC, Record, Row
 from outbox_pipeline.destinations.kafka.progress import (

@@ -128,7 +128,7 @@ def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str:
 
 def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> dict[str, str]:
     """Return the properties to change so that the heartbeat table is captured and passes the router by."""
-    view, table = View(config, None, None, None), str(definition.heartbeat_table)
+    view, table = View(config), str(definition.heartbeat_table)
     found, router = {}, f"transforms.{view.routers[0]}"
     if not passes_filters(config, table) and not view.get("table.exclude.list"):
         found["table.include.list"] = ",".join((*view.names("table.include.list"), profile.pattern(table)))

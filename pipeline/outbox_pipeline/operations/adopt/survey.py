@@ -49,7 +49,7 @@ class ExistingConnector:
     @property
     def view(self) -> View:
         """A read-only view of the configuration, with typed accessors."""
-        return View(self.config, None, None, None)
+        return View(self.config)
 
     @property
     def uses_pgoutput(self) -> bool:
