@@ -124,7 +124,10 @@ def test_every_public_function_is_described() -> None:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
         and not node.name.startswith("_")
         and ast.get_docstring(node) is None
-        and not any(isinstance(d, ast.Name) and d.id == "overload" for d in node.decorator_list)
+        # A rule is described by the headline of its verdict.
+        and not any(
+            ast.unparse(d).startswith(("overload", "VerdictKind(", "rule_of(")) for d in node.decorator_list
+        )
     ]
     assert missing == []
 

@@ -47,10 +47,7 @@ class Unseen:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The overall diagnosis of a pipeline, based on its most important finding.
-
-    `findings` holds the remaining findings. `unseen` lists the servers that could not be sampled.
-    """
+    """The overall diagnosis of a pipeline, based on its most important finding."""
 
     key: str
     severity: Severity

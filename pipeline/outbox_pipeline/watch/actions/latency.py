@@ -34,14 +34,12 @@ class LatencyProbe:
         self._latest: tuple[float, float] | None = None  # (latency in seconds, when it arrived)
 
     def sent(self, tick: Heartbeat) -> None:
-        """Start timing a tick that was just written."""
         with self._lock:
             self._in_flight[tick] = self._clock()
             while len(self._in_flight) > MAX_IN_FLIGHT:
                 del self._in_flight[next(iter(self._in_flight))]
 
     def arrived(self, value: bytes | None) -> None:
-        """Update the measured latency if a Kafka record is a tick that this probe is waiting for."""
         now = self._clock()
         with self._lock:
             found = next((tick for tick in self._in_flight if tick.is_in(value)), None)
@@ -50,14 +48,11 @@ class LatencyProbe:
                 self._in_flight = {t: at for t, at in self._in_flight.items() if t.position > found.position}
 
     def forget(self) -> None:
-        """Discard the last measured latency, and abandon the measurements that are still in progress."""
         with self._lock:
             self._in_flight, self._latest = {}, None
 
     def seconds(self, within: float) -> float | None:
         """Return the latency from commit to Kafka in seconds, or None if it is unknown.
-
-        Normally the result is the time that the latest delivered tick took to reach Kafka.
 
         During a stall, the result is the age of the oldest undelivered tick instead. A stall is assumed if
         a tick has been in flight for more than `within` seconds, or if no tick has arrived in the last

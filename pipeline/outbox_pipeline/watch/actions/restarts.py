@@ -108,10 +108,6 @@ class FailedTaskRestarts:
         self.refused = 0
 
     def consider(self, facts: Facts) -> None:
-        """Check the latest sample for a failed connector task, and restart the task if a restart is due.
-
-        The restart runs in a background thread.
-        """
         if facts.connect is None or (self._attempt is not None and self._attempt.is_alive()):
             return
         trace = failed_task(facts)
@@ -128,7 +124,6 @@ class FailedTaskRestarts:
             self._attempt.start()
 
     def wait(self) -> None:
-        """Wait until the current attempt, if there is one, has ended."""
         if self._attempt is not None:
             self._attempt.join()
 

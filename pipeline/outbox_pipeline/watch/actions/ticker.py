@@ -37,10 +37,7 @@ class Ticks:
 
 
 def pause_after(failures: int, interval_seconds: float) -> float:
-    """Return the retry delay in seconds after `failures` consecutive failures.
-
-    The delay doubles each time, up to the tick interval or 30 s, whichever is shorter.
-    """
+    """Return the retry delay in seconds after `failures` consecutive failures."""
     longest = min(LONGEST_PAUSE_SECONDS, max(interval_seconds, FIRST_PAUSE_SECONDS))
     return backoff.delay(failures, FIRST_PAUSE_SECONDS, longest)
 
@@ -122,11 +119,6 @@ def run(
 
 
 def _report_withheld(before: str, now: str, report: Callable[[str], None]) -> None:
-    """Report that ticks are paused, or that they have resumed.
-
-    `now` is the current reason for pausing, and is empty if ticks have resumed. An unchanged reason is not
-    reported again.
-    """
     if now and now != before:
         report(f"no tick is sent: {now}")
     elif not now:

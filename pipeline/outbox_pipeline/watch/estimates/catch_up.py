@@ -58,10 +58,7 @@ def by_rows(
 
 
 def catch_up_seconds(positions: float | None, rows: float | None) -> float | None:
-    """Return the longer of two estimates of the seconds until the connector has cleared its backlog.
-
-    An estimate of None is ignored. Returns None if both are None.
-    """
+    """Return the longer of two estimates of the seconds until the connector has cleared its backlog."""
     known = [seconds for seconds in (positions, rows) if seconds is not None]
     return max(known, default=None)
 

@@ -97,32 +97,26 @@ class Facts:
 
     @property
     def names(self) -> WatchedNames:
-        """The names of this pipeline's slot, connector, topics and groups."""
         return self.sample.names
 
     @property
     def postgres(self) -> PostgresSample | None:
-        """The sample of PostgreSQL; None if it did not answer."""
         return self.sample.postgres if isinstance(self.sample.postgres, PostgresSample) else None
 
     @property
     def connect(self) -> ConnectSample | None:
-        """The state that Kafka Connect reported in this sample, or None if Kafka Connect did not answer."""
         return self.sample.connect if isinstance(self.sample.connect, ConnectSample) else None
 
     @property
     def kafka(self) -> KafkaSample | None:
-        """The data read from Kafka in the current sample, or None if Kafka did not answer."""
         return self.sample.kafka if isinstance(self.sample.kafka, KafkaSample) else None
 
     @property
     def present(self) -> Point:
-        """The measurements from the current sample."""
         return self.points[-1]
 
     @property
     def past(self) -> tuple[Point, ...]:
-        """The history of the pipeline's measurements, oldest first, without the current one."""
         return self.points[:-1]
 
     @property
@@ -224,10 +218,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
 
 
 def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSample:
-    """Return the sample without the replication slots of this pipeline's shards.
-
-    A sharded pipeline has one slot per shard, and each shard is assessed separately.
-    """
+    """Return the sample without the replication slots of this pipeline's shards."""
     if names.shard is None:
         return postgres
     base = names.slot.rpartition("_")[0]
@@ -322,7 +313,6 @@ def _pending(points: Sequence[Point], still_from: Point | None) -> float:
 
 
 def _ticking(points: Sequence[Point]) -> float:
-    """Return for how many seconds the samples in `points` have continuously shown a ticker."""
     since = points[-1].at
     for point in reversed(points):
         if point.tickers == 0:
@@ -404,11 +394,7 @@ def _eta(
 
 
 def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None) -> bool:
-    """Return whether a lagging replication slot will catch up in time.
-
-    The slot must be active. It must also catch up well before PostgreSQL invalidates it or the disk fills up.
-    `eta` is the estimated number of seconds that the slot needs to catch up.
-    """
+    """Return whether a lagging replication slot will catch up in time."""
     if slot is None or not slot.active:
         return False
     now, headroom = rate(points, lambda p: p.wal, NOW_SECONDS), slot.safe_wal_bytes

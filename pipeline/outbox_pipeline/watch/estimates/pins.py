@@ -67,11 +67,7 @@ def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: fl
 
 
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
-    """Return how many seconds a transaction must have been open before it is blamed for retaining WAL.
-
-    Normally this is `thresholds.pinned`. The limit is lowered if the slot will soon be invalidated or the
-    disk will soon be full, so that the operator can still react. `left` is the estimated time until then.
-    """
+    """Return how many seconds a transaction must have been open before it is blamed for retaining WAL."""
     if left is None or left.earliest is None or left.earliest >= thresholds.warn_left:
         return thresholds.pinned
     return min(thresholds.pinned, SNAPSHOT_SECONDS, left.earliest / PART)

@@ -13,13 +13,7 @@ POSTGRES_EXPORTER = "alerts_postgres_exporter.yml"
 
 
 def rules(definition: Definition, file: str = OWN) -> str:
-    """Render a pipeline's Prometheus alert rules as YAML.
-
-    `file` selects the template:
-
-    - OWN, the default, uses the metrics of `outboxctl watch`.
-    - POSTGRES_EXPORTER uses the metrics of postgres_exporter. Its rules are repeated for each slot.
-    """
+    """Render a pipeline's Prometheus alert rules as YAML."""
     text = resources.files(__package__).joinpath(file).read_text("utf-8")
     first, *others = (_filled(text, one) for one in ((definition,) if file == OWN else definition.shards))
     return first + "".join(other.partition("\ngroups:\n")[2] for other in others)

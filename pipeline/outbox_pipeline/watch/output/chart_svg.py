@@ -22,8 +22,6 @@ HEADROOM = 1.15
 
 @dataclass(frozen=True, slots=True)
 class _Plot:
-    """Converts times and values to x and y coordinates, in percent from the top left corner."""
-
     chart: Chart
     now_x: float
     top: float
@@ -71,12 +69,7 @@ def _line(plot: _Plot, segment: Segment, index: int) -> str:
 
 
 def _forecast(plot: _Plot, forecast: ChartForecast) -> Iterator[str]:
-    """Yield the SVG paths that draw the forecast in the chart of retained WAL.
-
-    The forecast is a wedge that rises from the current WAL size to that line. It meets the line between the
-    earliest and the expected time. If there is no line to rise to, a vertical band spans those two times
-    instead.
-    """
+    """Yield the SVG paths that draw the forecast in the chart of retained WAL."""
     share = min(1.0, forecast.earliest / forecast.expected) if forecast.expected else 0.0
     earliest_x = round(plot.now_x + (100 - plot.now_x) * share, 2)
     yield f'<path class="future" d="M{plot.now_x} 0H100V100H{plot.now_x}Z"/>'

@@ -36,7 +36,6 @@ class ChartSeries:
 
     @property
     def peak(self) -> float:
-        """The largest value; 0 if there is none."""
         return max((value for segment in self.segments for _, value in segment), default=0.0)
 
 
@@ -77,7 +76,6 @@ class Chart:
 
     @property
     def peak(self) -> float:
-        """The highest value to draw: the maximum of all data series and of the limit line, if any."""
         return max([self.limit.bytes if self.limit else 0, *(series.peak for series in self.series)])
 
 

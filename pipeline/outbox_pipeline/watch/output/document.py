@@ -67,14 +67,6 @@ def _webhooks(facts: Facts) -> list[dict[str, Any]] | None:
 
 
 def _tick(facts: Facts) -> dict[str, Any]:
-    """Build the `tick` section of the JSON output.
-
-    The section has three fields:
-
-    - `wanted`: whether ticks are configured.
-    - `allowed`: whether ticks may be sent, or None if unknown.
-    - `why_not`: the reason, if `allowed` is False.
-    """
     reason = facts.sample.no_tick
     return {
         "wanted": bool(facts.names.ticker),
@@ -155,14 +147,12 @@ def _connector(facts: Facts) -> dict[str, Any] | None:
 
 
 def _publisher(facts: Facts) -> str | None:
-    """Return the current publisher, "relay" or "connector", or None if PostgreSQL was never sampled."""
     if facts.postgres is None and all(point.relayed is None for point in facts.sample_past):
         return None
     return "relay" if relayed(facts) else "connector"
 
 
 def _relay(facts: Facts) -> dict[str, Any] | None:
-    """Return the state of the relay; None if the outbox is not set up for one."""
     relay = facts.postgres.relay if facts.postgres else None
     if relay is None or not relay.set_up:
         return None
@@ -178,7 +168,6 @@ def _relay(facts: Facts) -> dict[str, Any] | None:
 
 
 def _destination(facts: Facts, name: str) -> dict[str, Any] | None:
-    """Return the state of a destination; None if events go to another one, or it could not be sampled."""
     if name != facts.names.destination.name or not facts.destination.document:
         return None
     relay = facts.postgres.relay if facts.postgres else None
@@ -241,12 +230,7 @@ def _server(facts: Facts) -> dict[str, Any] | None:
 def slot_row(
     postgres: PostgresSample, slot: Slot, ours: bool, ends: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """Describe a replication slot as a JSON object, including its retained WAL and its xmin ages.
-
-    `ours` is True if the slot belongs to this pipeline. `ends` is a forecast of how long it will take
-    until the slot is invalidated or the disk is full. The forecast is copied to the `seconds_left`
-    field.
-    """
+    """Describe a replication slot as a JSON object, including its retained WAL and its xmin ages."""
     return {
         "name": slot.name,
         "ours": ours,

@@ -1,7 +1,4 @@
-"""Render the HTML index page, which links to the status page of each pipeline.
-
-This module performs no I/O.
-"""
+"""Render the HTML index page, which links to the status page of each pipeline."""
 
 from __future__ import annotations
 

@@ -172,10 +172,6 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
 
 
 def _time_left(facts: Facts) -> Iterator[Metric]:
-    """Yield gauges for the seconds left until the slot is lost or the disk is full.
-
-    The value is +Inf if there is no forecast.
-    """
     left = GaugeMetricFamily(
         "outbox_time_left_seconds",
         "Time until events may be lost at the present rate.",
@@ -355,7 +351,6 @@ def _relay(facts: Facts) -> Iterator[Metric]:
 
 
 def _destination(facts: Facts) -> Iterator[Metric]:
-    """Yield the gauges of the destination's sample."""
     for gauge in facts.destination.gauges:
         family = GaugeMetricFamily(gauge.name, gauge.meaning, labels=("pipeline", gauge.label))
         for name, value in gauge.values.items():

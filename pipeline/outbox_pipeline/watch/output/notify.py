@@ -79,12 +79,6 @@ def decide(
 
 
 def _cannot_wait(verdict: Verdict, quiet_seconds: float) -> bool:
-    """Return whether a notification must be sent now because events may soon be lost.
-
-    `quiet_seconds` is the time since the previous notification. The result is True once that time
-    reaches a tenth of the estimated time until events are lost. For example, if the loss is 100 s
-    away, a notification is due after 10 s of silence.
-    """
     left = verdict.seconds_left.earliest if verdict.seconds_left else None
     return left is not None and quiet_seconds >= left * NOTICE_SHARE
 

@@ -56,10 +56,7 @@ ALLOWS = (
 
 
 def page(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
-    """Render the status page as a complete HTML document.
-
-    If `recent` is set, the charts cover the last few minutes instead of the last few hours.
-    """
+    """Render the status page as a complete HTML document."""
     body = fragment(answer, changes, recent=recent)
     return html_document(_title(answer), body, source="recent-fragment" if recent else "fragment")
 
@@ -78,10 +75,7 @@ def html_document(title: str, body: str, *, source: str = "fragment") -> str:
 
 
 def fragment(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
-    """Render the HTML fragment that the status page refreshes periodically.
-
-    If `recent` is set, the charts cover the last few minutes instead of the last few hours.
-    """
+    """Render the HTML fragment that the status page refreshes periodically."""
     if answer is None:
         return '<section class="card verdict unseen"><h1>The watch is waiting for a sample</h1></section>'
     charts = "".join(map(_chart, charts_of(answer, MINUTES if recent else HOURS)))

@@ -32,10 +32,7 @@ HARD_SPACE = "\xa0"  # non-breaking space
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """One component in the status display of a pipeline, such as the table, the slot or a topic.
-
-    `numbers` holds the component's measurements, formatted as text.
-    """
+    """One component in the status display of a pipeline, such as the table, the slot or a topic."""
 
     depth: int
     kind: str
@@ -86,10 +83,7 @@ def judged(answer: Assessment) -> list[Stage]:
 
 
 def omitted(facts: Facts) -> str:
-    """Return the text "and N more topics" for the topics that are not displayed.
-
-    Only TOPICS_SHOWN topics are displayed. Returns an empty string if no topic is left out.
-    """
+    """Return the text "and N more topics" for the topics that are not displayed."""
     topics = {topic for topic, _ in facts.kafka.ends} if facts.kafka else facts.names.topics
     more = len(topics) - TOPICS_SHOWN
     return f"and {count(more, 'more topic')}" if more > 0 else ""
@@ -176,12 +170,6 @@ def _table(facts: Facts) -> Stage:
 
 
 def _publishers(facts: Facts) -> list[Stage]:
-    """Return the pipeline stages to display for the outbox's publisher.
-
-    If the relay is the publisher, the stages are the relay and its destination.
-    If the connector is the publisher, the stages are the slot and the connector. A relay that still has
-    workers or dead letters is shown before those two.
-    """
     relay = facts.postgres.relay if facts.postgres else None
     if relayed(facts):
         return [_relay(facts, relay), *_destination(facts)]
@@ -212,10 +200,6 @@ def _destination(facts: Facts) -> Iterator[Stage]:
 
 
 def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:
-    """Return the status tree's entry for an object, such as a slot, that was not found.
-
-    The entry's state is "missing", or "not seen" if the object's server could not be queried.
-    """
     if isinstance(sample, Unseen) or sample is None:
         return Stage(depth, kind, name, "not seen", "", None)
     return Stage(depth, kind, name, "missing", "", Severity.CRITICAL)
@@ -309,7 +293,6 @@ def _reads(group: GroupFacts, topic: str) -> bool:
 
 
 def _reader(facts: Facts, group: GroupFacts, topic: str) -> Stage:
-    """Describe a consumer group as a stage of the pipeline. Only its lag on `topic` is counted."""
     kafka = facts.kafka
     assert kafka is not None
     behind = sum(one.records for (name, _), one in kafka.unread(group.group).items() if name == topic)

@@ -1,12 +1,4 @@
-"""Keep a bounded history of a pipeline's monitoring samples, in memory or in a small file.
-
-The history has three parts:
-
-- `points` has one entry per retained sample. Comparing the entries shows, for example, how long ago
-  the slot last advanced.
-- `buckets` has the amount of WAL written in each five-minute interval of the last day, for forecasts.
-- `trend` has the data for the charts.
-"""
+"""Keep a bounded history of a pipeline's monitoring samples, in memory or in a small file."""
 
 from __future__ import annotations
 
@@ -69,11 +61,6 @@ def remember(history: History, sample: Sample) -> History:
 
 
 def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
-    """Downsample the history of measurements.
-
-    Recent measurements are all kept. Older ones are reduced to one per ten seconds, and dropped after
-    KEPT_SECONDS.
-    """
     now = points[-1].at
     kept: list[Point] = []
     for point in points:
@@ -104,7 +91,6 @@ def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
 
 
 def _shares(start: float, end: float) -> list[tuple[int, float]]:
-    """Split a time span into five-minute buckets, and return (bucket number, seconds in it) for each."""
     cuts = []
     number = int(start // BUCKET_SECONDS)
     while start < end:
@@ -171,10 +157,7 @@ def _restarted(before: Point, after: Point) -> bool:
 
 
 def file_of(environ: Mapping[str, str], pipeline: str, source: str) -> Path:
-    """Return the path of the file that keeps a pipeline's monitoring history between runs.
-
-    Each definition file has its own history.
-    """
+    """Return the path of the file that keeps a pipeline's monitoring history between runs."""
     home = Path(environ.get("HOME", "") or "/")
     state = Path(environ.get("XDG_STATE_HOME", "") or home / ".local" / "state")
     digest = hashlib.sha256(os.path.abspath(source).encode()).hexdigest()[:12]

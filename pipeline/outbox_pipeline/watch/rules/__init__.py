@@ -96,7 +96,6 @@ class VerdictKind:
             raise ValueError(f"verdict {self.key} is declared twice")
 
     def __call__(self, check: Check) -> Rule:
-        """Make `check` a rule of this verdict."""
         return rule_of(self.key, self.setups)(check)
 
 
@@ -153,11 +152,7 @@ def urgency(facts: Facts, base: Severity, standing: float = 0.0) -> Severity:
 
 
 def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Thresholds) -> Severity:
-    """Return the severity `base`, or a higher severity if little time is left.
-
-    `left` is the forecast time until the replication slot is invalidated or the disk is full. `limits`
-    holds the thresholds for WARNING and CRITICAL.
-    """
+    """Return the severity `base`, or a higher severity if little time is left."""
     if left is None or left.earliest is None:
         return base
     # A few seconds of history say little about the next hour: checkpoints and vacuum write in bursts.
@@ -169,10 +164,7 @@ def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Threshold
 
 
 def time_left(facts: Facts) -> str:
-    """Format the current forecast as a message suffix, such as `; the disk will be full in ...`.
-
-    Returns an empty string if there is no forecast or it is more than FAR_SECONDS away.
-    """
+    """Format the current forecast as a message suffix, such as `; the disk will be full in ...`."""
     return worded(facts.left)
 
 

@@ -52,7 +52,6 @@ def down_seconds(facts: Facts) -> float:
     explains=NO_TASK,
 )
 def slot_taken(facts: Facts) -> Diagnosis | None:
-    """Report that another process holds the slot, so that the connector cannot use it."""
     sender, slot, names = facts.sender, facts.slot, facts.names
     found = position(facts, PositionCode.SLOT_TAKEN)
     if slot is None or sender is None or found is None:
@@ -75,10 +74,7 @@ def slot_taken(facts: Facts) -> Diagnosis | None:
 
 
 def unknown_holder(facts: Facts) -> str:
-    """Return a note for the user if the slot is read by an unidentified Debezium connector.
-
-    Returns "" if there is nothing to note.
-    """
+    """Return a note for the user if the slot is read by an unidentified Debezium connector."""
     sender = facts.sender
     if sender is None or facts.is_copy or not sender.debezium or holder(facts) is not HolderKind.UNKNOWN:
         return ""
@@ -102,7 +98,6 @@ def unknown_holder(facts: Facts) -> str:
     explains=UNREAD,
 )
 def task_failed(facts: Facts) -> Diagnosis | None:
-    """Report a failed connector or task, and suggest a fix based on its stack trace."""
     connect, names = facts.connect, facts.names
     if connect is None:
         return None
@@ -160,7 +155,6 @@ def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.Expla
     explains=UNREAD | {"sink_not_acking"},
 )
 def connector_stopped(facts: Facts) -> Diagnosis | None:
-    """Report that a user has paused or stopped the connector: it delivers nothing, and WAL piles up."""
     connect = facts.connect
     if connect is None or connect.state not in ("STOPPED", "PAUSED"):
         return None
@@ -185,7 +179,6 @@ def connector_stopped(facts: Facts) -> Diagnosis | None:
     explains=UNREAD | {"connect_unreachable"},
 )
 def connector_frozen(facts: Facts) -> Diagnosis | None:
-    """Report a connector that holds the slot but no longer answers: it hangs, or the network is down."""
     slot, sender, postgres = facts.slot, facts.sender, facts.postgres
     if slot is None or sender is None or postgres is None or sender.reply_at is None:
         return None
@@ -295,7 +288,6 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
     explains=UNREAD,
 )
 def connector_flapping(facts: Facts) -> Diagnosis | None:
-    """Report a connector that keeps losing and reacquiring the slot, even if it is connected right now."""
     slot = facts.slot
     if slot is None or slot.lost or facts.is_copy:
         return None
@@ -326,7 +318,6 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
     explains=UNREAD,
 )
 def connect_unreachable(facts: Facts) -> Diagnosis | None:
-    """Report that Kafka Connect does not respond, and whether the slot is still active."""
     unseen = facts.unreachable("connect")
     if unseen is None:
         return None
@@ -354,7 +345,6 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
     effect=Effect.STANDSTILL,
 )
 def connector_down(facts: Facts) -> Diagnosis | None:
-    """Report that no process uses the slot."""
     slot, connect = facts.slot, facts.connect
     if slot is None or slot.active or slot.lost or facts.is_copy or snapshot_session(facts):
         return None
@@ -404,7 +394,6 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
     explains=NO_KAFKA,
 )
 def sink_not_acking(facts: Facts) -> Diagnosis | None:
-    """Report a connector that reads the slot but confirms nothing, because Kafka does not accept events."""
     slot, sender = facts.slot, facts.sender
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
         return None
@@ -574,7 +563,6 @@ def _bring_ticks_back(facts: Facts) -> NextStep:
     alerts=(),
 )
 def catching_up(facts: Facts) -> Diagnosis | None:
-    """Report that the connector is working through a backlog."""
     slot = facts.slot
     if slot is None or not slot.active or facts.undelivered is None:
         return None

@@ -36,7 +36,6 @@ CATCH_UP = NextStep(
     alerts=("OutboxEventsAtRisk",),
 )
 def events_missing(facts: Facts) -> Diagnosis | None:
-    """Report the rows that the publisher has passed and that are not on Kafka, and the open gaps."""
     standing, gaps = facts.sample.standing or Standing(), remembered(facts)
     causes = [*([_missing(standing)] if standing.missing else []), *([described(gaps)] if gaps else [])]
     if not causes:
@@ -113,7 +112,6 @@ def oldest_in_flight(facts: Facts) -> float | None:
     alerts=("OutboxProofStale",),
 )
 def proof_stale(facts: Facts) -> Diagnosis | None:
-    """Report that rows can be compared, but that a loss of the recent ones would not have been noticed."""
     standing, age = facts.sample.standing, proof_age(facts)
     if standing is None or standing.unavailable or facts.postgres is None:
         return None
@@ -192,11 +190,6 @@ def _proven(facts: Facts, standing: Standing) -> str:
     gap="connector {0.connector} did not route events to their topics",
 )
 def configuration_drift(facts: Facts) -> Diagnosis | None:
-    """Report safety-related connector properties that differ from the values `outboxctl apply` sets.
-
-    The finding is critical if the live value keeps events from reaching their topics, and a warning if it
-    only removes a safeguard.
-    """
     found = facts.sample.drift
     if not found:
         return None

@@ -28,10 +28,7 @@ def duration(seconds: float) -> str:
 
 
 def count(number: int, one: str, many: str = "") -> str:
-    """Format a count: `1 row`, `12,000 rows`.
-
-    `one` is the singular noun. `many` is the plural, by default `one` with an "s" added.
-    """
+    """Format a count: `1 row`, `12,000 rows`."""
     return f"{number:,} {one if number == 1 else many or one + 's'}"
 
 

@@ -24,7 +24,6 @@ GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})
     alerts=("OutboxEventsAtRisk",),
 )
 def records_expired(facts: Facts) -> Diagnosis | None:
-    """Report records that Kafka deleted before a group had committed them, until they are replayed."""
     found = [one for one in facts.sample.expiries.open if one.group in facts.names.groups]
     if not found:
         return None
@@ -69,7 +68,6 @@ def notes(facts: Facts) -> tuple[str, ...]:
     alerts=("OutboxGroupBehind",),
 )
 def group_stopped(facts: Facts) -> Diagnosis | None:
-    """Report a group with unread records that either has no members or has stopped committing."""
     worst: tuple[GroupFacts, str] | None = None
     for group in facts.groups:
         problem = _stopped(facts, group)
@@ -181,7 +179,6 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
     alerts=("OutboxGroupBehind",),
 )
 def group_lagging(facts: Facts) -> Diagnosis | None:
-    """Report a group that is stuck at a record, reads slower than events arrive, or is far behind."""
     limits = facts.thresholds
     behind = [
         g

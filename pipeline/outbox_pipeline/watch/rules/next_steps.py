@@ -91,9 +91,6 @@ def table(name: str) -> str:
 
 
 def add_table(names: WatchedNames) -> str:
-    """Return the SQL statement that adds the outbox table to the publication.
-
-    If the pipeline is sharded, the statement includes the shard's row filter.
-    """
+    """Return the SQL statement that adds the outbox table to the publication."""
     row_filter = shard_filter.where(names.shard, names.key_column).as_string(None)
     return f"ALTER PUBLICATION {identifier(names.publication)} ADD TABLE {table(names.table)}{row_filter}"

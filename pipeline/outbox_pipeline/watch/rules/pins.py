@@ -72,10 +72,6 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
 
 
 def _many(facts: Facts) -> int:
-    """Return the threshold, in bytes of retained WAL, for reporting an open transaction.
-
-    The threshold is `thresholds.pinned_bytes`, but at most a tenth of max_slot_wal_keep_size.
-    """
     cap = facts.postgres.server.settings.slot_cap_bytes if facts.postgres else None
     limit = facts.thresholds.pinned_bytes
     return min(limit, cap // 10) if cap else limit
@@ -92,7 +88,6 @@ def _many(facts: Facts) -> int:
     effect=Effect.WAL_GROWS,
 )
 def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
-    """Report another application's slot that retains enough WAL to fill the disk soon."""
     other, postgres = facts.other, facts.postgres
     end = next((found for found in facts.reserve if found.end is End.DISK), None)
     if other is None or postgres is None or end is None:
@@ -119,7 +114,6 @@ def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
     alerts=("OutboxEndIsNear",),
 )
 def time_running_out(facts: Facts) -> Diagnosis | None:
-    """Report that the slot will soon be invalidated or the disk will be full, with the cause and a fix."""
     slot, left = facts.slot, facts.left
     if slot is None or left is None or facts.will_be_gone:
         return None
@@ -140,21 +134,13 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
 
 
 def without_explained(findings: list[Finding]) -> list[Finding]:
-    """Return the findings, leaving out `time_running_out` if it is redundant.
-
-    `time_running_out` is a general warning that WAL is piling up. It is redundant if another finding
-    names the cause and is at least as severe.
-    """
+    """Return the findings, leaving out `time_running_out` if it is redundant."""
     others = [found for found in findings if Effect.WAL_GROWS in declared()[found.code].effect]
     worst = max((rank(found.severity) for found in others), default=-1)
     return [found for found in findings if found.code != "time_running_out" or rank(found.severity) > worst]
 
 
 def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, NextStep]]:
-    """Yield the likely reasons why WAL is piling up, most important first.
-
-    Each item is a pair: a description of the reason, and the next step for the operator.
-    """
     postgres = facts.postgres
     if postgres is None:
         return

@@ -55,7 +55,6 @@ def seen(facts: Facts) -> RelaySample | None:
     hides=_STEPS_OF_A_SWITCH,
 )
 def switch_unfinished(facts: Facts) -> Diagnosis | None:
-    """Report a switch between connector and relay that is under way or was interrupted."""
     relay = seen(facts)
     if relay is None:
         return None
@@ -87,7 +86,6 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     hides=_STEPS_OF_A_SWITCH,
 )
 def two_publishers(facts: Facts) -> Diagnosis | None:
-    """Report that the relay and the connector could both publish the outbox and duplicate events."""
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None
@@ -127,7 +125,6 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
     effect=Effect.NO_PROOF,
 )
 def relay_not_running(facts: Facts) -> Diagnosis | None:
-    """Report that the relay is the outbox's publisher, but no worker is running."""
     relay = seen(facts)
     if relay is None or not relayed(facts) or relay.workers or relay.switching or not _confirmed(facts):
         return None
@@ -155,11 +152,7 @@ def _confirmed(facts: Facts) -> bool:
 
 
 def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
-    """Rate a relay fault by how long outbox rows have been waiting to be published.
-
-    Returns CRITICAL once the wait reaches `thresholds.stalled_critical`, and WARNING before that. Rows are
-    ignored if they are blocked by a dead letter.
-    """
+    """Rate a relay fault by how long outbox rows have been waiting to be published."""
     waited = relay.oldest_free_seconds or 0.0
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
 
@@ -174,7 +167,6 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     alerts=("OutboxRelayStopped",),
 )
 def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
-    """Report relay stripes that have no worker. The events of such stripes are not being published."""
     relay, limit = seen(facts), facts.thresholds.relay_unowned
     if relay is None or not relayed(facts) or not relay.workers or not relay.unowned:
         return None
@@ -209,10 +201,6 @@ def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     effect=Effect.NO_PROOF,
 )
 def relay_behind(facts: Facts) -> Diagnosis | None:
-    """Report that the relay is running but rows wait too long to be published.
-
-    Either the broker rejects the rows, or they are written faster than the relay can publish them.
-    """
     relay = seen(facts)
     if relay is None or not relayed(facts) or not relay.workers:
         return None
@@ -264,7 +252,6 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
     alerts=("OutboxRelayDeadLetters",),
 )
 def relay_dead_letters(facts: Facts) -> Diagnosis | None:
-    """Report rows that the relay could not publish and that an operator must requeue or discard."""
     relay = seen(facts)
     if relay is None or not relay.dead_letters:
         return None
@@ -281,7 +268,6 @@ def relay_dead_letters(facts: Facts) -> Diagnosis | None:
 
 @rule_of("kafka_unreachable", Setup.RELAY)
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:
-    """Return a finding if the monitoring process cannot reach Kafka, otherwise None."""
     unseen, relay = facts.unreachable("kafka"), seen(facts)
     if unseen is None:
         return None
@@ -313,10 +299,7 @@ def destination_fault(facts: Facts, key: str) -> Diagnosis | None:
 
 
 def longest_wait(relay: RelaySample) -> str:
-    """Return text to append to a message: `; the oldest event has waited <duration>`.
-
-    Returns an empty string if no event has been waiting for at least one second.
-    """
+    """Return text to append to a message: `; the oldest event has waited <duration>`."""
     waits = relay.oldest_seconds
     return f"; the oldest event has waited {duration(waits)}" if waits is not None and waits >= 1 else ""
 
@@ -342,7 +325,6 @@ def in_order(facts: Facts) -> Finding:
 
 
 def _quiet(facts: Facts) -> bool:
-    """Return whether the samples show no outbox inserts for at least `thresholds.idle` seconds."""
     counted = [p for p in facts.points if p.inserted is not None]
     same = [p.at for p in counted if p.inserted == counted[-1].inserted]
     return bool(same) and facts.sample.at - min(same) >= facts.thresholds.idle

@@ -44,7 +44,6 @@ ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confir
     effect=Effect.NO_PROOF,
 )
 def postgres_unreachable(facts: Facts) -> Diagnosis | None:
-    """Report that PostgreSQL cannot be reached, so that nothing is known about the slot."""
     unseen = facts.sample.postgres
     if not isinstance(unseen, Unseen):
         return None
@@ -71,7 +70,6 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     explains=NO_KAFKA,
 )
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:
-    """Return a finding if the monitoring process cannot reach Kafka, otherwise None."""
     unseen = facts.unreachable("kafka")
     if unseen is None:
         return None
@@ -93,10 +91,7 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 
 
 def still_delivers(facts: Facts) -> bool:
-    """Return whether the connector is still delivering, although this process cannot reach Kafka.
-
-    The answer is True if the replication slot has advanced since this process lost contact with Kafka.
-    """
+    """Return whether the connector is still delivering, although this process cannot reach Kafka."""
     return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unseen_seconds("kafka")
 
 
@@ -109,10 +104,6 @@ def still_delivers(facts: Facts) -> bool:
     setups=Setup.ANY_SLOT,
 )
 def wal_unbounded(facts: Facts) -> Diagnosis | None:
-    """Report that max_slot_wal_keep_size is not set.
-
-    A slot that is not consumed then fills the disk, and the database stops.
-    """
     postgres, slot = facts.postgres, facts.slot
     if postgres is None or slot is None or postgres.server.in_recovery or slot.lost:
         return None
@@ -136,10 +127,6 @@ def wal_unbounded(facts: Facts) -> Diagnosis | None:
 
 
 def _kept_most(facts: Facts) -> str:
-    """Return a phrase, to be appended to a message, naming the slot that retains the most WAL.
-
-    Returns an empty string if that slot is the pipeline's own.
-    """
     if facts.other is None or facts.postgres is None:
         return ""
     other, postgres = facts.other, facts.postgres
@@ -212,7 +199,6 @@ def explained_bytes(postgres: PostgresSample) -> int:
     setups=Setup.OUTBOX | Setup.RELAY,
 )
 def outbox_not_vacuumable(facts: Facts) -> Diagnosis | None:
-    """Report dead rows in the outbox that cannot be removed because a transaction may still see them."""
     postgres, limits = facts.postgres, facts.thresholds
     if postgres is None or postgres.outbox is None or postgres.server.in_recovery:
         return None
@@ -236,8 +222,6 @@ def outbox_not_vacuumable(facts: Facts) -> Diagnosis | None:
 
 def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextStep, dict[str, object]] | None:
     """Find the oldest transaction or slot that prevents vacuum from removing the outbox's dead rows.
-
-    Returns (description, next step, evidence), or None if nothing prevents it.
 
     The candidates are open or prepared transactions in the same database, and physical slots with an xmin
     (from hot_standby_feedback). Sessions in other databases do not block this vacuum (measured). Neither does
@@ -271,11 +255,6 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
     setups=Setup.ANY_SLOT,
 )
 def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
-    """Report that the slot's catalog_xmin is too old.
-
-    Autovacuum cannot remove dead catalog rows, so the catalogs bloat. Eventually PostgreSQL stops to avoid
-    transaction id wraparound.
-    """
     slot, limits = facts.slot, facts.thresholds
     if slot is None or slot.lost or slot.catalog_xmin_age is None:
         return None
@@ -304,7 +283,6 @@ def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
     setups=Setup.ANY_SLOT | Setup.RELAY,
 )
 def slots_nearly_full(facts: Facts) -> Diagnosis | None:
-    """Report that the number of replication slots is at or near the limit, `max_replication_slots`."""
     postgres = facts.postgres
     if postgres is None:
         return None
@@ -333,10 +311,6 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
     setups=Setup.ANY_SLOT,
 )
 def failover_not_ready(facts: Facts) -> Diagnosis | None:
-    """Report that the slot would be missing or unusable after a failover.
-
-    Failover slots require PostgreSQL 17 or later.
-    """
     postgres, slot = facts.postgres, facts.slot
     if postgres is None:
         return None

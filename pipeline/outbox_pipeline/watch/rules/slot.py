@@ -38,7 +38,6 @@ _REASONS = {
     gap="slot {0.slot} was lost",
 )
 def slot_lost(facts: Facts) -> Diagnosis | None:
-    """Report that the slot is invalidated, so undelivered events must be republished from the outbox."""
     slot, found = facts.slot, position(facts, PositionCode.SLOT_LOST)
     if slot is None or found is None:
         return None
@@ -104,7 +103,6 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     explains=NO_TASK,
 )
 def slot_foreign(facts: Facts) -> Diagnosis | None:
-    """Report that the slot belongs to another plug-in or database, so the connector cannot use it."""
     slot, found = facts.slot, position(facts, PositionCode.SLOT_FOREIGN)
     if slot is None or found is None:
         return None
@@ -123,11 +121,6 @@ def slot_foreign(facts: Facts) -> Diagnosis | None:
     effect=Effect.STANDSTILL,
 )
 def rescue_window(facts: Facts) -> Diagnosis | None:
-    """Report that the slot has exceeded its WAL limit but is not lost yet.
-
-    PostgreSQL will invalidate the slot at the end of the next checkpoint. Until then, raising
-    `max_slot_wal_keep_size` can save the slot.
-    """
     slot, postgres = facts.slot, facts.postgres
     if slot is None or postgres is None or slot.lost or slot.wal_status != "unreserved":
         return None
@@ -188,11 +181,6 @@ def _due(seconds: float) -> str:
     gap="publication {0.publication} was missing",
 )
 def publication_missing(facts: Facts) -> Diagnosis | None:
-    """Report that the connector's PostgreSQL publication does not exist.
-
-    Without the publication, PostgreSQL 18 silently skips new outbox rows. On older versions, the
-    connector cannot read the slot and retries forever.
-    """
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.publication is not None or postgres.server.in_recovery:
         return None
@@ -221,7 +209,6 @@ def publication_missing(facts: Facts) -> Diagnosis | None:
     gap="table {0.table} was missing or renamed",
 )
 def table_missing(facts: Facts) -> Diagnosis | None:
-    """Report that the outbox table does not exist."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.outbox is not None:
         return None
@@ -255,10 +242,6 @@ def _find_table(names: WatchedNames) -> NextStep:
     gap="publication {0.publication} did not publish every row of {0.table}",
 )
 def table_not_published(facts: Facts) -> Diagnosis | None:
-    """Return a finding if the PostgreSQL publication omits some or all inserts into the outbox.
-
-    The omitted rows never reach Kafka, and no error is raised.
-    """
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.publication is None or postgres.outbox is None:
         return None
@@ -299,11 +282,6 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     alerts=("OutboxEventsAtRisk",),
 )
 def offset_ahead_of_slot(facts: Facts) -> Diagnosis | None:
-    """Report that Connect's offset lies beyond the end of the WAL.
-
-    This happens after a restore, or a failover to a lagging standby. Debezium then silently skips all changes
-    until the WAL reaches the stored offset.
-    """
     postgres, connect = facts.postgres, facts.connect
     found = position(facts, PositionCode.OFFSET_AHEAD_OF_SLOT)
     if postgres is None or connect is None or connect.offset_lsn is None or found is None:
@@ -330,10 +308,6 @@ def offset_ahead_of_slot(facts: Facts) -> Diagnosis | None:
     alerts=("OutboxEventsAtRisk",),
 )
 def history_diverged(facts: Facts) -> Diagnosis | None:
-    """Report that the connector's stored offset is no longer valid after a restore or failover.
-
-    The server's WAL history has diverged, so the offset now points into unrelated WAL.
-    """
     found = position(facts, PositionCode.HISTORY_DIVERGED)
     if found is None or facts.connect is None or facts.postgres is None:
         return None
@@ -360,10 +334,6 @@ def history_diverged(facts: Facts) -> Diagnosis | None:
     gap="the stored offset was older than the slot's oldest WAL",
 )
 def offset_behind_slot(facts: Facts) -> Diagnosis | None:
-    """Report that Connect's stored offset is older than the WAL available from the slot.
-
-    This means that something other than the connector advanced the slot.
-    """
     slot, connect = facts.slot, facts.connect
     found = position(facts, PositionCode.OFFSET_BEHIND_SLOT)
     if slot is None or connect is None or connect.offset_lsn is None or found is None:
@@ -396,10 +366,6 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | None:
     explains=NO_TASK,
 )
 def offset_unreadable(facts: Facts) -> Diagnosis | None:
-    """Return a finding if the offset stored in Kafka Connect contains no WAL position.
-
-    The connector's task cannot start from an offset without a position.
-    """
     found = position(facts, PositionCode.OFFSET_UNREADABLE)
     if found is None:
         return None
@@ -427,7 +393,6 @@ def others_are_live(facts: Facts) -> bool:
     effect=Effect.NO_PROOF,
 )
 def shards_differ(facts: Facts) -> Finding | None:
-    """Report that the live pipeline's shard count differs from the definition's."""
     return _found(facts, "shards_differ")
 
 
@@ -442,7 +407,6 @@ def shards_differ(facts: Facts) -> Finding | None:
     effect=Effect.NO_PROOF,
 )
 def reshard_unfinished(facts: Facts) -> Finding | None:
-    """Report a reshard that is running or was interrupted."""
     return _found(facts, "reshard_unfinished")
 
 

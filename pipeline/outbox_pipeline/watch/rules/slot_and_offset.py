@@ -46,11 +46,7 @@ def position(facts: Facts, code: PositionCode) -> Finding | None:
 
 
 def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
-    """Build the input for `positions.judge`, which compares the slot with the connector's offset.
-
-    The slot and the offset are sampled at slightly different times. The WAL positions are adjusted so
-    that this delay does not cause false alarms.
-    """
+    """Build the input for `positions.judge`, which compares the slot with the connector's offset."""
     config = facts.connect.config if facts.connect else None
     if config is None and facts.slot and facts.names.capture is not Capture.OUTBOX:
         config = {"plugin.name": facts.slot.plugin or ""}
@@ -178,11 +174,7 @@ def diverged(facts: Facts) -> bool:
 
 
 def remembered(facts: Facts) -> tuple[Gap, ...]:
-    """Return the open gaps.
-
-    If this process tracks gaps, its own list is returned. Otherwise the gaps come from the latest
-    sample of the table `<outbox>_gap`.
-    """
+    """Return the open gaps."""
     if facts.sample.gaps is not None:
         return facts.sample.gaps
     table = facts.postgres.gap_table if facts.postgres else None

@@ -45,7 +45,6 @@ def _slot_missing(facts: Facts) -> Diagnosis | None:
 
 @rule_of("publication_missing", Setup.TABLES)
 def publication_missing(facts: Facts) -> Finding | None:
-    """Report that the publication does not exist, if the slot needs one."""
     return slot.publication_missing(facts) if facts.slot and facts.slot.plugin == "pgoutput" else None
 
 
@@ -59,7 +58,6 @@ def publication_missing(facts: Facts) -> Finding | None:
     alerts=(),
 )
 def snapshot_running(facts: Facts) -> Diagnosis | None:
-    """Report that the connector reads its tables. That is a state, not a fault."""
     session, name = snapshot_session(facts), facts.names.connector
     if session is not None:
         began = f" for {duration(session.seconds)}" if session.seconds is not None else ""

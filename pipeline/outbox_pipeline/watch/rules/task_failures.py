@@ -54,10 +54,7 @@ class FailureCause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class FailurePattern:
-    """Regular expressions for the exception class and message that identify a failure cause.
-
-    An empty `message` matches any message.
-    """
+    """Regular expressions for the exception class and message that identify a failure cause."""
 
     cause: FailureCause
     exception: str
@@ -123,10 +120,7 @@ class FailureContext:
 
 @dataclass(frozen=True, slots=True)
 class ExplainedFailure:
-    """The cause of a task failure, with an explanation and a suggested fix.
-
-    `meaning` is empty if the stack trace needs no explanation.
-    """
+    """The cause of a task failure, with an explanation and a suggested fix."""
 
     cause: FailureCause
     meaning: str
@@ -149,10 +143,7 @@ def is_too_large(trace_line: str) -> bool:
 
 
 def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFailure:
-    """Return the cause, explanation and suggested fix for a chain of exceptions.
-
-    If the cause is unknown, the suggestion is to restart the failed task.
-    """
+    """Return the cause, explanation and suggested fix for a chain of exceptions."""
     cause = cause_of(exceptions)
     meaning, step = _MEANINGS.get(cause, ("", NextStep("restart the task", (RESTART,))))
     if context.names.capture is not Capture.OUTBOX and cause not in _OF_ANY_CONNECTOR:

@@ -29,10 +29,6 @@ _ERROR_BYTES = 200
     alerts=("OutboxWebhookBehind",),
 )
 def webhook_failing(facts: Facts) -> Diagnosis | None:
-    """Report webhook endpoints that are suspended after repeated failures, or that answered 410 Gone.
-
-    If there are none, report the endpoints that have dead letters.
-    """
     sample = facts.sample.webhooks
     if not isinstance(sample, WebhooksSample):
         return None
@@ -59,7 +55,6 @@ def webhook_failing(facts: Facts) -> Diagnosis | None:
     alerts=("OutboxWebhookBehind",),
 )
 def webhook_lagging(facts: Facts) -> Diagnosis | None:
-    """Report endpoints whose oldest pending delivery has waited longer than watch.webhooks.max_wait."""
     sample = facts.sample.webhooks
     if not isinstance(sample, WebhooksSample):
         return None

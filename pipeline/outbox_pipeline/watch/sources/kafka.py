@@ -137,7 +137,6 @@ class KafkaSource:
         self._partitions = tuple((name, number) for name in sorted(wanted) for number in topics[name])
 
     def _ends_and_starts(self, clients: _Clients) -> tuple[Offsets, Offsets]:
-        """Read the end offsets and the start offsets, omitting partitions deleted since they were listed."""
         reader = clients.topics
         try:
             ends, starts = self._offsets(reader, OFFSET_END), self._offsets(reader, OFFSET_BEGINNING)

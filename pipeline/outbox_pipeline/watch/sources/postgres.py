@@ -133,7 +133,6 @@ class PostgresSource:
             raise kind(f"PostgreSQL did not answer the status query: {problem}") from error
 
     def close(self) -> None:
-        """Close the connection. The next sample opens a new one."""
         if self._conn is not None:
             self._conn.close()
         self._conn = None
@@ -226,8 +225,6 @@ class PostgresSource:
 
     def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable | None:
         """Return the state of the gap table.
-
-        `found` is the table's catalog entry, or None if the table does not exist.
 
         The first call that finds the table returns no rows. It only checks that the table is safe to read.
         Reading a view, or a table with a row-security policy, could run someone else's code with the
@@ -362,7 +359,6 @@ class TablesSource:
             raise Unreachable(f"PostgreSQL did not answer the status query: {problem}") from error
 
     def close(self) -> None:
-        """Close the connection. The next sample opens a new one."""
         if self._conn is not None:
             self._conn.close()
         self._conn = None
@@ -384,10 +380,7 @@ class TablesSource:
 
 
 class WebhooksSource:
-    """Reads the status of the webhook endpoints from PostgreSQL.
-
-    It keeps one connection open, and reconnects after an error.
-    """
+    """Reads the status of the webhook endpoints from PostgreSQL."""
 
     def __init__(self, definition: Definition) -> None:
         self._watched = watched = definition.watch.webhooks
@@ -422,7 +415,6 @@ class WebhooksSource:
         return WebhooksSample(self._watched.inbox, conninfo, tuple(EndpointSample(*row) for row in rows))
 
     def close(self) -> None:
-        """Close the database connection."""
         if self._conn is not None:
             self._conn.close()
             self._conn = None

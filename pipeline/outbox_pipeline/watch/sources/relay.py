@@ -1,7 +1,4 @@
-"""Read the relay's state from PostgreSQL for `outboxctl watch`.
-
-The queries are sent in the same round trip as the other monitoring queries.
-"""
+"""Read the relay's state from PostgreSQL for `outboxctl watch`."""
 
 from __future__ import annotations
 
@@ -43,10 +40,7 @@ class RelaySource:
         self._contents: dict[str, psycopg.Cursor[Any]] = {}
 
     def forget(self) -> None:
-        """Forget which relay tables are readable, so that the next sample checks again before reading them.
-
-        Call this when a table may have been dropped or a privilege revoked.
-        """
+        """Forget which tables are readable, after one may have been dropped or a right revoked."""
         self._known = ()
 
     def send_objects(self, conn: psycopg.Connection[Any]) -> None:
@@ -101,9 +95,6 @@ class RelaySource:
 
         Returns (sample, again). `again` is True if the caller should take another sample immediately, because
         the set of tables to query has changed.
-
-        Pass `trusted=False` if an untrusted role owns the relay's tables, because querying them could run
-        that role's code. `readable` says whether this session has the SELECT privilege on the outbox.
         """
         objects = first(self._objects)
         if objects is None:

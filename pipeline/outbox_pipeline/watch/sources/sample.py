@@ -59,7 +59,6 @@ class RelaySample:
 
     @property
     def unowned(self) -> int:
-        """The number of stripes without a worker."""
         return max(0, (self.stripes or 0) - len(self.held))
 
     @property
@@ -102,12 +101,10 @@ class WatchedNames:
 
     @property
     def capture(self) -> Capture:
-        """What flows through the slot."""
         return self.target.capture
 
     @property
     def shard_count(self) -> int:
-        """The number of shards in the pipeline's definition, or 1 if the pipeline is not sharded."""
         return self.shard.count if self.shard else 1
 
 
@@ -148,7 +145,6 @@ class ServerSample:
 
     @property
     def major(self) -> int:
-        """The major version."""
         return self.version // 10000
 
 
@@ -341,7 +337,6 @@ class Sample:
 
     @property
     def unseen(self) -> tuple[Unseen, ...]:
-        """The sources that could not be sampled."""
         return tuple(
             s for s in (self.postgres, self.connect, self.kafka, self.destination) if isinstance(s, Unseen)
         )

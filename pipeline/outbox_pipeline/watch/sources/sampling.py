@@ -87,7 +87,6 @@ class ConnectSource:
         )
 
     def close(self) -> None:
-        """Close the HTTP session."""
         self._client.close()
 
 
