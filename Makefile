@@ -35,8 +35,8 @@ test-matrix: install ## the database tests on PostgreSQL 14 to 18, the unit test
 lint: install ## ruff, mypy --strict, import rules
 	@scripts/lint
 
-bench: install ## latency and throughput next to Debezium's defaults and hand-written loops
-	@.venv/bin/python scripts/bench
+bench: install ## measure beside bare clients and peers; ARGS=--help lists the options
+	@.venv/bin/python scripts/bench $(ARGS)
 
 compose-test: install ## Docker Compose: up, send, check the effects, down (skipped where no engine answers)
 	@scripts/compose-test

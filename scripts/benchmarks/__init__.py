@@ -1,5 +1,5 @@
-"""The benchmarks behind `make bench`: each compares our code with a reference in interleaved rounds.
+"""The benchmark behind `make bench`. docs/explanation/performance.md describes its method.
 
-Other load on the machine changes every absolute number, but hardly changes the ratio of two variants that
-take turns. So each figure has the median, the best round, and the ratio to its reference.
+Each part is a module with `GOALS` and `measure(bench)`. The default parts use only `outboxctl` and the public
+imports, so that they can run the code of an earlier commit as well.
 """

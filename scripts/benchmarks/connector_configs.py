@@ -8,10 +8,6 @@ change the connectors that it is compared with.
 
 from __future__ import annotations
 
-DEFAULTS = "Debezium's defaults"
-TUNED = "tuned by hand"
-OURS = "our profile"
-
 _STRING = "org.apache.kafka.connect.storage.StringConverter"
 _PLACEMENT = ",".join(
     f"{column}:header:{column}"
@@ -27,16 +23,16 @@ _PLACEMENT = ",".join(
 )
 
 
-def defaults(name: str, database: dict[str, str], topic: str) -> dict[str, str]:
-    """Render the smallest configuration that works. `topic` may contain `${routedByValue}`."""
+def defaults(name: str, database: dict[str, str]) -> dict[str, str]:
+    """Render the smallest configuration that works."""
     return {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
         "tasks.max": "1",
         **database,
         "topic.prefix": name,
         "plugin.name": "pgoutput",
-        "slot.name": name,
-        "publication.name": name,
+        "snapshot.mode": "no_data",  # or it would publish the backlogs of the others first
+        "message.prefix.exclude.list": "outbox-heartbeat",  # of `tuned`, on the same database
         "table.include.list": r"public\.outbox",
         "key.converter": _STRING,
         "value.converter": _STRING,
@@ -49,17 +45,16 @@ def defaults(name: str, database: dict[str, str], topic: str) -> dict[str, str]:
         "transforms.outbox.predicate": "isOutbox",
         "transforms.outbox.table.field.event.key": "aggregate_id",
         "transforms.outbox.route.by.field": "aggregate_type",
-        "transforms.outbox.route.topic.replacement": topic,
+        "transforms.outbox.route.topic.replacement": f"{name}.${{routedByValue}}",
         "transforms.outbox.table.fields.additional.placement": _PLACEMENT,
     }
 
 
-def tuned(name: str, database: dict[str, str], topic: str) -> dict[str, str]:
+def tuned(name: str, database: dict[str, str]) -> dict[str, str]:
     """Render a configuration with carefully chosen settings."""
     return {
-        **defaults(name, database, topic),
+        **defaults(name, database),
         "publication.autocreate.mode": "disabled",
-        "snapshot.mode": "no_data",
         "lsn.flush.mode": "connector",
         "offset.mismatch.strategy": "no_validation",
         "skipped.operations": "u,d,t",
@@ -67,7 +62,6 @@ def tuned(name: str, database: dict[str, str], topic: str) -> dict[str, str]:
         "provide.transaction.metadata": "false",
         "heartbeat.interval.ms": "10000",
         "heartbeat.action.query": "SELECT pg_logical_emit_message(false, 'outbox-heartbeat', '')",
-        "message.prefix.exclude.list": "outbox-heartbeat",
         "slot.max.retries": "15",
         "slot.retry.delay.ms": "2000",
         "errors.max.retries": "30",

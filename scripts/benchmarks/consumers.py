@@ -1,146 +1,70 @@
-"""How fast a consumer writes a row per record, with and without the inbox."""
+"""How fast a consumer writes a row for each record, with the inbox and without."""
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from collections.abc import Iterator
-from itertools import count
+from collections.abc import Mapping, Sequence
+from functools import partial
 
-import psycopg
-from confluent_kafka import KafkaException, Producer
+from benchmarks import load
+from benchmarks.figures import Figure, Goal, Work
+from benchmarks.product import OUTBOXCTL, WORKING_TREE, Code
+from benchmarks.rounds import Bench, Measured
+from benchmarks.servers import Servers, value, wait_until
 
-from benchmarks.connectors import DEFINITION_FILE
-from benchmarks.figures import Figure
-from benchmarks.plain_loops import (
-    BULK,
-    BULK_PLAIN,
-    ONE_BY_ONE,
-    PIPELINED,
-    PIPELINED_PLAIN,
-    SINGLE,
-    SINGLE_PLAIN,
-)
-from benchmarks.rounds import Log, rotated
-from benchmarks.servers import Servers
-from outbox_connectors.definition import TopicSpec
-from outbox_connectors.definition_file import loading
-from outbox_connectors.errors import Failed
-from outbox_connectors.event import record_of
-from outbox_connectors.record import Record
-from outbox_consumers.inbox import schema
-from outbox_pipeline import outbox
-from outbox_pipeline.servers import topics
-
-PARTITIONS = 6
-DATABASE = "billing"
-BULK_TOPIC, SINGLE_TOPIC = "bench.consume.bulk", "bench.consume.single"
-BULK_WORK, SINGLE_WORK = "one INSERT per batch, default mode", "one INSERT per event, default mode"
-TEXTBOOK_WORK = "the same, against the textbook, default mode"
-PIPELINED_WORK = "one INSERT per event, pipeline mode"
-SLOW_SHARE = 5  # the textbook variant consumes a fifth of the events, since it is much slower
-TIMEOUT_SECONDS = 120
-
-_numbers = count()
+PROGRAM, DATABASE = "benchmarks.consumer_program", "billing"
+PLAIN = "the same loop without an inbox"
+BULK = Work("consumer: an INSERT for each batch", "events/s")
+SINGLE = Work("consumer: an INSERT for each event", "events/s")
+PIPELINED = Work("consumer: INSERTs in a pipeline", "events/s")
+GOALS = (Goal(BULK, PLAIN, at_least=0.7), Goal(SINGLE, PLAIN, at_least=0.9), Goal(PIPELINED, PLAIN))
+TABLES = """
+DROP SCHEMA public CASCADE;
+CREATE SCHEMA public;
+CREATE TABLE effect (key text NOT NULL, payload text NOT NULL);
+CREATE TABLE timed_effect (event text, appended float8, handled float8);
+CREATE TABLE by_hand (consumer text, event_id uuid, PRIMARY KEY (consumer, event_id))
+"""
+# From the first commit to the last, without the rows of the first: it leaves out the consumer's start.
+RATE = """
+WITH commits AS (SELECT date_part('epoch', pg_xact_commit_timestamp(xmin)) AS at FROM effect)
+SELECT coalesce(count(*) / (max(at) - min(first)), 1)
+FROM commits, (SELECT min(at) AS first FROM commits) AS start WHERE at > first
+"""
 
 
-def measure(servers: Servers, rounds: int, bulk_events: int, single_events: int, log: Log) -> list[Figure]:
-    """Consume the same records with every variant in turn, each in its own process and group."""
-    prepare(servers)
-    plan = (
-        (BULK_TOPIC, bulk_events, (BULK_PLAIN, BULK)),
-        (SINGLE_TOPIC, single_events, (SINGLE_PLAIN, SINGLE, PIPELINED_PLAIN, PIPELINED, ONE_BY_ONE)),
-    )
-    rates: dict[str, list[float]] = {}
-    for topic, events, variants in plan:
-        log(f"consumers: {events:,} records into {topic}")
-        fill(servers, topic, events)
-        for number in range(rounds):
-            for variant in rotated(variants, number):
-                log(f"consumers, round {number + 1} of {rounds}: {variant}")
-                share = events // SLOW_SHARE if variant == ONE_BY_ONE else events
-                rates.setdefault(variant, []).append(run(servers, variant, topic, share))
-    return [
-        *figures(BULK_WORK, rates, BULK_PLAIN, BULK),
-        *figures(SINGLE_WORK, rates, SINGLE_PLAIN, SINGLE),
-        *figures(TEXTBOOK_WORK, rates, ONE_BY_ONE, SINGLE),
-        *figures(PIPELINED_WORK, rates, PIPELINED_PLAIN, PIPELINED),
-    ]
+def measure(bench: Bench) -> list[Figure]:
+    plan = ((BULK, "bulk", 80_000), (SINGLE, "single", 15_000), (PIPELINED, "pipelined", 20_000))
+    return [one for work, style, events in plan for one in beside_a_loop(bench, work, style, events, PLAIN)]
 
 
-def figures(work: str, rates: dict[str, list[float]], reference: str, *variants: str) -> list[Figure]:
-    """Return a figure for the reference and for each variant."""
-    return [
-        Figure(
-            work,
-            variant,
-            tuple(rates[variant]),
-            "events/s",
-            more_is_better=True,
-            reference=variant == reference,
-        )
-        for variant in (reference, *variants)
-    ]
+def beside_a_loop(bench: Bench, work: Work, style: str, events: int, loop: str) -> list[Figure]:
+    """Compare the library of each revision with the hand-written loop of the same style."""
+    events = bench.events(events)
+    variants = {code.name: (code, (PROGRAM, "library", style)) for code in bench.codes}
+    variants[loop] = WORKING_TREE, (PROGRAM, "by-hand", style)
+    return compared(bench, work, variants, load.filled_topic(bench.servers, events), events)
 
 
-def prepare(servers: Servers) -> None:
-    """Create the tables, unless they exist."""
-    with psycopg.connect(servers.dsn(DATABASE), autocommit=True) as conn:
-        conn.execute("CREATE TABLE IF NOT EXISTS effect (key text NOT NULL, payload text NOT NULL)")
-        conn.execute(
-            "CREATE TABLE IF NOT EXISTS by_hand"
-            " (consumer text, event_id uuid, PRIMARY KEY (consumer, event_id))"
-        )
-        schema.apply(conn, schema.steps())
+def compared(
+    bench: Bench, work: Work, variants: Mapping[str, tuple[Code, Sequence[str]]], topic: str, events: int
+) -> list[Figure]:
+    """Let programs consume the same topic into the table `effect`, each time in a new group."""
+
+    def consume(code: Code, program: Sequence[str]) -> Measured:
+        prepare(bench.servers, code)
+        with bench.servers.connect(DATABASE) as conn, code.running(bench.servers, *program, topic) as process:
+            wait_until(
+                lambda: process.poll() is not None or value(conn, "SELECT count(*) FROM effect") >= events,
+                f"{' '.join(program)} does not finish",
+                every=0.2,
+            )
+            return {work: value(conn, RATE)}
+
+    return bench.alternate({name: partial(consume, *one) for name, one in variants.items()}, 3)
 
 
-def run(
-    servers: Servers, variant: str, topic: str, events: int, module: str = "benchmarks.consumer_process"
-) -> float:
-    """Run a variant of a module in a new process and group, and return its events per second."""
-    with psycopg.connect(servers.dsn(DATABASE), autocommit=True) as conn:
-        conn.execute("TRUNCATE effect, by_hand, inbox")
-        conn.execute("CHECKPOINT")
-    name = f"bench-{next(_numbers)}"
-    command = [sys.executable, "-m", module, variant, name, topic, str(events)]
-    environ = {**os.environ, "BENCH_DSN": servers.dsn(DATABASE), "PYTHONPATH": sys.path[0]}
-    done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
-    if done.returncode != 0:
-        last = (done.stderr.strip() or "no output").splitlines()[-1]
-        raise Failed(f"{variant}: {last}")
-    return float(done.stdout.split()[-1])
-
-
-def fill(servers: Servers, topic: str, events: int, partitions: int = PARTITIONS, keys: int = 5000) -> None:
-    """Create a topic with `events` distinct records, formatted as the connector writes them."""
-    kafka = loading.load(DEFINITION_FILE, servers.environ).kafka
-    topics.create(kafka, [TopicSpec(topic, partitions, 1, {})])
-    failed: list[object] = []
-    producer = Producer(
-        {
-            "bootstrap.servers": servers.bootstrap,
-            "partitioner": "murmur2_random",
-            "linger.ms": 50,
-            "queue.buffering.max.messages": events + 1,
-            "on_delivery": lambda error, _: failed.append(error) if error else None,
-        }
-    )
-    for record in _records(topic, events, keys):
-        producer.produce(record.topic, record.value, record.key, headers=list(record.headers))
-        producer.poll(0)
-    if producer.flush(TIMEOUT_SECONDS) or failed:
-        raise KafkaException(f"records not written to {topic}: {failed[:1]}")
-
-
-def _records(topic: str, events: int, keys: int) -> Iterator[Record]:
-    for number in range(events):
-        yield record_of(
-            outbox.event(
-                aggregate_type="order",
-                aggregate_id=f"order-{number % keys}",
-                event_type="OrderPlaced",
-                payload={"order": number, "total": "19.90", "lines": [{"sku": "A-1", "count": 2}] * 4},
-            ),
-            topic,
-        )
+def prepare(servers: Servers, code: Code) -> None:
+    """Replace the consumer's tables with empty ones, as this revision creates them."""
+    with servers.connect(DATABASE) as conn:
+        conn.execute(TABLES)
+    code.run(servers, OUTBOXCTL, "inbox", "init", "--durable", f"--dsn=dbname={DATABASE}")

@@ -1,97 +1,169 @@
-"""The measured figures and goals as values, and the arithmetic on them. No I/O."""
+"""Figures, goals and their verdicts as values, and the table that shows them. No I/O."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
+from typing import Any, NamedTuple
+
+OURS = "ours"
+LEAST_ROUNDS = 3
+CONFIDENCE = 0.9
+NO_SLOWER = 0.05  # without a tolerance, equal code could never be found to be no slower
 
 
-def percentile(values: Sequence[float], percent: float) -> float:
-    """Return the smallest value that is not exceeded by `percent` percent of the values (nearest rank).
+class Work(NamedTuple):
+    """Something that is measured for several variants."""
 
-    Raises ValueError if there are no values.
-    """
-    if not values:
-        raise ValueError("a percentile of nothing")
-    ordered = sorted(values)
-    return ordered[max(math.ceil(len(ordered) * percent / 100), 1) - 1]
+    name: str
+    unit: str
+
+    @property
+    def more_is_better(self) -> bool:
+        return self.unit.endswith("/s")
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """The rounds of one variant of a piece of work: one line of the table."""
+    """What one variant achieved in each round."""
 
-    work: str
+    work: Work
     variant: str
     rounds: tuple[float, ...]
-    unit: str
-    more_is_better: bool
-    reference: bool = False  # the other variants of this work are shown as a ratio to this one
-
-    @property
-    def median(self) -> float:
-        """The median of the rounds."""
-        return median(self.rounds)
-
-    @property
-    def best(self) -> float:
-        """The best round, which other load on the machine disturbed least."""
-        return max(self.rounds) if self.more_is_better else min(self.rounds)
+    warm: bool = True  # False if the servers were still getting faster when the warm-up's time was up
 
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """The ratio to the reference that should be reached; with `absolute`, the median."""
+    """The ratio of a variant to a reference that is aimed at. Without a bound, the ratio is only shown."""
 
-    work: str
-    variant: str
+    work: Work
+    reference: str | None  # None: the bound is in the unit of the work
     at_least: float | None = None
     at_most: float | None = None
-    absolute: bool = False
+    variant: str = OURS
 
-    def met(self, value: float) -> bool:
-        """Return whether a measured value reaches the goal."""
-        return (self.at_least is None or value >= self.at_least) and (
-            self.at_most is None or value <= self.at_most
-        )
+    @property
+    def aim(self) -> str:
+        if self.at_least is not None:
+            return f"≥ {self.at_least:g}"
+        return "" if self.at_most is None else f"≤ {self.at_most:g}"
 
-    def __str__(self) -> str:
-        return f">= {self.at_least:g}" if self.at_least is not None else f"<= {self.at_most:g}"
+    def admits(self, value: float) -> bool:
+        return (self.at_least or -math.inf) <= value <= (self.at_most or math.inf)
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
-    """A figure with its ratio to the reference and its goal."""
+class Outcome:
+    """The ratios of a goal, one for each round."""
 
-    figure: Figure
-    ratio: float | None
-    goal: Goal | None
+    goal: Goal
+    ratios: tuple[float, ...]
+    warm: bool
 
     @property
     def verdict(self) -> str:
-        """`met` or `missed`; empty without a goal."""
-        if self.goal is None:
+        """`met` or `missed` if the whole spread is on one side of the aim, otherwise `undecided`."""
+        if not self.goal.aim:
             return ""
-        value = self.figure.median if self.goal.absolute else self.ratio
-        return "" if value is None else "met" if self.goal.met(value) else "missed"
+        sides = {self.goal.admits(end) for end in spread(self.ratios)}
+        if len(sides) > 1 or len(self.ratios) < LEAST_ROUNDS or not self.warm:
+            return "undecided" if self.warm else "undecided (cold)"
+        return "met" if sides.pop() else "missed"
 
 
-def lines(figures: Sequence[Figure], goals: Sequence[Goal]) -> list[Line]:
-    """Combine every figure with the reference of its work and its goal.
+@dataclass(frozen=True, slots=True)
+class Run:
+    """Everything that one run found; `dataclasses.asdict` gives its JSON."""
 
-    If figure and reference have the same number of rounds, the ratio is the median of the ratios of each
-    round, because a disturbance affects both of them in the same round.
-    """
-    references = {f.work: f for f in figures if f.reference}
-    wanted = {(g.work, g.variant): g for g in goals}
-    return [Line(f, _ratio(f, references.get(f.work)), wanted.get((f.work, f.variant))) for f in figures]
+    command: str
+    commit: str
+    day: str
+    cores: int
+    figures: tuple[Figure, ...]
+    goals: tuple[Goal, ...]
+
+    @classmethod
+    def of(cls, document: Mapping[str, Any]) -> Run:
+        figures = (
+            Figure(Work(*one["work"]), one["variant"], tuple(one["rounds"]), one["warm"])
+            for one in document["figures"]
+        )
+        goals = (Goal(**{**one, "work": Work(*one["work"])}) for one in document["goals"])
+        return cls(**{**document, "figures": tuple(figures), "goals": tuple(goals)})
+
+    def outcomes(self) -> Iterator[Outcome]:
+        """Divide round by round, since a disturbance slows both variants of a round."""
+        found = {(figure.work, figure.variant): figure for figure in self.figures}
+        for goal in self.goals:
+            own = found.get((goal.work, goal.variant))
+            if own and goal.reference is None:
+                yield Outcome(goal, own.rounds, own.warm)
+            elif own and (other := found.get((goal.work, str(goal.reference)))):
+                ratios = tuple(a / b for a, b in zip(own.rounds, other.rounds, strict=True))
+                yield Outcome(goal, ratios, own.warm)
 
 
-def _ratio(figure: Figure, reference: Figure | None) -> float | None:
-    if reference is None or reference is figure:
-        return None
-    if len(figure.rounds) != len(reference.rounds):
-        return figure.median / reference.median
-    return median(a / b for a, b in zip(figure.rounds, reference.rounds, strict=True))
+def with_revisions(goals: Sequence[Goal], revisions: Collection[str]) -> list[Goal]:
+    """Add for each work that has a goal: ours is no worse than each earlier revision."""
+    return [
+        *goals,
+        *(
+            Goal(work, name, at_least=1 - NO_SLOWER)
+            if work.more_is_better
+            else Goal(work, name, at_most=1 + NO_SLOWER)
+            for name in revisions
+            for work in dict.fromkeys(goal.work for goal in goals)
+        ),
+    ]
+
+
+def percentile(values: Collection[float], percent: float) -> float:
+    """Return the smallest value that `percent` percent of the values do not exceed (nearest rank)."""
+    return sorted(values)[max(math.ceil(len(values) * percent / 100), 1) - 1]
+
+
+def spread(values: Collection[float]) -> tuple[float, float]:
+    """Return the sign test's confidence interval of the median: up to seven values, their whole range."""
+    ordered, count, cut = sorted(values), len(values), 0
+    while 1 - 2 * sum(math.comb(count, below) for below in range(cut + 2)) / 2**count >= CONFIDENCE:
+        cut += 1
+    return ordered[cut], ordered[-1 - cut]
+
+
+def number(value: float) -> str:
+    """Format a number with three significant digits, without an exponent."""
+    return f"{float(f'{value:.3g}'):,.0f}" if abs(value) >= 100 else f"{round(value, 3):.3g}"
+
+
+def with_spread(values: Collection[float]) -> str:
+    low, high = spread(values)
+    return f"{number(median(values))} ({number(low)} to {number(high)})"
+
+
+def goal_cells(goal: Goal) -> tuple[str, str, str]:
+    """Return what is measured, what is divided by what, and the aim."""
+    ratio = f"{goal.variant} / {goal.reference}" if goal.reference else f"{goal.variant}, in {goal.work.unit}"
+    return goal.work.name, ratio, goal.aim
+
+
+def tables(run: Run) -> str:
+    """Render the figures, then the goals."""
+    figures = [(f.work.name, f.variant, f"{with_spread(f.rounds)} {f.work.unit}") for f in run.figures]
+    goals = [
+        (*goal_cells(one.goal), with_spread(one.ratios), str(len(one.ratios)), one.verdict)
+        for one in run.outcomes()
+    ]
+    return "\n\n".join(
+        (
+            _aligned([("work", "variant", "median (spread)"), *figures]),
+            _aligned([("goal", "ratio", "aim", "median (spread)", "rounds", "verdict"), *goals]),
+        )
+    )
+
+
+def _aligned(rows: Sequence[Sequence[str]]) -> str:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)

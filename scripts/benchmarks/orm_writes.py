@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 import django
-import psycopg
 import sqlalchemy as sa
 from django.conf import settings
 from django.db import connections, models, transaction
@@ -21,24 +21,17 @@ from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from benchmarks.figures import Figure, Goal
-from benchmarks.rounds import Log, rotated
-from benchmarks.servers import Servers
-from outbox_connectors.definition_file import loading
+from benchmarks.figures import OURS, Figure, Goal, Work
+from benchmarks.product import defined
+from benchmarks.rounds import Bench, Measured
 from outbox_pipeline import outbox
-from outbox_pipeline.provision import tables
 
-DATABASE, TABLE, EVENTS = "billing", "outbox_of_orm", 300
-OWN, OURS = "the ORM's own INSERT", "outbox.add"
-SQLALCHEMY, ASYNCPG, DJANGO = (f"an event through {x}" for x in ("Session", "AsyncSession", "Django"))
-GOALS = tuple(Goal(work, OURS, at_least=0.9) for work in (SQLALCHEMY, ASYNCPG, DJANGO))
-DEFINITION = f"""
-pipeline: bench
-postgres: {{connector: {{host: db, database: billing, user: cdc, password: "${{env:UNUSED}}"}}}}
-outbox: {{table: public.{TABLE}}}
-kafka: {{client: {{bootstrap.servers: unused}}}}
-connect: {{url: "http://unused"}}
-"""
+TABLE, EVENTS = "outbox", 300
+OWN = "the ORM's own INSERT"
+SQLALCHEMY, ASYNCPG, DJANGO = (
+    Work(f"writer: {x}", "events/s") for x in ("Session", "AsyncSession", "Django")
+)
+GOALS = tuple(Goal(work, OWN, at_least=0.9) for work in (SQLALCHEMY, ASYNCPG, DJANGO))
 Write = Callable[[bool], None]  # writes EVENTS events, each in its own transaction; True: with outbox.add
 
 
@@ -67,25 +60,22 @@ class OutboxRow(Base):
     occurred_at: Mapped[datetime] = mapped_column(sa.DateTime(timezone=True))
 
 
-def measure(servers: Servers, rounds: int, log: Log) -> list[Figure]:
+def measure(bench: Bench) -> list[Figure]:
     """Write both ways in turn. Commits do not wait for the disk, which would hide the difference."""
-    dsn, figures = servers.dsn(DATABASE), []
-    at = {name: str(value) for name, value in conninfo_to_dict(dsn).items()}
-    with psycopg.connect(dsn, autocommit=True) as conn:
-        definition = loading.loads(DEFINITION, source="bench", environ={})
-        for statement in tables.ddl(definition.outbox, datetime.now(UTC).date()):
-            conn.execute(statement)
-    for work, writer in ((SQLALCHEMY, _session), (ASYNCPG, _async_session), (DJANGO, _django)):
-        rates: dict[str, list[float]] = {OWN: [], OURS: []}
-        with writer(at) as write:
-            for number in range(rounds):
-                log(f"{work}, round {number + 1} of {rounds}")
-                for variant in rotated((OWN, OURS), number):
-                    started = time.perf_counter()
-                    write(variant == OURS)
-                    rates[variant].append(EVENTS / (time.perf_counter() - started))
-        figures += [Figure(work, x, tuple(found), "events/s", True, x == OWN) for x, found in rates.items()]
+    figures = []
+    with defined(bench.servers) as pipeline:
+        pipeline.apply()
+        at = {name: str(value) for name, value in conninfo_to_dict(bench.servers.dsn(pipeline.name)).items()}
+        for work, writer in ((SQLALCHEMY, _session), (ASYNCPG, _async_session), (DJANGO, _django)):
+            with writer(at) as write:
+                figures += bench.alternate({x: partial(_turn, work, write, x) for x in (OURS, OWN)}, 9)
     return figures
+
+
+def _turn(work: Work, write: Write, variant: str) -> Measured:
+    began = time.perf_counter()
+    write(variant == OURS)
+    return {work: EVENTS / (time.perf_counter() - began)}
 
 
 def _row(number: int) -> dict[str, Any]:
@@ -105,13 +95,12 @@ def _arguments(number: int) -> dict[str, Any]:
         "payload": OrderPlaced(number, 99),
         "aggregate_type": "order",
         "aggregate_id": number,
-        "table": TABLE,
     }
 
 
 def _url(driver: str, at: dict[str, str]) -> sa.URL:
     return sa.URL.create(
-        f"postgresql+{driver}", at["user"], at["password"], at["host"], int(at["port"]), DATABASE
+        f"postgresql+{driver}", at["user"], at["password"], at["host"], int(at["port"]), at["dbname"]
     )
 
 
@@ -157,7 +146,7 @@ def _django(at: dict[str, str]) -> Iterator[Write]:
         django.setup()
     database = {name.upper(): at[name] for name in ("user", "password", "host", "port")}
     options = {"OPTIONS": {"options": "-c synchronous_commit=off"}}
-    default = {"ENGINE": "django.db.backends.postgresql", "NAME": DATABASE, **database, **options}
+    default = {"ENGINE": "django.db.backends.postgresql", "NAME": at["dbname"], **database, **options}
     connections.settings.update(connections.configure_settings({"default": default}))
     connection = connections["default"] = connections.create_connection("default")
     fields = {

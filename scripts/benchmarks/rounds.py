@@ -1,13 +1,89 @@
-"""The order in which the variants of one piece of work take turns."""
+"""Let variants take turns, and count their rounds once the servers have stopped getting faster."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import geometric_mean
 
-Log = Callable[[str], None]
+from benchmarks.figures import Figure, Work, number
+from benchmarks.product import Code
+from benchmarks.servers import Servers
+
+Measured = Mapping[Work, float]
+Trial = Callable[[], Measured]  # one turn of one variant; its first work shows whether it still gets faster
+
+COMPILING = 0.1  # of a core. The compilers of a JVM never rest entirely
+GAIN = 1.05
+
+
+@dataclass(frozen=True, slots=True)
+class Bench:
+    """What a part measures with."""
+
+    servers: Servers
+    codes: Sequence[Code]  # the working tree, then the earlier revisions
+    log: Callable[[str], None]
+    scale: float  # of amounts and durations
+    rounds: int | None  # instead of each part's own number
+    warm_up_seconds: float  # after these, no further round of warm-up begins
+
+    def events(self, usual: int) -> int:
+        """Scale a number of events, in whole hundreds."""
+        return max(round(usual * self.scale / 100), 1) * 100
+
+    def alternate(
+        self, trials: Mapping[str, Trial], rounds: int, before: Callable[[], object] = lambda: None
+    ) -> list[Figure]:
+        """Warm up, then run `rounds` rounds; each begins with `before` and then with another variant."""
+        warm = self.warm_up(trials, before)
+        found = [self._round(trials, before, turn) for turn in range(self.rounds or rounds)]
+        return [
+            Figure(work, variant, tuple(round(one[variant][work], 4) for one in found), warm)
+            for work in dict.fromkeys(work for variant in trials for work in found[0][variant])
+            for variant in trials
+            if work in found[0][variant]
+        ]
+
+    def warm_up(self, trials: Mapping[str, Trial], before: Callable[[], object] = lambda: None) -> bool:
+        """Run rounds until one shows that the servers are warm. Returns False if time ran out first."""
+        deadline, speeds = time.monotonic() + self.warm_up_seconds, list[float]()
+        while (began := time.monotonic()) < deadline:
+            compiled = self.servers.compiler_seconds()
+            speeds.append(_speed(self._round(trials, before, len(speeds))))
+            compiling = (self.servers.compiler_seconds() - compiled) / (time.monotonic() - began)
+            self.log(f"that was warm-up: the JVMs compiled with {compiling:.0%} of a core")
+            if is_warm(speeds, compiling):
+                return True
+        return False
+
+    def _round(
+        self, trials: Mapping[str, Trial], before: Callable[[], object], turn: int
+    ) -> dict[str, Measured]:
+        before()
+        found = {variant: trials[variant]() for variant in rotated(list(trials), turn)}
+        for work in list(found[next(iter(trials))])[:1]:
+            values = (f"{name} {number(found[name][work])}" for name in trials if work in found[name])
+            self.log(f"{work.name}, {work.unit}: {', '.join(values)}")
+        return found
+
+
+def is_warm(speeds: Sequence[float], compiling: float) -> bool:
+    """Decide from the speeds of the rounds so far, and the share of a core that compiled in the last one.
+
+    A first round is enough only if the compilers were all but idle in it.
+    """
+    if len(speeds) == 1:
+        return compiling < COMPILING / 2
+    return compiling < COMPILING and speeds[-1] < GAIN * max(speeds[:-1])
+
+
+def _speed(found: Mapping[str, Measured]) -> float:
+    firsts = (next(iter(measured.items())) for measured in found.values())
+    return geometric_mean(value if work.more_is_better else 1 / value for work, value in firsts)
 
 
 def rotated(variants: Sequence[str], by: int) -> list[str]:
-    """Start each round with another variant, so that none always runs first."""
     by %= len(variants)
     return [*variants[by:], *variants[:by]]

@@ -1,81 +1,128 @@
-"""The local stack of the benchmarks: a fresh one, stopped at the end."""
+"""A fresh local stack, and the CPU time of processes. Linux only."""
 
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
 
+import psycopg
+
+from local_stack import services
 from local_stack.exports import variables
-from local_stack.instance import load
-from local_stack.java import FLAGS_VARIABLE
+from local_stack.instance import Instance, load
 from local_stack.layout import Layout
 
 ROOT = Layout().repository
+TIMEOUT_SECONDS = 180.0
+# Slots of variants that wait for their turn must survive, and no checkpoint should fall into one turn only.
+SETTINGS = ("track_commit_timestamp=on", "max_slot_wal_keep_size=-1", "max_wal_size=8GB")
+
+Connection = psycopg.Connection[Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Servers:
-    """The addresses of the servers, as `scripts/stack env` exports them."""
+    """A running stack."""
 
-    environ: Mapping[str, str]
+    name: str
+    instance: Instance
+    environ: Mapping[str, str]  # as `scripts/stack env` exports it
 
     @property
-    def bootstrap(self) -> str:
-        """Kafka's address."""
-        return self.environ["OUTBOX_KAFKA_BOOTSTRAP"]
+    def kafka(self) -> dict[str, Any]:
+        """The settings of a Kafka client."""
+        return {"bootstrap.servers": self.environ["OUTBOX_KAFKA_BOOTSTRAP"], "log_level": 2}
 
     def dsn(self, database: str) -> str:
-        """Return the superuser's connection string for a database."""
         e = self.environ
         return (
             f"host={e['PGHOST']} port={e['PGPORT']} user={e['PGUSER']} password={e['PGPASSWORD']}"
             f" dbname={database}"
         )
 
+    def connect(self, database: str) -> Connection:
+        """Connect as the superuser, in autocommit mode."""
+        return psycopg.connect(self.dsn(database), autocommit=True, application_name="bench")
+
+    def pids(self, *names: str) -> list[int]:
+        """Return the process ids of those of the services that run; by default, of all services."""
+        found = (services.running(self.instance, name) for name in names or services.names_of(self.instance))
+        return [process.pid for process in found if process]
+
+    def compiler_seconds(self) -> float:
+        """Return the CPU time that the just-in-time compilers of all JVMs have used."""
+        nanoseconds = 0
+        for thread in (one for pid in self.pids() for one in Path(f"/proc/{pid}/task").iterdir()):
+            with suppress(OSError):  # the thread has ended
+                if "CompilerThre" in (thread / "comm").read_text():
+                    nanoseconds += int((thread / "schedstat").read_text().split()[0])
+        return nanoseconds / 1e9
+
 
 @contextmanager
-def running(name: str, services: Sequence[str], *, keep: bool) -> Iterator[Servers]:
-    """Start services of the stack `name` and export its variables to this process; stop it at the end.
+def started(name: str, words: Sequence[str], environ: Mapping[str, str] | None = None) -> Iterator[Servers]:
+    """Start a stack with `scripts/stack up WORDS` and without old data; delete it at the end."""
 
-    Its old data is deleted first: an old slot would make the server keep write-ahead log that every
-    decoder would have to read.
-    """
-    _stack(name, "reset")
+    def stack(*arguments: str) -> None:
+        command = [str(ROOT / "scripts" / "stack"), "--name", name, *arguments]
+        subprocess.run(command, check=True, stdout=sys.stderr, env={**os.environ, **(environ or {})})
+
+    stack("reset")
     try:
-        _stack(name, "up", *services)
-        servers = Servers(variables(load(Layout(), name)))
-        os.environ.update(servers.environ)
-        yield servers
+        stack("up", *(f"--set={setting}" for setting in SETTINGS), *words)
+        instance = load(Layout(), name)
+        yield Servers(name, instance, variables(instance))
     finally:
-        if not keep:
-            _stack(name, "down")
+        stack("reset")
+
+
+def cpu_seconds(pids: Collection[int]) -> float:
+    """Return the CPU time that processes have used; the clock is that of clock_getcpuclockid(3)."""
+    seconds = 0.0
+    for pid in pids:
+        with suppress(OSError):  # it has ended
+            seconds += time.clock_gettime(~pid << 3 | 2)
+    return seconds
 
 
 @contextmanager
-def started(
-    name: str, services: Sequence[str], settings: Sequence[str], *, java_flags: str = ""
-) -> Iterator[Servers]:
-    """Start a stack with PostgreSQL settings of its own, and delete it at the end."""
-    _stack(name, "reset")
+def frozen(pids: Collection[int]) -> Iterator[None]:
+    """Stop processes while the block runs."""
     try:
-        _stack(
-            name,
-            "up",
-            *(word for setting in settings for word in ("--set", setting)),
-            *services,
-            java_flags=java_flags,
-        )
-        yield Servers(variables(load(Layout(), name)))
+        send(pids, signal.SIGSTOP)
+        yield
     finally:
-        _stack(name, "reset")
+        send(pids, signal.SIGCONT)
 
 
-def _stack(name: str, *words: str, java_flags: str = "") -> None:
-    environ = os.environ | ({FLAGS_VARIABLE: java_flags} if java_flags else {})
-    subprocess.run(
-        [str(ROOT / "scripts" / "stack"), "--name", name, *words], check=True, stdout=sys.stderr, env=environ
-    )
+def send(pids: Collection[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def wait_until(condition: Callable[[], object], problem: str, every: float = 0.05) -> None:
+    """Poll every `every` seconds. Raises TimeoutError with `problem` in the end."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{problem} after {TIMEOUT_SECONDS:.0f} s")
+        time.sleep(every)
+
+
+def value(conn: Connection, query: str, *values: object) -> Any:
+    """Return the one value that a query selects."""
+    [(found,)] = conn.execute(query.encode(), values or None).fetchall()
+    return found
+
+
+def wal_position(conn: Connection) -> int:
+    return int(value(conn, "SELECT pg_current_wal_insert_lsn() - '0/0'"))

@@ -1,93 +1,104 @@
-"""The arithmetic of the benchmark's table."""
+"""How the benchmark decides, and that its page shows the stored runs."""
 
 from __future__ import annotations
 
+import json
+from dataclasses import asdict
+
 import pytest
 
-from benchmarks.figures import Figure, Goal, lines, percentile
-from benchmarks.meter import Meter
-from benchmarks.rounds import rotated
-from benchmarks.sizes import DEFAULT, LONG, QUICK
-from benchmarks.table import durations, number, rendered
+from benchmarks import page
+from benchmarks.figures import (
+    OURS,
+    Figure,
+    Goal,
+    Run,
+    Work,
+    number,
+    percentile,
+    spread,
+    tables,
+    with_revisions,
+)
+from benchmarks.rounds import is_warm, rotated
+
+RATE, DELAY = Work("rate", "events/s"), Work("delay", "ms")
 
 
-def figure(variant: str, *rounds: float, reference: bool = False) -> Figure:
-    return Figure("work", variant, rounds, "events/s", more_is_better=True, reference=reference)
+def run(goal: Goal, ours: tuple[float, ...], peer: tuple[float, ...], *, warm: bool = True) -> Run:
+    figures = (Figure(RATE, OURS, ours, warm), Figure(RATE, "peer", peer, warm))
+    return Run("make bench", "abcdef0", "2026-01-01", 2, figures, (goal,))
 
 
-def test_percentile_is_the_nearest_rank() -> None:
-    values = [float(n) for n in range(1, 101)]
-    assert (percentile(values, 50), percentile(values, 99), percentile(values, 100)) == (50, 99, 100)
-    assert percentile([7.0], 1) == 7
-    with pytest.raises(ValueError, match="nothing"):
-        percentile([], 50)
+def test_the_page_and_its_charts_show_the_stored_runs() -> None:
+    """If not, run `scripts/bench --page`."""
+    wanted = page.generated(page.RUNS.read_text("utf-8"))
+    assert [path.name for path, text in wanted.items() if path.read_text("utf-8") != text] == []
+    assert [path.name for path in wanted if path != page.PAGE and path.name not in wanted[page.PAGE]] == []
 
 
-def test_a_figure_knows_its_median_and_its_best_round() -> None:
-    more = figure("a", 10, 30, 20)
-    less = Figure("work", "a", (10, 30, 20), "ms", more_is_better=False)
-    assert (more.median, more.best, less.median, less.best) == (20, 30, 20, 10)
+def test_a_page_needs_every_default_part() -> None:
+    with pytest.raises(ValueError, match="no run has measured"):
+        page.generated(json.dumps([asdict(run(Goal(RATE, "peer"), (1,), (1,)))]))
 
 
 def test_the_ratio_is_taken_round_by_round() -> None:
-    # The second round was disturbed: both variants took ten times as long, and the ratio does not move.
-    reference, ours = figure("theirs", 100, 10, 100, reference=True), figure("ours", 200, 20, 200)
-    first, second = lines([reference, ours], [])
-    assert (first.ratio, second.ratio) == (None, 2)
-
-
-def test_the_ratio_of_unequal_rounds_is_that_of_the_medians() -> None:
-    assert lines([figure("a", 10, 20, 30, reference=True), figure("b", 40)], [])[1].ratio == 2
+    [outcome] = run(Goal(RATE, "peer", at_least=2), (200, 20, 200), (100, 10, 100)).outcomes()
+    assert (outcome.ratios, outcome.verdict) == ((2, 2, 2), "met")
 
 
 @pytest.mark.parametrize(
     ("goal", "verdict"),
     [
-        (Goal("work", "ours", at_least=2), "met"),
-        (Goal("work", "ours", at_least=2.1), "missed"),
-        (Goal("work", "ours", at_most=0.1), "missed"),
-        (Goal("work", "ours", at_least=20, absolute=True), "met"),
-        (Goal("work", "ours", at_most=19, absolute=True), "missed"),
-        (Goal("other work", "ours", at_most=19), ""),
+        (Goal(RATE, "peer", at_least=1.8), "met"),
+        (Goal(RATE, "peer", at_least=1.9), "undecided"),  # although the median is above it
+        (Goal(RATE, "peer", at_least=2.3), "missed"),
+        (Goal(RATE, "peer", at_most=2.2), "met"),
+        (Goal(RATE, "peer", at_most=1.9), "undecided"),
+        (Goal(RATE, None, at_most=17), "missed"),
+        (Goal(RATE, "peer"), ""),
     ],
 )
-def test_verdict(goal: Goal, verdict: str) -> None:
-    assert lines([figure("a", 10, reference=True), figure("ours", 20)], [goal])[1].verdict == verdict
+def test_a_verdict_needs_the_whole_spread(goal: Goal, verdict: str) -> None:
+    assert [one.verdict for one in run(goal, (18, 20, 22), (10, 10, 10)).outcomes()] == [verdict]
 
 
-def test_table_names_the_work_once() -> None:
-    text = rendered(lines([figure("a", 1234.5, reference=True), figure("b", 0.0123)], []))
-    assert text.count("work  ") == 2  # the heading and the first line
-    assert "1,234" in text
-    assert "0.0123" in text
+def test_few_rounds_and_cold_servers_decide_nothing() -> None:
+    goal = Goal(RATE, "peer", at_least=1)
+    runs = run(goal, (9, 9), (1, 1)), run(goal, (9, 9, 9), (1, 1, 1), warm=False)
+    assert [one.verdict for each in runs for one in each.outcomes()] == ["undecided", "undecided (cold)"]
 
 
-def test_number() -> None:
-    assert [number(n) for n in (0.14159, 14.159, 141.59, 14159.4)] == ["0.142", "14.2", "142", "14,159"]
+def test_the_spread_narrows_with_more_rounds() -> None:
+    assert [spread(range(1, n + 1)) for n in (1, 3, 7, 8, 15)] == [(1, 1), (1, 3), (1, 7), (2, 7), (4, 12)]
 
 
-def test_the_durations_are_one_line() -> None:
-    assert durations({"relay": 61.4, "total": 300.0}) == "seconds: relay 61, total 300"
+def test_an_earlier_revision_is_a_reference_in_the_direction_of_the_work() -> None:
+    added = with_revisions([Goal(RATE, "a"), Goal(RATE, "b"), Goal(DELAY, "a")], ["abcdef0"])[3:]
+    assert added == [Goal(RATE, "abcdef0", at_least=0.95), Goal(DELAY, "abcdef0", at_most=1.05)]
 
 
-def test_what_takes_minutes_is_measured_by_the_long_size_only() -> None:
-    assert (LONG.watch_samples, LONG.inbox_rows) == (10_000, 10_000_000)
-    for size in (QUICK, DEFAULT):
-        assert (size.watch_samples, size.inbox_rows) == (0, 1_000_000)
+@pytest.mark.parametrize(
+    ("speeds", "compiling", "warm"),
+    [
+        ([10], 0.01, True),
+        ([10], 0.07, False),
+        ([10, 12], 0.01, False),
+        ([12, 10, 12], 0.07, True),
+        ([10, 10], 0.3, False),
+    ],
+)
+def test_warm_means_not_compiling_and_no_faster(speeds: list[float], compiling: float, warm: bool) -> None:
+    assert is_warm(speeds, compiling) is warm
 
 
-def test_rotated() -> None:
-    assert [rotated(["a", "b", "c"], by) for by in (0, 1, 5)] == [
-        ["a", "b", "c"],
-        ["b", "c", "a"],
-        ["c", "a", "b"],
-    ]
+def test_a_run_survives_its_json() -> None:
+    own = run(Goal(RATE, "peer", at_least=1), (1234.5, 2000, 3000), (1, 2, 3))
+    assert Run.of(json.loads(json.dumps(asdict(own)))) == own
+    assert "2,000 (1,230 to 3,000) events/s" in tables(own)
 
 
-def test_meter_leaves_out_what_came_first() -> None:
-    ticks = iter([10.0, 12.0])
-    meter = Meter(30, clock=lambda: next(ticks))
-    for _ in range(3):
-        meter.count(10)
-    assert meter.done
-    assert meter.rate == 10
+def test_arithmetic() -> None:
+    assert [percentile(range(1, 101), percent) for percent in (50, 99, 100)] == [50, 99, 100]
+    assert [number(n) for n in (0.14159, 14.159, 141.59, 14159.4)] == ["0.142", "14.2", "142", "14,200"]
+    assert [rotated("abc", by) for by in (0, 1, 5)] == [list("abc"), list("bca"), list("cab")]

@@ -11,56 +11,49 @@ import time
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import psycopg
 from aiohttp import web
 
-from benchmarks.figures import Figure, Goal
-from benchmarks.rounds import Log, rotated
-from benchmarks.servers import Servers
+from benchmarks.figures import Figure, Goal, Work
+from benchmarks.rounds import Bench, Measured
 from outbox_consumers import Job
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.webhooks import DeliveryPolicy, Endpoints, Webhooks, webhook_tables
 from outbox_consumers.webhooks.dispatch import FanOut
 
 TABLE = "hooks"
-WORK = "webhooks to nine endpoints"
+WORK = Work("webhooks to nine endpoints", "deliveries/s")
 # The reference has the same backlog for the tenth endpoint, and spends no time on delivering it either.
 PAUSED, HANGING = "a tenth is paused", "a tenth hangs for 30 s"
-EVENTS, KEYS = 1500, 500
+KEYS = 500
 HANG_SECONDS = 30
 TIMEOUT_SECONDS = 300
 
-GOALS = (Goal(WORK, PAUSED, at_least=1500, absolute=True), Goal(WORK, HANGING, at_least=0.95))
+GOALS = (Goal(WORK, PAUSED, at_least=0.95, variant=HANGING),)
 
 
-def measure(servers: Servers, rounds: int, log: Log) -> list[Figure]:
+def measure(bench: Bench) -> list[Figure]:
     """Deliver the same backlog with both variants in turn, to a receiver in another process."""
     os.environ["BENCH_WEBHOOK_SECRET"] = f"whsec_{b64encode(os.urandom(32)).decode()}"
-    rates: dict[str, list[float]] = {PAUSED: [], HANGING: []}
-    for number in range(rounds):
-        for variant in rotated(list(rates), number):
-            log(f"webhooks, round {number + 1} of {rounds}: {variant}")
-            rates[variant].append(_round(servers.dsn("billing"), variant))
-    return [
-        Figure(WORK, variant, tuple(found), "deliveries/s", more_is_better=True, reference=variant == PAUSED)
-        for variant, found in rates.items()
-    ]
+    dsn, events = bench.servers.dsn("billing"), bench.events(1500)
+    return bench.alternate({one: partial(_turn, dsn, one, events) for one in (PAUSED, HANGING)}, 3)
 
 
-def _round(dsn: str, variant: str) -> float:
+def _turn(dsn: str, variant: str, events: int) -> Measured:
     app = Webhooks("bench", dsn=dsn, table=TABLE, policy=DeliveryPolicy(allow_networks=["127.0.0.1/32"]))
     worker = threading.Thread(target=app.work, daemon=True)
     with _receiver() as url:
-        _fill(dsn, url, variant)
+        _fill(dsn, url, variant, events)
         worker.start()
         try:
             first, begun = _wait_for(app, 1)
-            last, ended = _wait_for(app, 9 * EVENTS)
+            last, ended = _wait_for(app, 9 * events)
         finally:
             app.stop()
     worker.join()
-    return (last - first) / (ended - begun)
+    return {WORK: (last - first) / (ended - begun)}
 
 
 def _wait_for(app: Webhooks, deliveries: int) -> tuple[int, float]:
@@ -72,7 +65,7 @@ def _wait_for(app: Webhooks, deliveries: int) -> tuple[int, float]:
     return app.counters.done, time.monotonic()
 
 
-def _fill(dsn: str, url: str, variant: str) -> None:
+def _fill(dsn: str, url: str, variant: str, events: int) -> None:
     with psycopg.connect(dsn, autocommit=True) as conn:
         schema.apply(conn, [*schema.steps(TABLE), *job_tables.steps(TABLE), *webhook_tables.steps(TABLE)])
         conn.execute("TRUNCATE hooks_job, hooks_webhook_endpoint, hooks_webhook_attempt")
@@ -83,7 +76,7 @@ def _fill(dsn: str, url: str, variant: str) -> None:
             )
         if variant == PAUSED:
             endpoints.pause("tenth")
-        jobs = (Job("OrderPlaced", {"n": n, "note": "x" * 200}, key=str(n % KEYS)) for n in range(EVENTS))
+        jobs = (Job("OrderPlaced", {"n": n, "note": "x" * 200}, key=str(n % KEYS)) for n in range(events))
         FanOut(TABLE, notify=False).enqueue(conn, [job.event() for job in jobs])
 
 

@@ -1,0 +1,123 @@
+"""The consumers that are compared: `python -m benchmarks.consumer_program by-hand|library STYLE TOPIC`.
+
+Each runs until it is killed. The loops by hand fetch, write in one transaction and store the offsets.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
+from typing import Any
+
+import psycopg
+from confluent_kafka import Consumer as KafkaConsumer
+
+from outbox_consumers import Consumer, DurableInbox, Event
+
+Connection = psycopg.Connection[Any]
+
+DSN = "dbname=billing"
+NAME = f"bench-{uuid.uuid4().hex[:8]}"
+BATCH = 1000
+SETTINGS = {
+    "enable.auto.offset.store": False,
+    "auto.offset.reset": "earliest",
+    "isolation.level": "read_committed",
+    "partition.assignment.strategy": "cooperative-sticky",
+    "queued.min.messages": 10 * BATCH,
+    "queued.max.messages.kbytes": 16384,
+    "fetch.queue.backoff.ms": 10,
+    "fetch.wait.max.ms": 100,
+}
+EFFECT = "INSERT INTO effect (key, payload) VALUES (%s, %s)"
+EFFECTS = "INSERT INTO effect (key, payload) SELECT * FROM unnest(%b::text[], %b::text[])"
+TIMED = "INSERT INTO timed_effect VALUES (%s, %s, %s)"
+RECORD_ID = "INSERT INTO by_hand (consumer, event_id) VALUES ('bench', %s) ON CONFLICT DO NOTHING"
+
+
+def kafka() -> dict[str, Any]:
+    return {"bootstrap.servers": os.environ["OUTBOX_KAFKA_BOOTSTRAP"]}
+
+
+def text(content: Any) -> str:
+    return str(content, "utf-8")
+
+
+def event_id(message: Any) -> uuid.UUID:
+    return uuid.UUID(text(message.headers()[0][1]))
+
+
+def batches(topic: str, size: int = BATCH) -> Iterator[list[Any]]:
+    """Yield the records that have arrived, and store their offsets afterwards."""
+    consumer = KafkaConsumer({**kafka(), **SETTINGS, "group.id": NAME})
+    consumer.subscribe([topic])
+    while True:
+        if (first := consumer.poll(0.5)) is not None and first.error() is None:
+            batch = [first, *(consumer.consume(size - 1, 0) if size > 1 else ())]
+            yield batch
+            for last in {message.partition(): message for message in batch}.values():
+                consumer.store_offsets(last)
+
+
+def _insert(conn: Connection, message: Any) -> None:
+    conn.execute(EFFECT, (text(message.key()), text(message.value())))
+
+
+def _insert_timed(conn: Connection, message: Any) -> None:
+    # The broker cuts its time to whole milliseconds, which takes off half of one on average.
+    conn.execute(TIMED, (text(message.headers()[0][1]), (message.timestamp()[1] + 0.5) / 1000, time.time()))
+
+
+def _insert_once(conn: Connection, message: Any) -> None:
+    if conn.execute(RECORD_ID, (event_id(message),)).rowcount:
+        _insert(conn, message)
+
+
+def _insert_all(conn: Connection, messages: Sequence[Any]) -> None:
+    conn.execute(EFFECTS, ([text(one.key()) for one in messages], [text(one.value()) for one in messages]))
+
+
+def _by_hand(style: str, topic: str) -> None:
+    write = {"timed": _insert_timed, "alone": _insert_once}.get(style, _insert)
+    with psycopg.connect(DSN, autocommit=True) as conn:
+        for batch in batches(topic, 1 if style == "alone" else BATCH):
+            with conn.transaction(), conn.pipeline() if style == "pipelined" else nullcontext():
+                if style == "bulk":
+                    _insert_all(conn, batch)
+                else:
+                    for message in batch:
+                        write(conn, message)
+
+
+def _handler(write: Callable[[Connection, Any], None]) -> Callable[[Connection, Event], None]:
+    def placed(conn: Connection, event: Event) -> None:
+        write(conn, event.message)
+
+    return placed
+
+
+def _library(style: str, topic: str) -> None:
+    def all_placed(conn: Connection, events: Sequence[Event]) -> None:
+        _insert_all(conn, [event.message for event in events])
+
+    if style == "alone":
+        durable = DurableInbox(NAME, kafka=kafka(), dsn=DSN, topics=[topic])
+        durable.handler("OrderPlaced")(_handler(_insert))
+        durable.run(workers=1)
+        return
+    app = Consumer(NAME, kafka=kafka(), dsn=DSN, topics=[topic])
+    if style == "bulk":
+        app.batch_handler("OrderPlaced")(all_placed)
+    elif style == "pipelined":
+        app.handler("OrderPlaced", pipeline=True)(_handler(_insert))
+    else:
+        app.handler("OrderPlaced")(_handler(_insert_timed if style == "timed" else _insert))
+    app.run()
+
+
+if __name__ == "__main__":
+    {"by-hand": _by_hand, "library": _library}[sys.argv[1]](*sys.argv[2:])

@@ -1,0 +1,162 @@
+"""The relay beside the bare transactional producer, which has no database to read and to clear."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from subprocess import Popen
+from typing import Any
+
+from confluent_kafka import Producer
+from uuid_utils import uuid7
+
+from benchmarks import load
+from benchmarks.figures import Figure, Goal, Work, percentile
+from benchmarks.product import WORKING_TREE, Code, Pipeline, defined, family
+from benchmarks.rounds import Bench, Measured, Trial
+from benchmarks.servers import Servers, frozen, value, wait_until, wal_position
+
+BARE, LOOP = "bare producer", "bare DELETE and produce"
+BACKLOG, WAL = Work("relay: a backlog", "events/s"), Work("relay: WAL an event", "B")
+P50, P99 = Work("relay: latency, p50", "ms"), Work("relay: latency, p99", "ms")
+TRANSACTIONS = Work("broker: small transactions", "transactions/s")
+GOALS = (
+    Goal(P50, BARE, at_most=3),
+    Goal(P99, BARE),
+    Goal(BACKLOG, BARE, at_least=0.6),
+    Goal(BACKLOG, LOOP),
+    Goal(WAL, LOOP),
+)
+WORKERS, BATCH = 4, 2000
+TAKE = """
+DELETE FROM outbox
+WHERE ctid = ANY (ARRAY(SELECT ctid FROM outbox WHERE position > %s ORDER BY position LIMIT %s))
+RETURNING position, id::text, aggregate_id, payload::text
+"""
+
+
+class BareProducer:
+    """Does the least that exactly-once needs: records and a note of the progress in one Kafka transaction."""
+
+    def __init__(self, servers: Servers, topic: str, linger_ms: int) -> None:
+        self._topic, self._progress = topic, load.new_topic(servers, 1)
+        own = {"transactional.id": self._progress, "linger.ms": linger_ms, "retry.backoff.ms": 10}
+        self._producer = Producer(servers.kafka | own)
+        self._producer.init_transactions()
+        for name in (topic, self._progress):
+            self._producer.list_topics(name)
+
+    def publish(self, events: Sequence[Sequence[Any]]) -> None:
+        """Publish pairs of id and key."""
+        self._producer.begin_transaction()
+        for event, key in events:
+            load.produce(self._producer, self._topic, event, key)
+        self._producer.produce(self._progress, "position", "stripe")
+        self._producer.commit_transaction()
+
+    def send(self, due: Sequence[float]) -> load.Moments:
+        """Publish an event for each due time. Waiting for the previous transaction counts as latency."""
+        events = _events(len(due))
+        self.publish(events)
+        return {event: moment for (event, _), moment in zip(events, due, strict=True)}
+
+
+@contextmanager
+def initialized(servers: Servers, code: Code = WORKING_TREE) -> Iterator[Pipeline]:
+    with defined(servers, code) as pipeline:
+        pipeline.outboxctl("relay", "--init")
+        yield pipeline
+
+
+def warm_up_broker(bench: Bench) -> None:
+    """Run transactions without a pause. At 200 a second, the broker would need minutes to get warm."""
+    producer = BareProducer(bench.servers, load.new_topic(bench.servers), 0)
+
+    def hurry() -> Measured:
+        began, count = time.perf_counter(), 0
+        while time.perf_counter() - began < 3 * bench.scale:
+            producer.publish(_events(6))
+            count += 1
+        return {TRANSACTIONS: count / (time.perf_counter() - began)}
+
+    bench.warm_up({BARE: hurry})
+
+
+def measure(bench: Bench) -> list[Figure]:
+    """Measure the latency with the default of one worker, and the backlog with four."""
+    servers, events = bench.servers, bench.events(50_000)
+    warm_up_broker(bench)
+    with ExitStack() as stack:
+        pipelines = {code.name: stack.enter_context(initialized(servers, code)) for code in bench.codes}
+        bare = stack.enter_context(initialized(servers))
+        with ExitStack() as relays:
+            trials: dict[str, Trial] = {}
+            for name, pipeline in pipelines.items():
+                relays.enter_context(pipeline.relaying())
+                trials[name] = partial(_latency, pipeline, bench.scale, None)
+            trials[BARE] = partial(_latency, bare, bench.scale, BareProducer(servers, bare.topic, 0).send)
+            figures = bench.alternate(trials, 5)
+        for name, pipeline in pipelines.items():
+            trials[name] = backlog_trial(stack, pipeline, events)
+        producer = BareProducer(servers, bare.topic, 5)
+        trials[BARE] = partial(_bare_backlog, producer, _events(events))
+        trials[LOOP] = partial(_loop_backlog, bare, producer, events)
+        return figures + bench.alternate(trials, 3)
+
+
+def backlog_trial(stack: ExitStack, pipeline: Pipeline, events: int) -> Trial:
+    """Start a relay that runs as long as `stack`."""
+    return partial(_backlog, pipeline, stack.enter_context(pipeline.relaying(f"--workers={WORKERS}")), events)
+
+
+def _events(count: int) -> list[tuple[str, str]]:
+    return [(event, f"order-{event[-3:]}") for event in (str(uuid7()) for _ in range(count))]
+
+
+def _latency(pipeline: Pipeline, scale: float, send: load.Send | None) -> Measured:
+    taken = load.latencies(pipeline, 2.5 * scale, send)
+    return {P50: percentile(taken, 50), P99: percentile(taken, 99)}
+
+
+def _backlog(pipeline: Pipeline, relay: Popen[str], events: int) -> Measured:
+    """Write while the relay is frozen, so that its start is not measured."""
+    load.catch_up(pipeline)
+    wait_until(pipeline.is_empty, "rows stay in the outbox")
+    goal = pipeline.records() + events
+    with frozen(family(relay)):
+        _refill(pipeline, events)
+        began, position = time.perf_counter(), wal_position(pipeline.conn)
+    wait_until(lambda: pipeline.records() >= goal, "the backlog is not relayed", every=0.04)
+    wait_until(pipeline.is_empty, "rows stay in the outbox", every=0.02)
+    return _drained(pipeline, events, began, position)
+
+
+def _bare_backlog(producer: BareProducer, events: Sequence[tuple[str, str]]) -> Measured:
+    began = time.perf_counter()
+    for start in range(0, len(events), BATCH):
+        producer.publish(events[start : start + BATCH])
+    return {BACKLOG: len(events) / (time.perf_counter() - began)}
+
+
+def _loop_backlog(pipeline: Pipeline, producer: BareProducer, events: int) -> Measured:
+    """Add the database's part: read and delete the rows. This loop would not survive a crash."""
+    _refill(pipeline, events)
+    conn = pipeline.conn
+    last = value(conn, "SELECT min(position) - 1 FROM outbox")
+    began, position = time.perf_counter(), wal_position(conn)
+    while rows := conn.execute(TAKE, (last, BATCH)).fetchall():
+        producer.publish([row[1:3] for row in rows])
+        last = max(row[0] for row in rows)
+    return _drained(pipeline, events, began, position)
+
+
+def _refill(pipeline: Pipeline, events: int) -> None:
+    pipeline.conn.execute("VACUUM (TRUNCATE false) outbox")
+    load.write_backlog(pipeline.conn, events)
+
+
+def _drained(pipeline: Pipeline, events: int, began: float, position: int) -> Measured:
+    rate = events / (time.perf_counter() - began)
+    return {BACKLOG: rate, WAL: (wal_position(pipeline.conn) - position) / events}

@@ -1,0 +1,61 @@
+"""What an event adds to a small business transaction, with one writing process and with eight."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from functools import partial
+from subprocess import Popen
+
+from benchmarks.figures import OURS, Figure, Goal, Work
+from benchmarks.product import ProgramFailed, defined
+from benchmarks.rounds import Bench, Measured
+from benchmarks.servers import Connection, wal_position
+
+NO_EVENT, BY_HAND = "no event", "INSERT by hand"
+TIME = {1: Work("writer: a transaction, 1 writer", "µs"), 8: Work("writer: a transaction, 8 writers", "µs")}
+WAL = {1: Work("writer: WAL, 1 writer", "B"), 8: Work("writer: WAL, 8 writers", "B")}
+GOALS = (
+    *(Goal(work, BY_HAND, at_most=1.1) for work in (*TIME.values(), *WAL.values())),
+    *(Goal(work, NO_EVENT) for work in TIME.values()),
+)
+TABLES = """
+CREATE TABLE customer (id int PRIMARY KEY, orders int NOT NULL) WITH (fillfactor = 70);
+INSERT INTO customer SELECT generate_series(0, 4999), 0;
+CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer int, total numeric)
+"""
+
+
+def measure(bench: Bench) -> list[Figure]:
+    """Alternate in many short turns, because the difference is small. Commits wait for the disk."""
+    figures = []
+    with defined(bench.servers) as pipeline, ExitStack() as stack:
+        pipeline.apply()
+        pipeline.conn.execute(TABLES)
+        processes = {
+            code.name: [
+                stack.enter_context(code.running(bench.servers, "benchmarks.writer_program", pipeline.name))
+                for _ in range(max(TIME))
+            ]
+            for code in bench.codes
+        }
+        plans = {name: (own, "add") for name, own in processes.items()}
+        plans |= {BY_HAND: (processes[OURS], "insert"), NO_EVENT: (processes[OURS], "none")}
+        for writers, each in ((1, bench.events(200)), (8, bench.events(100))):
+            trials = {
+                name: partial(_turn, pipeline.conn, own[:writers], how, each)
+                for name, (own, how) in plans.items()
+            }
+            figures += bench.alternate(trials, 15)
+    return figures
+
+
+def _turn(conn: Connection, writers: Sequence[Popen[str]], how: str, each: int) -> Measured:
+    position, began = wal_position(conn), time.perf_counter()
+    for writer in writers:
+        print(how, each, file=writer.stdin, flush=True)
+    if not all(writer.stdout and writer.stdout.readline() for writer in writers):
+        raise ProgramFailed("a writer has ended")
+    seconds, count = time.perf_counter() - began, len(writers)
+    return {TIME[count]: seconds / each * 1e6, WAL[count]: (wal_position(conn) - position) / each / count}
