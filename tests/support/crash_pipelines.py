@@ -24,9 +24,10 @@ from outbox_connectors.connector import profile
 from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.definition_file.loading import loads
 from outbox_pipeline import outbox, provision
+from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.servers import heartbeats, shard_filter, topics
+from outbox_pipeline.servers import shard_layout, topics
 from support.waiting import PATIENCE_SECONDS, until
 
 SMALL_MESSAGES = {"max.message.bytes": "10000"}
@@ -166,7 +167,7 @@ def interleave(
 
 
 def _gets_the_events(conn: psycopg.Connection, shard: Definition) -> bool:
-    row_filter = shard_filter.where(shard.shard, shard_filter.key_of(shard))
+    row_filter = shard_layout.where(shard.shard, shard_layout.key_of(shard))
     query = sql.SQL("SELECT FROM (SELECT text '1' AS aggregate_id) AS event") + row_filter
     return conn.execute(query).rowcount == 1
 

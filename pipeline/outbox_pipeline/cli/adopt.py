@@ -15,7 +15,7 @@ from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.output import Lines, Result
-from outbox_pipeline.connect import configuration
+from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations.adopt import polled_table, report, survey
 from outbox_pipeline.operations.adopt.access import ServerAccess, access_from
@@ -123,7 +123,7 @@ def adopt(
     access = access_from(os.environ, checked_url(url) or invocation.url, kafka, kafka_config)
     if not (polled or access.connect.url):
         raise UsageError("the address of Kafka Connect is not known", remedy=_URL_OR_TABLE)
-    operator = file is not None and configuration.is_resource(file)
+    operator = file is not None and registration.is_resource(file)
     choices = AdoptionChoices(
         access.keys, managed_by=ManagedBy.OPERATOR if operator else ManagedBy.OUTBOXCTL, **chosen
     )
@@ -194,7 +194,7 @@ def _connector(
     if not all(resolved.values()):
         raise UsageError("--resolve has no value", remedy="write --resolve PROPERTY=VALUE")
     if file is not None:
-        return survey.existing_connector(*configuration.read_file(file, name), resolved)
+        return survey.existing_connector(*registration.read_file(file, name), resolved)
     names = (name,) if name else client.names()
     if len(names) != 1:
         problem = f"there are {len(names)} connectors"

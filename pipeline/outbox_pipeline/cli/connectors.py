@@ -35,7 +35,7 @@ from outbox_pipeline.cli.connectors_state import (
 )
 from outbox_pipeline.cli.options import all_findings_option
 from outbox_pipeline.cli.output import Lines, Result
-from outbox_pipeline.connect import configuration, registration
+from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.registration import Registration
 from outbox_pipeline.connect.transport import ReadOnlyConnect
@@ -124,7 +124,7 @@ def validate(connect: ConnectTarget, name: str | None, json_file: Path | None, e
     Exits 1 if Connect rejects the configuration, 5 on a critical finding and 4 on a warning.
     """
     if json_file is not None and connect.url is None and not connect.invocation.file.exists():
-        plan = registration.unregistered(*configuration.read_file(json_file, name))
+        plan = registration.unregistered(*registration.read_file(json_file, name))
         why = "to have Connect validate it too, give --url, or a definition with -f"
         return _validated(plan, everything, f"not validated by Kafka Connect; {why}")
     with _wanted(connect, name, json_file) as (target, config, major):
@@ -219,7 +219,7 @@ def _wanted(
         with connect.target(name) as target:
             yield target, *connector_update.wanted(target, output.warning)
     else:
-        given, config = configuration.read_file(json_file, name)
+        given, config = registration.read_file(json_file, name)
         with connect.target(given) as target:
             yield target, config, None
 

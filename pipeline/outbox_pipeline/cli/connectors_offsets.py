@@ -21,8 +21,7 @@ from outbox_pipeline.connect import control
 from outbox_pipeline.connect import offsets as reading
 from outbox_pipeline.connect.client import SourceOffset
 from outbox_pipeline.connect.control import Target
-from outbox_pipeline.connect.offset_changes import OffsetChange, plan_reset, plan_set
-from outbox_pipeline.connect.offsets import Positions
+from outbox_pipeline.connect.offsets import OffsetChange, Positions, plan_reset, plan_set
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.catalog import Slot
 

@@ -22,8 +22,9 @@ from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.secret_options import notify_option
-from outbox_pipeline.connect.heartbeat_check import HeartbeatCheck
-from outbox_pipeline.servers import heartbeats, lsn, postgres
+from outbox_pipeline.connect import heartbeats
+from outbox_pipeline.connect.heartbeats import HeartbeatCheck
+from outbox_pipeline.servers import lsn, postgres
 from outbox_pipeline.watch.actions import ticker as heartbeat
 
 STOP_SECONDS = 2.0  # how long to wait for the tickers to close their sessions

@@ -11,6 +11,7 @@ from outbox_connectors.shared.text.masking import without_passwords
 
 # Exceptions from these packages report only that a socket failed. The host is in the wrapping exception.
 _SOCKET_PACKAGES = ("java.net.", "java.io.", "java.nio.", "javax.net.")
+_REFERENCE = re.compile(r"\$\{[^{}:]+:[^{}]+\}")
 # Debezium prints its whole offset, which `connectors offsets show` shows in a readable form.
 _OFFSET = re.compile(r"PostgresOffsetContext \[.{0,2000}\], but")
 
@@ -188,6 +189,27 @@ def plugin(body: Mapping[str, Any]) -> Plugin:
     """Parse an entry of `GET /connector-plugins`."""
     version = body.get("version")
     return Plugin(str(body["class"]), str(body.get("type", "")), "" if version is None else str(version))
+
+
+def explained(message: str, config: Mapping[str, str]) -> str:
+    """Add a hint to a login error if an unresolved `${...}` reference may have caused it.
+
+    If Connect cannot resolve a reference such as `${env:DB_PASSWORD}`, it sends that text itself as the
+    password. This happens if the config provider is not set up, or if the variable or key does not exist
+    (Kafka documentation, ConfigProvider).
+    """
+    password, user = config.get("database.password", ""), config.get("database.user", "")
+    if _REFERENCE.search(user) and user in message:
+        return (
+            f"{message}: the worker does not resolve {user}, the value of database.user, and sends it "
+            "literally (see config.providers of the worker, and the referenced secret)"
+        )
+    if "password authentication failed" not in message or not _REFERENCE.search(password):
+        return message
+    return (
+        f"{message}: either the password is wrong, or the worker cannot resolve {password} and sends it "
+        "literally (see config.providers of the worker, and the referenced variable or file)"
+    )
 
 
 def field_errors(body: Mapping[str, Any]) -> tuple[FieldError, ...]:

@@ -17,11 +17,11 @@ import psycopg
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Severity
-from outbox_pipeline.connect import heartbeat_check, offsets
+from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.errors import Failed, OutboxError, Refused
-from outbox_pipeline.servers import Connection, catalog, heartbeats, lsn, time_limits
+from outbox_pipeline.servers import Connection, catalog, lsn, time_limits
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.topic_reader import Reader
 
@@ -109,7 +109,7 @@ def _refuse_harmful(conn: Connection, definition: Definition, diverged: Collecti
     The exception is `Failed` if the slot or the connector is known to be broken. If sending is unsafe
     for any other reason, the exception is `Refused`.
     """
-    reason = heartbeat_check.why_not(definition)
+    reason = heartbeats.why_not(definition)
     if not reason:
         return
     seen = read_path(conn, definition, diverged, topic_exists=True)

@@ -26,8 +26,8 @@ from outbox_pipeline.connect.answers import (
     Plugin,
     SourceOffset,
     TaskStatus,
+    explained,
 )
-from outbox_pipeline.connect.configuration import explained
 from outbox_pipeline.connect.transport import HttpAnswer, NotKafkaConnect, Transport, growing_delays
 from outbox_pipeline.errors import AccessDenied, Failed
 from outbox_pipeline.servers import time_limits

@@ -1,7 +1,13 @@
-"""Register a connector: validate its configuration, show the differences, and watch it start."""
+"""Register a connector: validate its configuration, show the differences, and watch it start.
+
+The relay, replay, recover and switch commands write to Kafka themselves, in the format that the definition
+specifies. If the connector used a different format, the same event could appear with two keys, in two
+partitions and in two formats.
+"""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import time
@@ -9,24 +15,115 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from outbox_connectors import checks
 from outbox_connectors.checks import CapturedTable
+from outbox_connectors.connector import strimzi
 from outbox_connectors.connector.config_view import View, passes_filters
-from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.profile import Version, render_for_oldest
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, FieldError
-from outbox_pipeline.connect.configuration import Difference, differences, literal_secrets
-from outbox_pipeline.errors import Failed
+from outbox_pipeline.errors import Failed, Refused, UsageError
+from outbox_pipeline.servers.row_format import ONLY_THE_CONNECTOR
 
 POLL_SECONDS = 0.5
 RESTART_SECONDS = 5.0  # time allowed for a restart to appear in Connect's status
+_MAX_FILE_CHARACTERS = 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A property that differs between two configurations. A value of None means that it is not set."""
+
+    field: str
+    have: str | None
+    want: str | None
+
+
+def differences(have: Mapping[str, str], want: Mapping[str, str]) -> tuple[Difference, ...]:
+    """Return the properties that differ between two configurations, in alphabetical order.
+
+    Ignores `name`, which Connect adds to a stored configuration. If a secret differs, both values are masked
+    as `***`.
+    """
+    fields = sorted({*have, *want} - {"name"})
+    return tuple(
+        Difference(field, _shown(field, have.get(field)), _shown(field, want.get(field)))
+        for field in fields
+        if have.get(field) != want.get(field)
+    )
+
+
+def literal_secrets(config: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the names of the properties that hold a plain-text secret.
+
+    Any client of Connect's REST API can read these values.
+    """
+    return tuple(field for field, value in sorted(config.items()) if masking.is_literal_secret(field, value))
+
+
+def _shown(field: str, value: str | None) -> str | None:
+    return None if value is None else masking.shown(field, value)
+
+
+def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
+    """Read a connector configuration file and return (connector name, properties).
+
+    The file can contain `{"name": ..., "config": {...}}`, the properties alone, or a KafkaConnector resource.
+    `name` overrides the name in the file. All values are converted to strings, as in Connect. Raises
+    UsageError if the file is invalid. For a JSON syntax error, the message includes the file and line.
+    """
+    document = _document(path, name)
+    nested = document.get("config")
+    config = nested if isinstance(nested, dict) else document
+    given = name or document.get("name")
+    if not isinstance(given, str) or not given:
+        key = "metadata.name" if is_resource(path) else 'a top-level key "name"'
+        raise UsageError("the connector has no name", where=str(path), remedy=f"add {key} to the file")
+    texts = {str(key): _text(path, str(key), value) for key, value in config.items() if key != "name"}
+    if not texts.get("connector.class"):
+        raise UsageError("connector.class is missing", where=str(path))
+    return given, texts
+
+
+def is_resource(path: Path) -> bool:
+    """Return whether the file extension indicates a Kubernetes resource (YAML) rather than Connect JSON."""
+    return path.suffix.lower() in (".yaml", ".yml")
+
+
+def _document(path: Path, name: str | None) -> dict[str, Any]:
+    try:
+        with path.open(encoding="utf-8") as file:
+            text = file.read(_MAX_FILE_CHARACTERS + 1)
+        if len(text) > _MAX_FILE_CHARACTERS:
+            raise UsageError("is too large for the configuration of a connector", where=str(path))
+        document = strimzi.read_connector(text, str(path), name) if is_resource(path) else json.loads(text)
+    except OSError as error:
+        raise UsageError(f"cannot be read: {error.strerror}", where=str(path)) from error
+    except UnicodeDecodeError as error:
+        raise UsageError("is not UTF-8 text", where=str(path)) from error
+    except json.JSONDecodeError as error:
+        raise UsageError(f"is not JSON: {error.msg}", where=f"{path}:{error.lineno}") from error
+    except (ValueError, RecursionError) as error:
+        raise UsageError("is nested too deeply, or has a number that is too long", where=str(path)) from error
+    if not isinstance(document, dict):
+        raise UsageError("is not a JSON object", where=str(path))
+    return document
+
+
+def _text(path: Path, key: str, value: object) -> str:
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, str | int | float):
+        return str(value)
+    raise UsageError(f"{key} is neither text, number nor boolean", where=str(path))
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,3 +347,32 @@ def explain(status: ConnectorStatus) -> str:
         if waiting
         else ""
     )
+
+
+def refuse_other_form(definition: Definition, client: ConnectClient | None) -> None:
+    """Raise Refused if the connector's record format differs from the format that the definition specifies.
+
+    Two connector configurations are checked:
+
+    - The one generated from the definition, because overrides in `connect.config` can change the format.
+    - The one registered in Kafka Connect. Pass None as `client` to skip this one.
+
+    Raises Unreachable if Connect does not respond.
+    """
+    for shard in definition.shards:
+        refuse_form(render_for_oldest(shard), shard, "connect.config")
+        live = client.config(shard.connect.connector) if client is not None else None
+        if live is not None:
+            refuse_form(live, shard, f"connector {shard.connect.connector}")
+
+
+def refuse_form(config: Mapping[str, str], definition: Definition, where: str) -> None:
+    """Raise Refused if `config` produces a different record format than the definition specifies. Pure."""
+    found = deviations(config, definition)
+    if found:
+        others = f" (also {', '.join(one.key for one in found[1:])})" if found[1:] else ""
+        raise Refused(
+            f"the connector's records cannot be reproduced: {found[0]}{others}",
+            where=where,
+            remedy=ONLY_THE_CONNECTOR,
+        )

@@ -1,22 +1,29 @@
-"""Send HTTP requests to a Kafka Connect worker, with authentication, time-outs and retries."""
+"""Send HTTP requests to a Kafka Connect worker, with authentication, time-outs and retries.
+
+The `requests` library limits only the time between two reads.
+"""
 
 from __future__ import annotations
 
+import io
 import itertools
 import json
 import os
+import socket
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from http.client import HTTPResponse
+from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
 import requests
+from requests.adapters import HTTPAdapter
 from requests.auth import AuthBase, HTTPBasicAuth
 
 from outbox_connectors.definition import Connect, ConnectAuth, ManagedBy
 from outbox_connectors.shared.service import backoff
+from outbox_connectors.shared.service.deadline_reader import DeadlineReader
 from outbox_connectors.shared.text.masking import without_passwords
-from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
 from outbox_pipeline.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Refused, Unreachable
 from outbox_pipeline.servers import time_limits
 
@@ -27,6 +34,52 @@ _FORWARD = "IO Error trying to forward REST request"
 _REBALANCE = "a rebalance is expected"  # comes with 500 right after a worker's start (measured on 4.3.1)
 _TIMED_OUT = "Request timed out"
 _NO_SUCH_PATH = "HTTP 404 Not Found"  # Jersey's own text; Connect's 404 answers contain the connector's name
+MAX_ANSWER_BYTES: Final = 8_000_000
+# A parsed array or object takes about 100 bytes of memory, even if its JSON text is only two bytes long.
+_MAX_CONTAINERS: Final = 500_000
+
+
+class _TimedResponse(HTTPResponse):
+    def __init__(self, sock: socket.socket, *arguments: Any, **options: Any) -> None:
+        super().__init__(sock, *arguments, **options)
+        self.fp.close()
+        seconds = sock.gettimeout() or time_limits.CONNECT_ANSWER
+        self.fp = io.BufferedReader(DeadlineReader(sock, seconds, 2 * MAX_ANSWER_BYTES))
+
+
+class _TimedAdapter(HTTPAdapter):
+    def get_connection_with_tls_context(self, *arguments: Any, **options: Any) -> Any:
+        pool: Any = super().get_connection_with_tls_context(*arguments, **options)
+        usual = pool.ConnectionCls  # depends on the scheme and the proxy
+        if usual.response_class is not _TimedResponse:
+            pool.ConnectionCls = type(usual.__name__, (usual,), {"response_class": _TimedResponse})
+        return pool
+
+
+class TimedSession(requests.Session):
+    """A session that applies its read timeout to the whole response and does not follow redirects."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        for scheme in ("http://", "https://"):
+            self.mount(scheme, _TimedAdapter())
+
+    def get_redirect_target(self, resp: requests.Response) -> None:
+        """Return None, so that requests never processes a redirect.
+
+        With only allow_redirects=False, requests would still parse the target and read the body.
+        """
+
+
+def limited_content(response: requests.Response) -> bytes | None:
+    """Read and close a streamed response. Return its body, or None if it is too large to parse safely."""
+    content = bytearray()
+    with response:
+        for part in response.iter_content(65_536):
+            content += part
+            if len(content) > MAX_ANSWER_BYTES:
+                return None
+    return None if content.count(b"[") + content.count(b"{") > _MAX_CONTAINERS else bytes(content)
 
 
 class NotKafkaConnect(Unreachable):

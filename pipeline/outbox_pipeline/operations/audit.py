@@ -28,10 +28,9 @@ from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, compare
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.servers import Connection, gap_table, outbox_shape, publisher
-from outbox_pipeline.servers.gaps import EVENTS_MISSING, Gap
+from outbox_pipeline.servers.gap_table import EVENTS_MISSING, Gap
 from outbox_pipeline.servers.kafka import administrator
-from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
-from outbox_pipeline.servers.record_id import HeaderNames, id_text, packed_id
+from outbox_pipeline.servers.outbox_shape import HeaderNames, IdKind, OutboxShape, header_id_text, packed_id
 from outbox_pipeline.servers.relay_names import internal_topics, relay_names
 
 POLL_SECONDS = 0.5
@@ -270,7 +269,7 @@ class _Records:
         return one
 
     def _with_rows(self, messages: list[Message]) -> set[bytes]:
-        texts = (id_text(read_headers(message) or [], self.names) or b"" for message in messages)
+        texts = (header_id_text(read_headers(message) or [], self.names) or b"" for message in messages)
         encoding = self.conn.info.encoding
         ids = [text.decode(errors="replace").replace("\0", "?") for text in texts]
         asked = {"ids": [one.encode(encoding, "replace").decode(encoding) for one in ids]}

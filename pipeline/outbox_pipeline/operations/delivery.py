@@ -13,10 +13,10 @@ import psycopg
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
-from outbox_pipeline.connect import heartbeat_check
+from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, Standing
 from outbox_pipeline.reconciliation.standing import CATCHING_UP
-from outbox_pipeline.servers import Connection, Say, catalog, heartbeats
+from outbox_pipeline.servers import Connection, Say, catalog
 
 DELETABLE: Final = (Outcome.DELIVERED, Outcome.SUPERSEDED, Outcome.WRITTEN_OFF)
 NOT_KNOWN: Final = (Outcome.UNKNOWN, Outcome.EXPIRED)
@@ -32,7 +32,7 @@ def ticker(conn: Connection, definition: Definition) -> Callable[[], None]:
     @cache
     def shards() -> list[Definition]:
         live = (one for one in definition.shards if catalog.read_slot(conn, one.postgres.slot) is not None)
-        return [one for one in live if has_heartbeat_table(one) and not heartbeat_check.why_not(one)]
+        return [one for one in live if has_heartbeat_table(one) and not heartbeats.why_not(one)]
 
     def tick() -> None:
         errors = psycopg.errors

@@ -13,7 +13,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.pipeline import execute_sql
-from outbox_pipeline.servers import Connection, Say, admin_rights, postgres
+from outbox_pipeline.servers import Connection, Say, catalog, postgres
 from outbox_pipeline.servers.plan import ChangeKind, State
 
 APPLICATION_NAME = "outboxctl watch tidy"
@@ -84,7 +84,7 @@ def create_partitions(conn: Connection, definition: Definition, now: datetime) -
         return ()
     live, today = tables.read(conn, outbox.table), now.date()
     taken = tables.days_in_default(conn, live, outbox, today)
-    rights = admin_rights.read(conn, outbox.table.schema)
+    rights = catalog.read_rights(conn, outbox.table.schema)
     planned = tables.plan(live, outbox, rights, today, taken, require_spare=True)
     if live is None or planned.state is State.BLOCKED:
         raise Refused(

@@ -18,7 +18,7 @@ from outbox_pipeline.operations.audit import MAX_LISTED
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, compaction, compare
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers import Say, gap_table, outbox_shape, publisher, time_limits, topics
-from outbox_pipeline.servers.gaps import Gap
+from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.relay_names import relay_names

@@ -29,11 +29,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import provision
-from outbox_pipeline.connect import (
-    offsets,
-    restart_guard,
-    wire_guard,
-)
+from outbox_pipeline.connect import offsets, registration, restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
@@ -55,7 +51,7 @@ from outbox_pipeline.servers import (
     slots,
     wide_publications,
 )
-from outbox_pipeline.servers.gaps import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
+from outbox_pipeline.servers.gap_table import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.positions import RECOVER, RECOVERABLE
@@ -149,7 +145,7 @@ def plan(pipeline: Pipeline) -> RecoveryPlan:
         return _with_missing_events(conn, definition, _relay_plan(conn, definition))
     shard_layout.refuse_other(conn, definition)
     switch.refuse_unfinished(pipeline)
-    wire_guard.refuse_other_form(definition, pipeline.client)
+    registration.refuse_other_form(definition, pipeline.client)
     plans = [diagnose(shard) for shard in pipeline.shards]
     _preflight(pipeline, broken=any(one.broken for one in plans))
     plans.sort(key=lambda one: not one.broken)

@@ -25,7 +25,7 @@ from outbox_connectors.connector.router_records import NoRecord
 from outbox_connectors.definition import Definition
 from outbox_connectors.record import Record, Row
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import wire_guard
+from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations.kafka.producers import fault_of, producer_config
 from outbox_pipeline.errors import Failed, UsageError
@@ -163,12 +163,12 @@ def fewest_events(conn: Connection, definition: Definition, expired: Iterable[Ex
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
     """Raise Refused if a replay would write records in a different format than the connector does."""
     if publisher.read_current(conn, definition) is not Publisher.CDC:
-        wire_guard.refuse_other_form(definition, None)
+        registration.refuse_other_form(definition, None)
         return
     with ConnectClient(
         definition.connect, timeout=time_limits.REPLAY_ANSWER, patience=time_limits.REPLAY_ANSWER
     ) as client:
-        wire_guard.refuse_other_form(definition, client)
+        registration.refuse_other_form(definition, client)
 
 
 def _preflight(conn: Connection, definition: Definition, names: RelayNames, selection: Selection) -> set[str]:

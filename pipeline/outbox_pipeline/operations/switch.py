@@ -32,7 +32,7 @@ from psycopg import sql
 
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import wire_guard
+from outbox_pipeline.connect import registration
 from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, delivery, slot_contents
@@ -124,7 +124,7 @@ def check_to_relay(pipeline: Pipeline) -> None:
     """
     definition = pipeline.definition
     _check_relay(pipeline)
-    wire_guard.refuse_other_form(definition, pipeline.client)
+    registration.refuse_other_form(definition, pipeline.client)
     _preflight(pipeline)
     replaces = publisher.read_current(pipeline.conn, definition) is not Publisher.RELAY
     if replaces and (reason := slot_contents.why_table_is_not_enough(pipeline)):
@@ -149,7 +149,7 @@ def check_to_cdc(pipeline: Pipeline) -> None:
     """
     definition = pipeline.definition
     _check_relay(pipeline)
-    wire_guard.refuse_other_form(definition, pipeline.client)
+    registration.refuse_other_form(definition, pipeline.client)
     provision.check(pipeline, error=Refused)
     if publisher.read_current(pipeline.conn, definition) is Publisher.RELAY:
         _refuse_waiting_rows(pipeline, "relay_count_blocked")

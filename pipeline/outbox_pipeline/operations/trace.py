@@ -26,11 +26,16 @@ from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_pipeline.reconciliation import Outcome, Reconciler
 from outbox_pipeline.servers import Connection, outbox_shape
 from outbox_pipeline.servers.offset_reader import OffsetReader, Partition
-from outbox_pipeline.servers.outbox_shape import EventId, IdKind, OutboxShape
-from outbox_pipeline.servers.record_id import HeaderNames, packed_id
-from outbox_pipeline.servers.record_search import RecordSearch, record_search
+from outbox_pipeline.servers.outbox_shape import EventId, HeaderNames, IdKind, OutboxShape, packed_id
 from outbox_pipeline.servers.relay_names import relay_names
-from outbox_pipeline.servers.topic_reader import Arrival, arrival, text, topic_pattern
+from outbox_pipeline.servers.topic_reader import (
+    Arrival,
+    RecordSearch,
+    arrival,
+    record_search,
+    text,
+    topic_pattern,
+)
 
 # By how much the writer's clock may be ahead of the publisher's: usually, and at most.
 USUAL_SKEW: Final = timedelta(seconds=2)

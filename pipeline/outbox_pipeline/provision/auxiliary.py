@@ -21,16 +21,8 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import indexes, tables
 from outbox_pipeline.provision.tables import LiveTable
-from outbox_pipeline.servers import (
-    Connection,
-    Say,
-    admin_rights,
-    auxiliary_tables,
-    catalog,
-    wide_publications,
-)
-from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.catalog import Publication
+from outbox_pipeline.servers import Connection, Say, auxiliary_tables, catalog, wide_publications
+from outbox_pipeline.servers.catalog import Publication, Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 from outbox_pipeline.servers.wide_publications import WidePublications
 
@@ -84,7 +76,7 @@ def plan_heartbeat(conn: Connection, definition: Definition) -> ObjectPlan:
 
     The plan is blocked if the new table would stop another reader of the database, such as a subscription.
     """
-    live, rights = read_heartbeat(conn, definition), admin_rights.read(conn, definition.outbox.table.schema)
+    live, rights = read_heartbeat(conn, definition), catalog.read_rights(conn, definition.outbox.table.schema)
     name = str(definition.heartbeat_table)
     if len(definition.heartbeat_table.name.encode()) > _NAME_BYTES:
         return blocked(
@@ -214,7 +206,7 @@ def _read_dedup(conn: Connection, outbox: Outbox) -> LiveDedup:
 def plan_dedup(conn: Connection, definition: Definition) -> ObjectPlan:
     """Plan the table and the writers' grants."""
     outbox = definition.outbox
-    live, rights = _read_dedup(conn, outbox), admin_rights.read(conn, outbox.table.schema)
+    live, rights = _read_dedup(conn, outbox), catalog.read_rights(conn, outbox.table.schema)
     table = auxiliary_tables.name(outbox.table, DEDUP)
     name = str(table)
     if len(table.name.encode()) > _NAME_BYTES2:
@@ -301,7 +293,7 @@ def plan_checkpoint(conn: Connection, definition: Definition) -> ObjectPlan:
     if not missing:
         return ObjectPlan(CHECKPOINT, str(table), State.PRESENT)
     create = tuple(statement for suffix in missing for statement in auxiliary_tables.ddl(outbox, suffix))
-    rights = admin_rights.read(conn, outbox.schema)
+    rights = catalog.read_rights(conn, outbox.schema)
     if harm := wide_publications.read(conn, outbox, *missing).harm:
         return ObjectPlan(
             CHECKPOINT, str(table), State.BLOCKED, why=harm, remedy=wide_publications.REMEDY, guarded=True

@@ -28,8 +28,13 @@ from outbox_pipeline.connect.client import (
     ConnectClient,
     ConnectorStatus,
 )
-from outbox_pipeline.connect.configuration import differences
-from outbox_pipeline.connect.registration import await_restart, foreign, is_working, require_debezium
+from outbox_pipeline.connect.registration import (
+    await_restart,
+    differences,
+    foreign,
+    is_working,
+    require_debezium,
+)
 from outbox_pipeline.errors import Failed, OutboxError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.servers import Connection, postgres, time_limits

@@ -27,15 +27,7 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import (
-    Connection,
-    Say,
-    admin_rights,
-    catalog,
-    publisher,
-    shard_layout,
-    slots,
-)
+from outbox_pipeline.servers import Connection, Say, catalog, publisher, shard_layout, slots
 from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
 from outbox_pipeline.servers.positions import PLUGIN
@@ -76,7 +68,7 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
 def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
     """Raise Refused if this role lacks the privileges to remove an object of `removals`. Changes nothing."""
     conn, definition = pipeline.conn, pipeline.definition
-    rights = admin_rights.read(conn, definition.outbox.table.schema)
+    rights = catalog.read_rights(conn, definition.outbox.table.schema)
     goes = {removal.kind for removal in removals if removal.removes}
     role_removals = [one for one in removals if one.removes and one.kind == roles.KIND]
     if debezium_connector.KIND in goes and debezium_connector.is_left_to_operator(definition):

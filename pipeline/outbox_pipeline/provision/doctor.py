@@ -17,7 +17,7 @@ from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
-from outbox_pipeline.connect import heartbeat_check, offsets, registration
+from outbox_pipeline.connect import heartbeats, offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.handle import Pipeline
@@ -304,7 +304,7 @@ def _heartbeat_findings(
     reason = (
         "Kafka Connect does not answer"
         if client is None
-        else heartbeat_check.why_not(definition, client=client, only_ours=True)
+        else heartbeats.why_not(definition, client=client, only_ours=True)
     )
     cause = "no process sends the heartbeat: the slot of an idle outbox does not advance and WAL accumulates"
     remedy = "run outboxctl watch (or watch --tick-only) as a service"

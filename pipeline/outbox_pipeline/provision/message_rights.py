@@ -18,7 +18,7 @@ from outbox_connectors.checks import Finding, Severity
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import FindingKind, NextStep
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, admin_rights
+from outbox_pipeline.servers import Connection, catalog
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, on_one_line, text_of
 
 KIND = "function"
@@ -56,7 +56,7 @@ def plan(conn: Connection, definition: Definition) -> ObjectPlan:
     On some servers, such as Amazon RDS, the current role cannot change the function's grants. The plan
     then contains only a warning, and `apply` continues.
     """
-    live, rights = read(conn), admin_rights.read(conn, definition.outbox.table.schema)
+    live, rights = read(conn), catalog.read_rights(conn, definition.outbox.table.schema)
     if not live.public:
         return ObjectPlan(KIND, NAME, State.PRESENT)
     found = (sql.SQL(statements.get("revoke_messages", rights.server_major)).format(),)

@@ -13,7 +13,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.reconciliation.reconciler import stored_missing
-from outbox_pipeline.servers import Connection, gap_table, gaps, slots
+from outbox_pipeline.servers import Connection, gap_table, slots
 from outbox_pipeline.servers.plan import Plan
 from outbox_pipeline.servers.positions import RECOVER, RECOVERY
 
@@ -25,7 +25,7 @@ def described(conn: Connection, definition: Definition) -> str:
     if missing := stored_missing(conn, definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
     found = gap_table.open_gaps(conn, definition)
-    return gaps.described(found) if found else ""
+    return gap_table.described(found) if found else ""
 
 
 def warnings(conn: Connection, definition: Definition) -> tuple[str, ...]:
@@ -46,7 +46,7 @@ def warned(conn: Connection, definition: Definition, plan: Plan) -> Plan:
 def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
     """Return the finding of `outboxctl doctor`, or nothing."""
     cause = described(conn, definition)
-    return (Finding(gaps.EVENTS_MISSING, Severity.CRITICAL, cause, RECOVERY, SOURCE),) if cause else ()
+    return (Finding(gap_table.EVENTS_MISSING, Severity.CRITICAL, cause, RECOVERY, SOURCE),) if cause else ()
 
 
 def prepare(pipeline: Pipeline) -> None:

@@ -16,8 +16,8 @@ from psycopg.rows import class_row
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import roles
-from outbox_pipeline.servers import Connection, admin_rights, auxiliary_tables, expired_records
-from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers import Connection, auxiliary_tables, catalog, expired_records
+from outbox_pipeline.servers.catalog import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 
 COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
@@ -56,7 +56,7 @@ def read(conn: Connection, definition: Definition, role: str) -> LiveWatcher:
 
 def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan:
     """Plan to create a missing role. The password of a role that `apply` did not create is left alone."""
-    live, rights = read(conn, definition, name), admin_rights.read(conn, definition.outbox.table.schema)
+    live, rights = read(conn, definition, name), catalog.read_rights(conn, definition.outbox.table.schema)
     role, password = sql.Identifier(name), definition.watch.role_password
     found: list[sql.Composed] = []
     if not live.exists:
@@ -80,7 +80,7 @@ def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan
 
 def plan_grants(name: str, conn: Connection, definition: Definition) -> ObjectPlan:
     """Plan a role's grants. One that the current role may not give is a warning: events flow without it."""
-    rights = admin_rights.read(conn, definition.outbox.table.schema)
+    rights = catalog.read_rights(conn, definition.outbox.table.schema)
     lacking = [
         (what, sql.SQL("GRANT {} TO {}").format(grant, sql.Identifier(name)), allowed or rights.superuser)
         for what, grant, allowed in _lacking(read(conn, definition, name), definition, rights)

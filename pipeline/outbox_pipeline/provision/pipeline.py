@@ -36,7 +36,6 @@ from outbox_pipeline.provision import (
 from outbox_pipeline.servers import (
     Connection,
     Say,
-    admin_rights,
     catalog,
     publisher,
     shard_layout,
@@ -478,7 +477,7 @@ def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
     if live is None and (renamed := tables.block_renamed(conn, definition)):
         return renamed
     taken = tables.days_in_default(conn, live, definition.outbox, today)
-    rights = admin_rights.read(conn, definition.outbox.table.schema)
+    rights = catalog.read_rights(conn, definition.outbox.table.schema)
     planned = tables.plan(live, definition.outbox, rights, today, taken)
     return dotted_types.with_check(conn, definition, live, planned)
 
@@ -488,7 +487,7 @@ def _plan_publication(conn: Connection, definition: Definition) -> ObjectPlan:
     return publications.plan(
         catalog.read_publication(conn, definition.postgres.publication),
         definition,
-        admin_rights.read(conn, definition.outbox.table.schema),
+        catalog.read_rights(conn, definition.outbox.table.schema),
         owns_table=table is None or table.ours,
         slot=catalog.read_slot(conn, definition.postgres.slot),
         now=datetime.now(UTC),
@@ -500,5 +499,5 @@ def _plan_slot(shard: Pipeline) -> ObjectPlan:
     live = catalog.read_slot(conn, shard.slot)
     published = catalog.read_publication(conn, definition.postgres.publication) is not None
     obstacle = slots.undecodable(conn, live, definition) if published else ""
-    rights = admin_rights.read(conn, definition.outbox.table.schema)
+    rights = catalog.read_rights(conn, definition.outbox.table.schema)
     return slots.plan(live, definition, rights, obstacle=obstacle)

@@ -21,7 +21,7 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import AccessDenied, OutboxError, Refused, Unreachable
-from outbox_pipeline.servers import Connection, admin_rights, topic_reader
+from outbox_pipeline.servers import Connection, catalog, topic_reader
 from outbox_pipeline.servers.kafka import Administrator, administrator
 from outbox_pipeline.servers.offset_reader import OffsetReader
 from outbox_pipeline.servers.outbox_shape import OutboxShape
@@ -56,7 +56,7 @@ def require(checks: Iterable[Callable[[], None]]) -> None:
 
 def slot_rights(conn: Connection, definition: Definition) -> None:
     """Raise Refused unless the current role is allowed to create, advance and drop replication slots."""
-    rights = admin_rights.read(conn, definition.outbox.table.schema)
+    rights = catalog.read_rights(conn, definition.outbox.table.schema)
     if not rights.may_replicate:
         role = sql.Identifier(rights.role).as_string(conn)
         raise Refused(

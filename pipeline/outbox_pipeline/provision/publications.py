@@ -16,9 +16,8 @@ from psycopg import sql
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.tables import identifier
-from outbox_pipeline.servers import lsn, shard_filter
-from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.catalog import Publication, Slot
+from outbox_pipeline.servers import lsn, shard_layout
+from outbox_pipeline.servers.catalog import Publication, Rights, Slot
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.slots import steps_past_publication
@@ -90,7 +89,7 @@ def contains(live: Publication, definition: Definition) -> bool:
 
 def member(definition: Definition) -> sql.Composed:
     """Return the outbox's table entry for CREATE or ALTER PUBLICATION, including any shard row filter."""
-    row_filter = shard_filter.where(definition.shard, shard_filter.key_of(definition))
+    row_filter = shard_layout.where(definition.shard, shard_layout.key_of(definition))
     return identifier(definition.outbox.table) + row_filter
 
 
@@ -168,12 +167,12 @@ def _filter_on_outbox(live: Publication, definition: Definition) -> FieldChange 
     entry = _entry(live, definition)
     if not contains(live, definition):
         return None
-    shard, key = definition.shard, shard_filter.key_of(definition)
+    shard, key = definition.shard, shard_layout.key_of(definition)
     # PostgreSQL ignores a table's row filter if the publication also contains the table's schema.
     ignored = shard is not None and definition.outbox.table.schema in live.schemas
     have = None if entry is None or ignored else entry["filter"]
-    if not shard_filter.matches(have, shard, key):
-        want = shard_filter.condition(shard, key).as_string(None) if shard else "none"
+    if not shard_layout.filter_matches(have, shard, key):
+        want = shard_layout.condition(shard, key).as_string(None) if shard else "none"
         return FieldChange("row filter", have or "none", want)
     if entry is not None and entry["columns"] is not None:
         return FieldChange("column list", f"only the columns at positions {entry['columns']}", "none")

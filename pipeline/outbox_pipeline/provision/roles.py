@@ -22,8 +22,8 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.tables import identifier
-from outbox_pipeline.servers import Connection, admin_rights
-from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers import Connection, catalog
+from outbox_pipeline.servers.catalog import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, quoted, text_of
 
 KIND = "role"
@@ -102,7 +102,10 @@ def read_grants(conn: Connection, role: str, definition: Definition) -> LiveGran
 
 def read_and_plan_role(conn: Connection, definition: Definition) -> ObjectPlan:
     """Read the connector's role, and plan it."""
-    rights, user = admin_rights.read(conn, definition.outbox.table.schema), definition.postgres.connector.user
+    rights, user = (
+        catalog.read_rights(conn, definition.outbox.table.schema),
+        definition.postgres.connector.user,
+    )
     stored = read_verifier(conn, user) if rights.superuser else None
     return plan_role(read_role(conn, user), stored, definition, rights)
 
@@ -226,7 +229,7 @@ def _plan_grants(
     conn: Connection, definition: Definition, role: str, live: LiveGrants | None, privilege: str
 ) -> ObjectPlan:
     table, database = definition.outbox.table, definition.postgres.database
-    rights = admin_rights.read(conn, table.schema)
+    rights = catalog.read_rights(conn, table.schema)
     names = {
         "role": sql.Identifier(role),
         "database": sql.Identifier(database),

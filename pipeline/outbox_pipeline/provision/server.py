@@ -15,7 +15,7 @@ from outbox_connectors.connector.profile import OLDEST_POSTGRES
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, outbox_shape, shard_filter, shard_layout
+from outbox_pipeline.servers import Connection, outbox_shape, shard_layout
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.postgres import server_major
@@ -240,14 +240,14 @@ def plan_shards(conn: Connection, definition: Definition) -> ObjectPlan:
     - The aggregate id column is NOT NULL and has type text or varchar.
     """
     name, major, table = definition.pipeline, server_major(conn), definition.outbox.table
-    if major < shard_filter.OLDEST_POSTGRES:
-        oldest = shard_filter.OLDEST_POSTGRES
+    if major < shard_layout.OLDEST_POSTGRES:
+        oldest = shard_layout.OLDEST_POSTGRES
         why = f"shards need the row filters of PostgreSQL {oldest}, but the server is {major}"
         return blocked(shard_layout.KIND, name, why, "upgrade PostgreSQL, or keep postgres.shards: 1")
-    columns, key = outbox_shape.read_columns(conn, table), shard_filter.key_of(definition)
+    columns, key = outbox_shape.read_columns(conn, table), shard_layout.key_of(definition)
     column = columns.get(key)
     # A row whose key is NULL would pass no filter.
-    if columns and (column is None or column.nullable or column.base_type not in shard_filter.KEY_TYPES):
+    if columns and (column is None or column.nullable or column.base_type not in shard_layout.KEY_TYPES):
         why = f"table {table} has no column {key} that is text or varchar and NOT NULL"
         return blocked(
             shard_layout.KIND, name, why, "fix the column or outbox.columns.aggregate_id, or keep one shard"

@@ -27,7 +27,7 @@ from outbox_connectors.definition import Definition, Outbox, Partitioning, Paylo
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers.catalog import Rights
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.trust import Untrusted

@@ -23,7 +23,7 @@ from outbox_pipeline.reconciliation.records import RecordIds
 from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing
-from outbox_pipeline.servers import postgres, shard_filter
+from outbox_pipeline.servers import postgres, shard_layout
 from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters
 
 OnRecords = Callable[[list[Message], list[Message]], None]
@@ -111,7 +111,7 @@ def _condition(
     after: int | None,
     shard: CaptureShard | None,
 ) -> sql.Composable:
-    of_shard = beside_parameters(shard_filter.condition(shard, shape.columns.get("aggregate_id", "")))
+    of_shard = beside_parameters(shard_layout.condition(shard, shape.columns.get("aggregate_id", "")))
     limits = {"since": sql.Literal(since), "before": sql.Literal(before), "after": sql.Literal(after)}
     return shape.statement("reconcile_range", of_shard=of_shard, **limits)
 

@@ -34,8 +34,13 @@ from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator, client_settings, log, new_client, unreachable
 from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
-from outbox_pipeline.servers.outbox_shape import IdKind
-from outbox_pipeline.servers.record_id import HeaderNames, id_text, occurred_before, unwrapped
+from outbox_pipeline.servers.outbox_shape import (
+    HeaderNames,
+    IdKind,
+    header_id_text,
+    occurred_before,
+    unwrapped,
+)
 
 BATCH_RECORDS: Final = 20_000
 # How long to wait at the last stable offset for another producer's transaction to end.
@@ -227,7 +232,7 @@ class _Reading:
         batch, form = self._batches[at], self._form
         is_uuid = _UUID.fullmatch if form.names.id_kind is IdKind.UUID else lambda _: None
         if messages[0].offset() == 0:
-            batch.begins_without_id = not id_text(read_headers(messages[0]) or [], form.names)
+            batch.begins_without_id = not header_id_text(read_headers(messages[0]) or [], form.names)
         if form.since:
             messages = [
                 one
@@ -244,7 +249,7 @@ class _Reading:
                 continue
             except (TypeError, LookupError):
                 standard = False
-            if standard or (value := id_text(read_headers(message) or [], form.names)):
+            if standard or (value := header_id_text(read_headers(message) or [], form.names)):
                 ids.append(value)
                 kept.append(message)
         keys: list[Any] = [message.key() or b"" for message in kept]

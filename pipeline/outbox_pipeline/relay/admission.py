@@ -33,7 +33,7 @@ from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import RelaySession, read_settings
 from outbox_pipeline.servers import (
     Connection,
-    admin_rights,
+    catalog,
     gap_table,
     outbox_shape,
     postgres,
@@ -179,7 +179,7 @@ def stripes_ahead(conn: Connection, names: RelayNames, published: Mapping[int, i
 
 def _check_table(conn: Connection, definition: Definition) -> None:
     outbox = definition.outbox
-    ours = admin_rights.read(conn, outbox.table.schema)
+    ours = catalog.read_rights(conn, outbox.table.schema)
     planned = tables.plan(tables.read(conn, outbox.table), outbox, ours, datetime.now(UTC).date())
     column_missing = any(change.kind is ChangeKind.MISSING_COLUMN for change in planned.changes)
     if planned.state is State.BLOCKED and column_missing:

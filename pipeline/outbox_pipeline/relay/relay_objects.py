@@ -16,7 +16,7 @@ from psycopg.rows import dict_row
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import wire_guard
+from outbox_pipeline.connect import registration
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import auxiliary, indexes, tables
@@ -153,7 +153,7 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
 
 def check_adopted(conn: Connection, definition: Definition, shape: OutboxShape) -> None:
     """Raise Refused if an adopted outbox table (one not created by `apply`) is unsuitable for the relay."""
-    wire_guard.refuse_other_form(definition, None)
+    registration.refuse_other_form(definition, None)
     row_format.read(conn, definition)
     shape.require("the relay", "position")
     live = tables.read(conn, shape.table)

@@ -6,13 +6,14 @@ The watch embeds the same statements in its sample. WAL positions are integers, 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from psycopg.rows import class_row, dict_row
 
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_pipeline import sql
+from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import server_major
 
@@ -198,3 +199,49 @@ def read_publication(conn: Connection, name: str | None) -> Publication | None:
     statement = sql.get("read_publication", server_major(conn))
     row = conn.execute(statement, publication_values(name, None, members=True)).fetchone()
     return Publication(**row[0]) if row else None
+
+
+@dataclass(frozen=True, slots=True)
+class Rights:
+    """The attributes and rights of the role that creates the pipeline's objects."""
+
+    role: str
+    superuser: bool
+    createrole: bool
+    replication: bool
+    create_in_database: bool
+    owns_database: bool
+    schema_exists: bool
+    create_in_schema: bool
+    owns_schema: bool
+    rds_replication: bool | None = None  # whether the role is a member; None outside Amazon RDS
+    server_major: int = 0
+
+    @property
+    def on_rds(self) -> bool:
+        """Whether replication is granted through membership in rds_replication, as on Amazon RDS."""
+        return self.rds_replication is not None and not self.superuser
+
+    @property
+    def may_replicate(self) -> bool:
+        """Whether the role is allowed to create and drop replication slots."""
+        return self.superuser or self.replication or self.rds_replication is True
+
+    @property
+    def may_create_replication_role(self) -> bool:
+        """Whether the role is allowed to create a role with REPLICATION.
+
+        Since PostgreSQL 16, a role with CREATEROLE can grant the attributes that it has itself. Earlier
+        versions require a superuser.
+        """
+        if self.on_rds:
+            return self.createrole
+        return self.superuser or (self.server_major >= 16 and self.createrole and self.replication)
+
+
+def read_rights(conn: Connection, schema: str) -> Rights:
+    """Read the rights of the current role. One query, no lock."""
+    with conn.cursor(row_factory=class_row(Rights)) as cursor:
+        found = cursor.execute(statements.get("read_rights"), {"schema": schema}).fetchone()
+    assert found is not None
+    return replace(found, server_major=server_major(conn))

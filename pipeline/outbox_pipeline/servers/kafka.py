@@ -2,18 +2,23 @@
 
 librdkafka retries a failed connection forever and reports the cause only through a callback. This module
 collects the reported errors and uses the latest relevant one in the error message.
+
+Each client costs three threads and 400 kB.
 """
 
 from __future__ import annotations
 
 import importlib
 import logging
+import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
+from weakref import WeakValueDictionary
 
 from confluent_kafka import Consumer, KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient
@@ -61,6 +66,7 @@ AUTHORIZATION_ERRORS = frozenset(
         KafkaError.GROUP_AUTHORIZATION_FAILED,
     }
 )
+Shared = TypeVar("Shared")
 
 
 @dataclass(slots=True)
@@ -228,3 +234,44 @@ def administrator(kafka: Kafka, *, clock: Callable[[], float] = time.monotonic) 
     except REFUSED_SETTINGS as error:
         raise refused_settings(error) from error
     return Administrator(servers=f"Kafka at {servers}", client=client, clock=clock, reasons=reasons)
+
+
+class PerCluster(Generic[Shared]):
+    """A cache that holds one shared object per distinct kafka.client configuration.
+
+    Credentials are part of the cache key. An object is evicted once nothing else references it.
+    """
+
+    def __init__(self, create: Callable[[], Shared]) -> None:
+        self._create, self._lock = create, threading.Lock()
+        self._objects: WeakValueDictionary[frozenset[tuple[str, str]], Shared] = WeakValueDictionary()
+
+    def of(self, kafka: Kafka) -> Shared:
+        """Return the object shared by all callers with these client settings, creating it if needed."""
+        with self._lock:
+            return self._objects.setdefault(frozenset(kafka.client.items()), self._create())
+
+
+class ClientPool(Generic[Shared]):
+    """A pool that lends each client to one thread at a time. It grows on demand and never blocks."""
+
+    def __init__(self) -> None:
+        self._idle: list[Shared] = []
+
+    @contextmanager
+    def borrowed(self, create: Callable[[], Shared]) -> Iterator[Shared]:
+        """Lend a client for the duration of a `with` block.
+
+        If the block raises, the client is discarded so that its pending errors do not reach the next user.
+        """
+        idle = self._idle
+        try:
+            client = idle.pop()
+        except IndexError:
+            client = create()
+        yield client
+        idle.append(client)
+
+    def clear(self) -> None:
+        """Drop the idle clients now. Borrowed clients are dropped when they are returned."""
+        self._idle = []

@@ -6,25 +6,32 @@ contain placeholders, such as `{id}` or `{occurred_at}`. `OutboxShape.places` re
 The ids in such a table may be UUIDs, numbers or text. To handle all three alike, commands convert every id to
 16 bytes, called a packed id. A UUID is used as is, a number is left-padded with zeros, and text is reduced to
 the first 16 bytes of its SHA-256 hash.
+
+In the standard record format, the first header holds the id as a 36-character UUID. A differently configured
+connector may put other headers first, use another header name, or encode the id as JSON.
 """
 
 from __future__ import annotations
 
+import json
 import re
+from binascii import unhexlify
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from hashlib import sha256
-from typing import Final, LiteralString
+from typing import Final, LiteralString, Self
 from uuid import UUID
 
 import psycopg
 from psycopg import sql
 
 from outbox_connectors.connector.config_view import TableColumn
+from outbox_connectors.connector.wire_form import header_names
 from outbox_connectors.definition import Outbox, OutboxColumns, TableName
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.record import COLUMNS
+from outbox_connectors.shared.clients.record_headers import Headers
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 
@@ -52,6 +59,10 @@ _MEANING: Final[Mapping[str, str]] = {
     "occurred_at": "the time of an event",
     "position": "a number that increases with each row",
 }
+_UUID: Final = re.compile(
+    rb"(?:urn:uuid:)?\{?([0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12})\}?", re.IGNORECASE
+)
+_TIMESTAMP: Final = re.compile(rb"[+-]?\d{4,}-\d\d-\d\dT")
 
 
 class IdKind(StrEnum):
@@ -324,3 +335,77 @@ def id_text(kind: IdKind, one: bytes, known: Mapping[bytes, str]) -> str:
     if kind is IdKind.NUMBER:
         return str(int.from_bytes(one[8:], "big", signed=True))
     return known.get(one, f"(SHA-256 {one.hex()}...)")
+
+
+@dataclass(frozen=True, slots=True)
+class HeaderNames:
+    """The names of the record headers that may hold an event's id and its timestamp.
+
+    Each tuple lists the most likely name first.
+    """
+
+    id: tuple[str, ...] = ("id",)
+    occurred_at: tuple[str, ...] = ("occurred_at",)
+    id_kind: IdKind = IdKind.UUID  # how the ids of the outbox become 16 bytes
+
+    @classmethod
+    def of(cls, config: Mapping[str, str], shape: OutboxShape) -> Self:
+        """Derive the header names from a connector's configuration and the outbox's column names."""
+        of_id, of_time = (shape.columns.get(name) for name in ("id", "occurred_at"))
+        return cls(
+            tuple(dict.fromkeys(("id", *header_names(config, of_id)))) if of_id else (),
+            header_names(config, of_time) if of_time else (),
+            shape.id_kind,
+        )
+
+
+def packed_id(headers: Headers, names: HeaderNames) -> bytes | None:
+    """Return the event id in `headers` packed into 16 bytes, or None if there is no valid id header."""
+    for wanted in names.id:
+        for name, value in headers:
+            if names.id_kind is not IdKind.UUID:
+                one = packed(names.id_kind, unwrapped(value)) if name == wanted else None
+                if one is not None:
+                    return one
+            elif name == wanted and (match := _UUID.fullmatch(unwrapped(value))):
+                return unhexlify(match[1].replace(b"-", b""))
+    return None
+
+
+def header_id_text(headers: Headers, names: HeaderNames) -> bytes | None:
+    """Return the event id in `headers` as a text that the id column accepts, or None if there is none."""
+    if names.id_kind is IdKind.UUID:
+        one = packed_id(headers, names)
+        return one and one.hex().encode()
+    texts = (unwrapped(value) for wanted in names.id for name, value in headers if name == wanted)
+    return next((text for text in texts if packed(names.id_kind, text)), None)
+
+
+def occurred_before(headers: Headers, names: HeaderNames, since: bytes) -> bool:
+    """Return whether the event's timestamp header is earlier than `since`.
+
+    `since` is an ISO 8601 timestamp formatted like the header. Returns False if no header holds a timestamp
+    in that format.
+    """
+    for wanted in names.occurred_at:
+        for name, value in headers:
+            if name == wanted and _TIMESTAMP.match(text := unwrapped(value)):
+                return text < since
+    return False
+
+
+def unwrapped(value: str | bytes | None) -> bytes:
+    """Return a header's value or a key without JSON quotes and the schema that JsonConverter may add."""
+    raw = value.encode() if isinstance(value, str) else value or b""
+    raw = raw.strip()
+    if raw[:1] not in (b'"', b"{"):
+        return raw
+    try:
+        found = json.loads(raw)
+    except (ValueError, RecursionError):
+        return raw
+    if isinstance(found, dict):
+        found = found.get("payload")
+    if isinstance(found, int):
+        return str(found).encode()
+    return found.strip().encode("utf-8", "replace") if isinstance(found, str) else b""

@@ -19,8 +19,7 @@ from outbox_connectors.findings import Finding
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import Connection, lsn, postgres, shard_layout, time_limits
-from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.catalog import Sender, Slot, read_slot
+from outbox_pipeline.servers.catalog import Rights, Sender, Slot, read_slot
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.positions import (
     PLUGIN,

@@ -20,7 +20,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_consumers import RecordLayout
 from outbox_consumers.identity import USUAL
 from outbox_consumers.records.mapped_event import read_event
-from outbox_pipeline.connect import configuration
+from outbox_pipeline.connect import registration
 from outbox_pipeline.servers.topic_reader import Arrival
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
@@ -212,7 +212,7 @@ def test_an_operator_keeps_its_connector(
     assert existing.client.config(existing.name) == before
     assert "outboxctl render --format kafkaconnector" in applied.out
     file.write_text(existing.run("render", "--format", "kafkaconnector").out, "utf-8")
-    existing.client.put_config(*configuration.read_file(file, None))  # as the operator would
+    existing.client.put_config(*registration.read_file(file, None))  # as the operator would
     until(lambda: existing.run("plan", exits=None).code == 0, "an empty plan", pause_seconds=1)
     assert (
         "a Kubernetes operator manages" in existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err

@@ -20,7 +20,7 @@ from outbox_pipeline import handle, outbox
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers import gap_table
-from outbox_pipeline.servers.gaps import Gap
+from outbox_pipeline.servers.gap_table import Gap
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -18,7 +18,7 @@ from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations.maintenance import create_partitions
 from outbox_pipeline.provision import tables
-from outbox_pipeline.servers import admin_rights, catalog, slots
+from outbox_pipeline.servers import catalog, slots
 from outbox_pipeline.servers.plan import State, text_of
 from outbox_pipeline.watch.rules import next_steps
 
@@ -198,7 +198,7 @@ def test_midnight_is_no_difference_and_the_maintenance_adds_the_day(
     with site.admin() as conn:
         for statement in tables.ddl(outbox, now.date()):
             conn.execute(statement)
-        live, rights = tables.read(conn, outbox.table), admin_rights.read(conn, outbox.table.schema)
+        live, rights = tables.read(conn, outbox.table), catalog.read_rights(conn, outbox.table.schema)
         found = [
             tables.plan(live, outbox, rights, now.date() + timedelta(days)).state.value for days in (1, 2)
         ]

@@ -30,7 +30,7 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.worker_session import identifiers
-from outbox_pipeline.servers import admin_rights, auxiliary_tables, outbox_shape, row_format
+from outbox_pipeline.servers import auxiliary_tables, catalog, outbox_shape, row_format
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.relay_names import relay_names
@@ -177,7 +177,7 @@ def test_statements_on_the_outbox_are_understood_with_other_columns(site: Site, 
         if kind is IdKind.NUMBER:
             outbox = replace(outbox, payload=Payload.BYTEA)
         for statement in tables.plan(
-            tables.read(conn, table), outbox, admin_rights.read(conn, table.schema), TODAY
+            tables.read(conn, table), outbox, catalog.read_rights(conn, table.schema), TODAY
         ).sql:
             conn.execute(statement)
         rows = row_format.read(conn, replace(site.definition, outbox=outbox))

@@ -11,7 +11,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli.audit import show
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.spool import Spool, temporary_spool
-from outbox_pipeline.servers.gaps import Gap, described
+from outbox_pipeline.servers.gap_table import Gap, described
 
 
 def ids(*numbers: int) -> list[bytes]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from outbox_connectors.definition import Kafka, TopicSpec
-from outbox_pipeline.servers.client_pool import ClientPool, PerCluster
+from outbox_pipeline.servers.kafka import ClientPool, PerCluster
 
 
 def test_only_equal_settings_share_a_pool() -> None:

@@ -9,12 +9,12 @@ import pytest
 
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset
-from outbox_pipeline.connect.offset_changes import plan_reset
 from outbox_pipeline.connect.offsets import (
     HeldTransaction,
     Positions,
     ResumeEffect,
     effect,
+    plan_reset,
     refuse_unsafe_start,
     verdicts,
 )

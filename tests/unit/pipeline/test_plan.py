@@ -19,8 +19,7 @@ from outbox_pipeline.connect.client import ConnectorStatus, TaskStatus
 from outbox_pipeline.provision import debezium_connector, event_topics, publications, roles, server, tables
 from outbox_pipeline.provision.server import LiveServer
 from outbox_pipeline.servers import slots
-from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.catalog import Publication, Slot
+from outbox_pipeline.servers.catalog import Publication, Rights, Slot
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, Plan, State, blocked, text_of
 from outbox_pipeline.servers.topics import TopicState
 from support.watch_samples import PUBLICATION, SENDER, SLOT

@@ -12,14 +12,12 @@ from outbox_connectors.definition_file import loading
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskStatus
-from outbox_pipeline.connect.offset_changes import plan_reset
-from outbox_pipeline.connect.offsets import Positions, refuse_unsafe_start
+from outbox_pipeline.connect.offsets import Positions, plan_reset, refuse_unsafe_start
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import doctor
 from outbox_pipeline.servers import slots
-from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.servers.gaps import Gap
+from outbox_pipeline.servers.catalog import Rights, Slot
+from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.positions import (
     APPLY,

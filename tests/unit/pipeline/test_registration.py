@@ -10,8 +10,15 @@ import pytest
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.connect.client import ConnectorStatus, TaskStatus
-from outbox_pipeline.connect.configuration import Difference, differences, literal_secrets, read_file
-from outbox_pipeline.connect.registration import explain, reasons_to_keep, save_copy
+from outbox_pipeline.connect.registration import (
+    Difference,
+    differences,
+    explain,
+    literal_secrets,
+    read_file,
+    reasons_to_keep,
+    save_copy,
+)
 from outbox_pipeline.errors import Failed, UsageError
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import cli
-from outbox_pipeline.connect.configuration import explained
+from outbox_pipeline.connect.answers import explained
 from outbox_pipeline.interruption import Interruption
 
 CONFIG = {

@@ -16,8 +16,8 @@ import pytest
 from rich.console import Console
 
 from outbox_connectors.shared.service.http_port import listen_address
+from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.errors import Failed, UsageError
-from outbox_pipeline.servers.heartbeats import Heartbeat
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
 from outbox_pipeline.watch.assessment.long_running import WatchState

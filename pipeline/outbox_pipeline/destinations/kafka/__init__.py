@@ -71,9 +71,9 @@ class KafkaDestination(Destination):
             yield event_topics.KIND, name, RemovalStep(partial(plan, name), remove)
 
     def check_definition(self) -> None:
-        from outbox_pipeline.connect import wire_guard
+        from outbox_pipeline.connect import registration
 
-        wire_guard.refuse_other_form(self.definition, None)
+        registration.refuse_other_form(self.definition, None)
 
     def admit(self, stripes: int, *, transactions: bool) -> None:
         if not transactions:

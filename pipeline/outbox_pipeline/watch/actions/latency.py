@@ -10,9 +10,9 @@ from contextlib import suppress
 from itertools import product
 
 from outbox_connectors.definition import Kafka
+from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.errors import AccessDenied, OutboxError
-from outbox_pipeline.servers.client_pool import PerCluster
-from outbox_pipeline.servers.heartbeats import Heartbeat
+from outbox_pipeline.servers.kafka import PerCluster
 from outbox_pipeline.servers.topic_reader import Reader
 
 MAX_IN_FLIGHT = 32  # remember at most this many ticks in flight; older ones count as lost

@@ -18,9 +18,10 @@ import psycopg
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.service import backoff
+from outbox_pipeline.connect import heartbeats
+from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.errors import Unreachable
-from outbox_pipeline.servers import heartbeats, lsn, slots
-from outbox_pipeline.servers.heartbeats import Heartbeat
+from outbox_pipeline.servers import lsn, slots
 
 APPLICATION_NAME = slots.TICKER_APPLICATION  # in pg_stat_activity, where others find tickers
 FIRST_PAUSE_SECONDS = 0.5

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
-from outbox_pipeline.servers.gaps import described
+from outbox_pipeline.servers.gap_table import described
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.estimates.facts import Facts, standing_since

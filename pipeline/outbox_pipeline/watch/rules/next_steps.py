@@ -7,7 +7,7 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.findings import NextStep
-from outbox_pipeline.servers import shard_filter
+from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.servers.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.positions import APPLY, RECOVER, show_slot
 from outbox_pipeline.servers.shell_commands import psql
@@ -92,5 +92,5 @@ def table(name: str) -> str:
 
 def add_table(names: WatchedNames) -> str:
     """Return the SQL statement that adds the outbox table to the publication."""
-    row_filter = shard_filter.where(names.shard, names.key_column).as_string(None)
+    row_filter = shard_layout.where(names.shard, names.key_column).as_string(None)
     return f"ALTER PUBLICATION {identifier(names.publication)} ADD TABLE {table(names.table)}{row_filter}"

@@ -16,7 +16,7 @@ from itertools import pairwise
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding
 from outbox_pipeline.servers.catalog import DEBEZIUM, OpenTransaction, Slot
-from outbox_pipeline.servers.gaps import Gap
+from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.servers.positions import (
     HolderKind,
     LogMark,

@@ -1,7 +1,7 @@
 """Remember the losses that the reconciliation cannot: those of rows that cannot be compared.
 
 A repaired slot or publication shows no trace of the rows that it skipped. Where there are no rows to compare,
-for example with `keep=False`, the fault itself is therefore stored as a gap (see `servers.gaps`).
+for example with `keep=False`, the fault itself is therefore stored as a gap (see `servers.gap_table`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Severity
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.servers import gap_table, lsn, postgres
-from outbox_pipeline.servers.gaps import Gap
+from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.watch.assessment.assess import findings_of
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import declared

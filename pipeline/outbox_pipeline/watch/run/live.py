@@ -21,7 +21,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_pipeline.connect import failed_tasks
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.connect.heartbeat_check import HeartbeatCheck
+from outbox_pipeline.connect.heartbeats import HeartbeatCheck
 from outbox_pipeline.errors import OutboxError, Refused, Unreachable
 from outbox_pipeline.servers import gap_table, postgres, publisher
 from outbox_pipeline.servers.publisher import Publisher

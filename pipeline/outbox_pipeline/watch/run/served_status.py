@@ -10,7 +10,7 @@ from http import HTTPStatus
 from typing import Final
 
 from outbox_connectors.definition import Definition
-from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
+from outbox_pipeline.connect.transport import TimedSession, limited_content
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.watch.output.overview import PipelineStatus

@@ -14,8 +14,7 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaExcep
 
 from outbox_connectors.definition import Kafka
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.client_pool import ClientPool, PerCluster
-from outbox_pipeline.servers.kafka import Administrator, administrator
+from outbox_pipeline.servers.kafka import Administrator, ClientPool, PerCluster, administrator
 from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
 from outbox_pipeline.servers.unread_records import UnreadRecords
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample

@@ -25,12 +25,11 @@ from outbox_pipeline.servers import (
     gap_table,
     outbox_shape,
     postgres,
-    shard_filter,
     shard_layout,
     trust,
 )
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication
-from outbox_pipeline.servers.gaps import read_gap
+from outbox_pipeline.servers.gap_table import read_gap
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.positions import publication_of
 from outbox_pipeline.servers.relay_names import RelayNames
@@ -219,7 +218,7 @@ class PostgresSource:
         if self._shard is None or sample.publication is None:
             return sample
         if row_filter is not None:
-            self._wrong_filter = not shard_filter.matches(row_filter, self._shard, self._key)
+            self._wrong_filter = not shard_layout.filter_matches(row_filter, self._shard, self._key)
         wrong = self._wrong_filter or not sample.publication.row_filter
         return replace(sample, publication=replace(sample.publication, row_filter=wrong))
 

@@ -15,8 +15,9 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service import background_thread
+from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.reconciliation import Reconciler, Standing
-from outbox_pipeline.servers import heartbeats, postgres
+from outbox_pipeline.servers import postgres
 
 STEP_SECONDS = 2.0
 APPLICATION_NAME = "outboxctl status tick"

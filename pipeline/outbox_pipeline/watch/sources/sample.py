@@ -15,7 +15,7 @@ from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot
 from outbox_pipeline.servers.destination import DestinationNames, DestinationSample
 from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
-from outbox_pipeline.servers.gaps import Gap
+from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.servers.publisher import SWITCH_TO_RELAY, Publisher, slot_seen
 from outbox_pipeline.servers.shard_layout import ShardLayout
 from outbox_pipeline.servers.shell_commands import CommandTarget
@@ -167,7 +167,7 @@ class OutboxSample:
 
 @dataclass(frozen=True, slots=True)
 class GapTable:
-    """The table of gaps (see `servers.gaps`), and those of the slot that are open."""
+    """The table of gaps (see `servers.gap_table`), and those of the slot that are open."""
 
     writable: bool = False
     open: tuple[Gap, ...] = ()

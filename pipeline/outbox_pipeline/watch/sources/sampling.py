@@ -25,7 +25,7 @@ from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.transport import NotKafkaConnect
-from outbox_pipeline.servers import postgres, shard_filter, slots, time_limits
+from outbox_pipeline.servers import postgres, shard_layout, slots, time_limits
 from outbox_pipeline.servers.destination import DestinationSample, destination_of
 from outbox_pipeline.servers.expired_records import Expiries, ExpiryMemory
 from outbox_pipeline.servers.shell_commands import CommandTarget
@@ -128,7 +128,7 @@ def names_of(definition: Definition) -> WatchedNames:
         failover=definition.postgres.failover,
         destination=destination_of(definition).names(),
         shard=definition.shard,
-        key_column=shard_filter.key_of(definition),
+        key_column=shard_layout.key_of(definition),
         target=CommandTarget.of(definition),
     )
     if not definition.has_kafka:
