@@ -86,9 +86,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield tmp_path
 
 
-def measured_status(folder: Path, title: str, *options: str) -> tuple[float, list[str]]:
-    """Run `status`, and return how long it took and the rows of its table."""
-    began, command = time.monotonic(), [str(PROGRAM), "-f", str(folder), "status", *options]
+def measured_status(folder: Path, title: str) -> list[str]:
+    """Run `status`, and return the rows of its table."""
+    began, command = time.monotonic(), [str(PROGRAM), "-f", str(folder), "status"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         lines = process.stdout.read().splitlines()
@@ -97,7 +97,7 @@ def measured_status(folder: Path, title: str, *options: str) -> tuple[float, lis
     print(f"{title}: {seconds:.1f} s, {cpu:.1f} s of CPU, {megabytes:.0f} MB; {lines[-1]}")
     assert os.waitstatus_to_exitcode(ending) in (ExitCode.WARNING, ExitCode.CRITICAL)
     assert megabytes < MOST_MEGABYTES
-    return seconds, lines[1:-1]
+    return lines[1:-1]
 
 
 def peak_megabytes(pid: int) -> float:
@@ -116,17 +116,15 @@ def test_the_sick_ones_come_first(folder: Path) -> None:
         run(SERVERS[-1], "kill", "postgres")
         until(lambda: wanted.items() <= watch.verdicts().items(), "the verdicts", pause_seconds=5)
         samples = watch.metric("outbox_watch_sample_duration_seconds").values()
-        reused = [measured_status(folder, "status --from-watch", "--from-watch", watch.url) for _ in range(3)]
         megabytes = peak_megabytes(watch.process.pid)
         print(f"watch: a sample {median(samples):.3f} s, at most {max(samples):.2f} s; {megabytes:.0f} MB")
         assert watch.stop() == ExitCode.OK
     measured_status(folder, "status, two samples 2 s apart")
     time.sleep(2)  # from then on the history replaces the first sample
     direct = measured_status(folder, "status, one sample")
-    print(*(line[:140] for line in direct[1][:13]), sep="\n")
-    for _, rows in (*reused, direct):
-        cells = [row.split() for row in rows]
-        assert {row[0]: row[2] for row in cells[: len(wanted)]} == wanted
-        assert [row[1] for row in cells[len(wanted) :]] == ["ok"] * (len(NAMES) - len(wanted))
-    assert max(*samples, median(seconds for seconds, _ in reused)) < MOST_SECONDS
+    print(*(line[:140] for line in direct[:13]), sep="\n")
+    cells = [row.split() for row in direct]
+    assert {row[0]: row[2] for row in cells[: len(wanted)]} == wanted
+    assert [row[1] for row in cells[len(wanted) :]] == ["ok"] * (len(NAMES) - len(wanted))
+    assert max(samples) < MOST_SECONDS
     assert megabytes < MOST_MEGABYTES

@@ -87,10 +87,10 @@ def _watch_several(
         watch = RunningWatch(definition, options, lambda line: output.progress(prefix + line))
         return watch, _Lines(watch, invocation.json, prefix).show
 
-    found, slowdown = several_pipelines.load(invocation)
+    found = several_pipelines.load(invocation)
     several_pipelines.print_errors(found.rejected)
     if found.definitions:
-        combined = CombinedWatch(found, new_watch, output.progress, slowdown)
+        combined = CombinedWatch(found, new_watch, output.progress)
         with Stopping(combined.stop) as stopping:
             combined.run(serve)
         output.progress(f"the watch ended: {stopping.received}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import resource
 import sys
-import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -18,37 +17,20 @@ from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.cli import Invocation, as_own_error, output
 from outbox_pipeline.watch.run.turns import Turns
 
-MOST_SLOWDOWN: Final = 20.0
-LEAST_CPU_SECONDS: Final = 0.05  # shorter measurements are unreliable
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
 OPEN_FILES: Final = 65_536
 
 Result = TypeVar("Result")
 
 
-def load(invocation: Invocation) -> tuple[DefinitionSet, float]:
-    """Load the definitions given with -f, and return (definitions, slowdown factor).
-
-    The slowdown factor is the elapsed time of the loading divided by its CPU time, so it is high on a busy
-    machine. Callers multiply their timeouts by it, so that they do not mistake a busy machine for an
-    unresponsive server.
-    """
-    _prepare_process()
-    if invocation.observes:
-        return invocation.observer().all(), 1.0
-    began, used = time.monotonic(), time.thread_time()
-    found = load_all(invocation.files, os.environ)
-    slowdown = (time.monotonic() - began) / max(time.thread_time() - used, LEAST_CPU_SECONDS)
-    return found, min(max(slowdown, 1.0), MOST_SLOWDOWN)
-
-
-def _prepare_process() -> None:
-    """Tune the interpreter and raise the open file limit to support hundreds of threads and connections."""
+def load(invocation: Invocation) -> DefinitionSet:
+    """Load the definitions, and prepare the process for hundreds of threads and connections."""
     sys.setswitchinterval(SWITCH_SECONDS)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, allowed), hard))
+    return invocation.observer().all() if invocation.observes else load_all(invocation.files, os.environ)
 
 
 def run_each(
@@ -59,8 +41,7 @@ def run_each(
     `results` is a list of (definition, return value) pairs. `errors` maps each definition file that could not
     be loaded or processed to its error.
     """
-    found, slowdown = load(invocation)
-    turns = Turns(slowdown)
+    found, turns = load(invocation), Turns()
 
     def in_turn(definition: Definition) -> Result:
         with turns:

@@ -15,7 +15,6 @@ import click
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Unreachable, UsageError
 from outbox_connectors.findings import Severity
-from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.escaping import escaped, excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import FiniteRange
@@ -30,7 +29,6 @@ from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.points import point_of
 from outbox_pipeline.watch.rules.formatting import duration, number, size, span
-from outbox_pipeline.watch.run import served_status
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.run.one_shot import FIRST_SECONDS, look
 from outbox_pipeline.watch.run.turns import Turns
@@ -71,21 +69,9 @@ class _Options:
     "--nagios", is_flag=True, help="Print one line with performance data for Nagios; exits 0, 1, 2 or 3."
 )
 @click.option("--no-history", is_flag=True, help="Neither read nor write the file with earlier samples.")
-@click.option(
-    "--from-watch",
-    metavar="URL",
-    help="With several pipelines: get their verdicts from the outboxctl watch running at this URL. "
-    "A pipeline is checked directly if the watch has no verdict for it from the last 30 seconds.",
-)
 @pass_invocation
 def status(
-    invocation: Invocation,
-    interval: float,
-    wait: float,
-    evidence: bool,
-    nagios: bool,
-    no_history: bool,
-    from_watch: str | None,
+    invocation: Invocation, interval: float, wait: float, evidence: bool, nagios: bool, no_history: bool
 ) -> int:
     """Show the state of the pipeline.
 
@@ -102,9 +88,7 @@ def status(
     invocation.refuse_for_several({"--nagios": nagios, "--evidence": evidence})
     options = _Options(interval, wait, no_history)
     if invocation.several:
-        return _status_of_several(invocation, options, from_watch)
-    if from_watch is not None:
-        raise UsageError("--from-watch works only with several pipelines", remedy="name a folder with -f")
+        return _status_of_several(invocation, options)
     answer = _look(invocation.definition(), options)
     if nagios:
         return _nagios(answer)
@@ -127,7 +111,6 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
                 interval_seconds=options.interval,
                 history_file=history.of_shard(file, shard.shard),
                 sleep=sleep,
-                slowdown=turns.slowdown if turns else 1.0,
                 wait_seconds=options.wait,
                 note_gaps=GapMemory(shard, store=store).noted,
             )
@@ -139,15 +122,10 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
         return assess_all([*looks, *(partial(look_at, other, time.sleep) for other in others)])
 
 
-def _status_of_several(invocation: Invocation, options: _Options, watch_url: str | None) -> int:
-    served = background_thread.start(partial(_served, watch_url))  # while the definitions are loaded
-
-    def status_of(definition: Definition, turns: Turns) -> overview.PipelineStatus:
-        with turns.released():
-            known = served.result().get(served_status.fingerprint(definition))
-        return known or overview.PipelineStatus.of(_look(definition, options, turns))
-
-    results, errors = several_pipelines.run_each(invocation, status_of)
+def _status_of_several(invocation: Invocation, options: _Options) -> int:
+    results, errors = several_pipelines.run_each(
+        invocation, lambda one, turns: overview.PipelineStatus.of(_look(one, options, turns))
+    )
     answers = overview.worst_first(answer for _, answer in results)
     if invocation.json:
         output.json_document(overview.statuses(answers, errors))
@@ -158,14 +136,6 @@ def _status_of_several(invocation: Invocation, options: _Options, watch_url: str
     return several_pipelines.exit_code(
         (_exit_code(one.severity, one.nothing_seen) for one in answers), errors
     )
-
-
-def _served(url: str | None) -> dict[str, overview.PipelineStatus]:
-    try:
-        return {} if url is None else served_status.fetch(url)
-    except Unreachable as error:
-        output.warning(f"--from-watch: {error}; sampling all pipelines directly")
-        return {}
 
 
 def _exit_code(severity: Severity, nothing_seen: bool) -> int:

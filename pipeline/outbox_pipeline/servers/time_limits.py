@@ -47,9 +47,6 @@ RABBITMQ_HEARTBEAT: Final = 15  # a silent connection is dropped after two to th
 RABBITMQ_MANAGEMENT: Final = 1.0  # for one management API request; status makes two
 RABBITMQ_CONFIRM: Final = 60.0  # for the next confirm, unless an alarm blocks the connection
 
-# A running watch
-WATCH_ANSWER: Final = 10.0  # for /status.json
-
 # Delivery
 CANARY_AFTER_APPLY: Final = 60.0  # for a canary through a connector that has been running for a while
 CANARY_AFTER_START: Final = 180.0  # for a canary through a connector that has just been started

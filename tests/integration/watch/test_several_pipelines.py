@@ -7,7 +7,6 @@ import re
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,6 @@ from fixtures.provision import Answer, Pipeline, overlaid, run_outboxctl
 from fixtures.stack import Database
 from local_stack.processes import raise_file_limit
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.watch.run import served_status
 from support.served_watch import served_watch
 from support.waiting import until
 
@@ -26,32 +24,6 @@ from support.waiting import until
 def define(folder: Path, like: Pipeline, name: str, **sections: Mapping[str, Any]) -> None:
     document = overlaid(like.site.document, {"pipeline": name, "watch": {"ticker": "1s"}, **sections})
     (folder / f"{name}.yaml").write_text(json.dumps(document))
-
-
-def check_status_from_watch(folder: Path, like: Pipeline, url: str) -> None:
-    """Check that `status` reuses recent verdicts, and not those of a namesake on another server."""
-    good = like.site.definition.pipeline
-    define(
-        folder, like, good, postgres={"admin": "host=127.0.0.1 port=1"}
-    )  # only the watch can sample it now
-    define(
-        folder, like, "unapplied", postgres={"admin": "host=127.0.0.1 port=1", "connector": {"host": "other"}}
-    )
-    files = ["-f", str(folder / f"{good}.yaml"), "-f", str(folder / "unapplied.yaml")]
-
-    def unreachable(address: str) -> tuple[set[str], str]:
-        answer = run_outboxctl(
-            [*files, "--json", "status", "--no-history", "--from-watch", address], ("s3cret",)
-        )
-        found = answer.document()["pipelines"]
-        return {one["pipeline"] for one in found if one["verdict"] == "postgres_unreachable"}, answer.err
-
-    assert unreachable(url) == ({"unapplied"}, "")
-    assert served_status.fetch(url, clock=lambda: time.time() + 31) == {}
-    for wrong in (f"{url}/pipelines/{good}", f"{url}/absent", "http://me:s3cret@127.0.0.1:1", "no URL"):
-        names, warning = unreachable(wrong)
-        assert names == {good, "unapplied"}
-        assert warning.endswith("sampling all pipelines directly\n")
 
 
 @pytest.mark.slow
@@ -88,7 +60,6 @@ def test_each_pipeline_has_its_own_result(own_pipeline: Pipeline, tmp_path: Path
             assert "slot_missing" in watch.get("/pipelines/unapplied/")
             assert (watch.get("/healthz"), watch.get("/readyz")) == ("sampling\n", "ready\n")
             status = run("status", "--no-history", "--interval", "0.2")
-            check_status_from_watch(folder, own_pipeline, watch.url)
             assert watch.stop() == ExitCode.USAGE
     assert re.search(r"^unapplied: \S+ critical slot_missing", watch.log.read_text(), re.M)
 

@@ -54,8 +54,8 @@ class CombinedPages:
         return Reply(HTTPStatus.NOT_FOUND, PLAIN, _PATHS)
 
     def _answers(self) -> list[overview.PipelineStatus]:
-        answers = ((site.state.answer, site.fingerprint) for site in self.sites.values())
-        return [overview.PipelineStatus.of(answer, key) for answer, key in answers if answer is not None]
+        answers = (site.state.answer for site in self.sites.values())
+        return [overview.PipelineStatus.of(answer) for answer in answers if answer is not None]
 
     def _passed(self, path: str) -> Iterator[bool]:
         return (site.reply(path).status is HTTPStatus.OK for site in self.sites.values())

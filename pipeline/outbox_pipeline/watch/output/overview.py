@@ -24,21 +24,15 @@ class PipelineStatus:
 
     content: Mapping[str, Any]
     pipeline: str
-    at: float  # when the sample was taken, in epoch seconds
     severity: Severity
     seconds_left: float  # until events may be lost; infinite if there is no forecast
     nothing_seen: bool  # no server answered
     row: tuple[str, ...]  # the columns in HEADER
 
     @classmethod
-    def of(cls, answer: Assessment, fingerprint: str | None = None) -> Self:
-        """Build the status from an assessment made by this process."""
-        content = document.status(answer.facts, answer.verdict)
-        return cls.parse({**content, "nothing_seen": answer.nothing_seen, "fingerprint": fingerprint})
-
-    @classmethod
-    def parse(cls, content: Mapping[str, Any]) -> Self:
-        """Build the status from one entry of the `pipelines` list in /status.json."""
+    def of(cls, answer: Assessment) -> Self:
+        """Build the status from an assessment."""
+        content = {**document.status(answer.facts, answer.verdict), "nothing_seen": answer.nothing_seen}
         name, severity, slot = str(content["pipeline"]), Severity(content["severity"]), content["slot"] or {}
         retained, left = slot.get("retained_bytes"), (slot.get("seconds_left") or {}).get("earliest")
         row = (
@@ -50,7 +44,7 @@ class PipelineStatus:
             "" if severity is Severity.OK else str(content["cause"]),
         )
         seconds = math.inf if left is None else float(left)
-        return cls(content, name, float(content["at"]), severity, seconds, bool(content["nothing_seen"]), row)
+        return cls(content, name, severity, seconds, answer.nothing_seen, row)
 
 
 def worst_first(found: Iterable[PipelineStatus]) -> list[PipelineStatus]:

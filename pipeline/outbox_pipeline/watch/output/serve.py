@@ -30,7 +30,6 @@ class StatusPages:
     state: AssessmentLog
     counts: Callable[[], WatchCounts]
     stale_seconds: float
-    fingerprint: str | None = None  # lets `status --from-watch` reuse the verdicts
 
     def reply(self, path: str) -> Reply:
         """Build the response for a path."""

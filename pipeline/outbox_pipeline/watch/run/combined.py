@@ -36,12 +36,9 @@ class CombinedWatch:
     `stop` may be called from a signal handler or another thread.
     """
 
-    def __init__(
-        self, found: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None], slowdown: float
-    ) -> None:
+    def __init__(self, found: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None]) -> None:
         self._definitions, self._new_watch, self._report = found.definitions, new_watch, report
-        self._gap_seconds = START_GAP_SECONDS * slowdown
-        self._answering, self._silent = Turns(slowdown), Turns(slowdown)
+        self._answering, self._silent = Turns(), Turns()
         self._stopped = threading.Event()
         self._running: dict[str, RunningWatch] = {}
         self._errors: dict[str, OutboxError] = dict(found.rejected)
@@ -62,7 +59,7 @@ class CombinedWatch:
                 server = StatusServer(self, *listen_address(serve, "--serve"))
                 self._report(f"serving {stack.enter_context(server).url}")
             watching = [
-                background_thread.start(partial(self._keep_watching, definition, number * self._gap_seconds))
+                background_thread.start(partial(self._keep_watching, definition, number * START_GAP_SECONDS))
                 for number, definition in enumerate(self._definitions)
             ]
             for one in watching:

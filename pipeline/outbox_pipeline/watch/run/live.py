@@ -37,7 +37,7 @@ from outbox_pipeline.watch.output import document, notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
-from outbox_pipeline.watch.run import pacing, served_status
+from outbox_pipeline.watch.run import pacing
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.sources.reconciliation import STEP_SECONDS, ReconciliationSource
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
@@ -197,10 +197,8 @@ class RunningWatch:
             for shard in definition.shards
         ]
         self.state = AssessmentLog(partial(assess_all, [shard.state.step for shard in self._shards]))
-        # A watch that only observes cannot record every gap, so `status` must not rely on its verdicts.
-        fingerprint = None if options.observe else served_status.fingerprint(definition)
         stale_seconds = 3 * options.interval_seconds + LONGEST_SECONDS
-        self.pages = StatusPages(self.state, self.counts, stale_seconds, fingerprint)
+        self.pages = StatusPages(self.state, self.counts, stale_seconds)
         self._notification = NotificationState()
         self.url = ""
         self.failure = ""  # the error that stopped the watch, if any

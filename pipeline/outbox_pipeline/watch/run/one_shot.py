@@ -32,14 +32,12 @@ def look(
     history_file: Path | None,
     sleep: Callable[[float], None],
     note_gaps: Callable[[Facts], Facts] = lambda facts: facts,
-    slowdown: float = 1.0,
     wait_seconds: float = 0.0,
     clock: Callable[[], float] = time.monotonic,
 ) -> Assessment:
     """Assess a pipeline's health once, from two samples taken `interval_seconds` apart.
 
-    Both samples together may take LOOK_SECONDS multiplied by `slowdown`, a factor that allows for a
-    busy machine. A server that does not answer in time is reported as unreachable.
+    Both samples together may take LOOK_SECONDS. A server that does not answer in time is unreachable.
 
     `history_file` stores samples between runs. A recent sample from that file can serve as the first
     of the two, unless a server has stopped responding in the meantime. New samples are saved to the
@@ -52,8 +50,8 @@ def look(
     """
     past = history.load(history_file) if history_file else History()
     began = clock()
-    sample = sampler.take(longest_seconds=FIRST_SECONDS * slowdown + sampler.login_seconds)
-    left = slowdown * seconds_left((clock() - began - sampler.login_seconds) / slowdown)
+    sample = sampler.take(longest_seconds=FIRST_SECONDS + sampler.login_seconds)
+    left = seconds_left(clock() - began - sampler.login_seconds)
     newest = past.points[-1] if past.points else Point(at=0.0)
     spared = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
     spared = spared and all(unseen.source in newest.unseen for unseen in sample.unseen)
@@ -66,7 +64,7 @@ def look(
     if wait_seconds and sampler.reconciliation is not None and _undecided(facts):
         may_tick = sample.no_tick == "" and not sample.foreign and facts.slot is not None
         sampler.reconciliation.settle(wait_seconds, tick=may_tick)
-        sample = sampler.take(longest_seconds=FIRST_SECONDS * slowdown)
+        sample = sampler.take(longest_seconds=FIRST_SECONDS)
         past = history.remember(past, sample)
         facts = facts_of(past, sample, thresholds)
     facts = note_gaps(facts)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final
 
 AT_ONCE: Final = 8  # with more, pipelines spend their time limits waiting for this process
@@ -15,13 +13,10 @@ SLOW_SECONDS: Final = 1.0  # after this, a pipeline is assumed to be blocked and
 class Turns:
     """A context manager that limits the threads that sample pipelines concurrently to AT_ONCE.
 
-    A thread stops counting towards the limit after `SLOW_SECONDS * slowdown` seconds, so a hanging thread
-    cannot block the others. `slowdown` compensates for a busy machine. For example, it is 4 if the process
-    gets only a quarter of a CPU core.
+    A thread stops counting towards the limit after SLOW_SECONDS, so one that hangs cannot block the others.
     """
 
-    def __init__(self, slowdown: float = 1.0) -> None:
-        self.slowdown = slowdown
+    def __init__(self) -> None:
         self._queue = threading.Lock()  # held by the thread that is next
         self._freed = threading.Condition()
         self._slow_at: dict[int, float] = {}
@@ -32,7 +27,7 @@ class Turns:
             while len(busy := [at for at in self._slow_at.values() if at > now]) >= AT_ONCE:
                 self._freed.wait(min(busy) - now)
                 now = time.monotonic()
-            self._slow_at[threading.get_ident()] = now + SLOW_SECONDS * self.slowdown
+            self._slow_at[threading.get_ident()] = now + SLOW_SECONDS
 
     def __exit__(self, *_: object) -> None:
         with self._freed:
@@ -40,21 +35,9 @@ class Turns:
             self._freed.notify()
 
     def sleep(self, seconds: float) -> None:
-        """Sleep for `seconds`, and let another thread take this thread's turn in the meantime.
-
-        After sleeping, this thread waits for a new turn.
-        """
-        with self.released():
-            time.sleep(seconds)
-
-    @contextmanager
-    def released(self) -> Iterator[None]:
-        """Give up this thread's turn for the duration of a `with` block, so another thread can run.
-
-        At the end of the block, this thread waits for a new turn.
-        """
+        """Let another thread take this thread's turn for `seconds`, then wait for a new turn."""
         self.__exit__()
         try:
-            yield
+            time.sleep(seconds)
         finally:
             self.__enter__()
