@@ -248,7 +248,7 @@ services:
     <<: *outbox
     # It runs with the monitoring role, which may not delete. To prune as the owner:
     #   docker compose run --rm provision outboxctl -f connectors/outbox.yaml prune
-    command: [outboxctl, -f, connectors/outbox.yaml, watch, --serve, "0.0.0.0:9187", --no-history, --no-tidy]
+    command: [outboxctl, -f, connectors/outbox.yaml, watch, --serve, "0.0.0.0:9187", --no-history, --no-maintenance]
     depends_on:
       provision: {condition: service_completed_successfully}
     environment:

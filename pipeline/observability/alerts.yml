@@ -136,12 +136,12 @@ groups:
           summary: "{{ $labels.key }} in pipeline {{ $labels.pipeline }}"
           runbook: outboxctl runbook OutboxHousekeeping
 
-      - alert: OutboxNotTidied
+      - alert: OutboxNotMaintained
         expr: max by (pipeline) (outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}) >= 2
         labels: {severity: warning}
         annotations:
           summary: "the watch of pipeline {{ $labels.pipeline }} fails to run outbox maintenance, so the outbox keeps growing; the watch's log says why"
-          runbook: outboxctl runbook OutboxNotTidied
+          runbook: outboxctl runbook OutboxNotMaintained
 
       - alert: OutboxSlow
         expr: max by (pipeline, shard) (outbox_commit_to_kafka_seconds{pipeline="shop"}) > 5

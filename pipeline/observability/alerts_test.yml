@@ -545,36 +545,36 @@ tests:
       - eval_time: 80m
         alertname: OutboxHousekeeping
         exp_alerts: []
-  - name: OutboxNotTidied fires
+  - name: OutboxNotMaintained fires
     interval: 1m
     input_series:
       - series: 'outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}'
         values: '0x5 1x5 2x30'
     alert_rule_test:
       - eval_time: 20m
-        alertname: OutboxNotTidied
+        alertname: OutboxNotMaintained
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
               summary: "the watch of pipeline shop fails to run outbox maintenance, so the outbox keeps growing; the watch's log says why"
-              runbook: outboxctl runbook OutboxNotTidied
-  - name: OutboxNotTidied keeps quiet
+              runbook: outboxctl runbook OutboxNotMaintained
+  - name: OutboxNotMaintained keeps quiet
     interval: 1m
     input_series:
       - series: 'outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}'
         values: '1x30'
     alert_rule_test:
       - eval_time: 15m
-        alertname: OutboxNotTidied
+        alertname: OutboxNotMaintained
         exp_alerts: []
-  - name: OutboxNotTidied resolves when its metric vanishes
+  - name: OutboxNotMaintained resolves when its metric vanishes
     interval: 1m
     input_series:
       - series: 'outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}'
         values: '2x0 _x90'
     alert_rule_test:
       - eval_time: 80m
-        alertname: OutboxNotTidied
+        alertname: OutboxNotMaintained
         exp_alerts: []
   - name: OutboxSlow fires
     interval: 1m

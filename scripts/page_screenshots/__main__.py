@@ -47,7 +47,7 @@ def main() -> int:
 @contextmanager
 def _pipeline(address: str) -> Iterator[LocalStack]:
     """Run servers, watch, billing and shop; remove them afterwards."""
-    stack = LocalStack(STACK, watch_options=("--serve", address, "--no-history", "--no-tidy"))
+    stack = LocalStack(STACK, watch_options=("--serve", address, "--no-history", "--no-maintenance"))
     with ExitStack() as cleanup:
         cleanup.callback(stack.control, "reset")
         cleanup.callback(stack.stop_applications)

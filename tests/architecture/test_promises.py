@@ -180,7 +180,7 @@ WATCH_METRICS = {
     "outbox_watch_failed_ticks_total",
     "outbox_watch_maintenance_failures_in_a_row",
     "outbox_watch_maintenance_failures_total",
-    "outbox_watch_last_tidy_timestamp_seconds",
+    "outbox_watch_last_maintenance_timestamp_seconds",
     "outbox_watch_sample_duration_seconds",
     "outbox_watch_samples_total",
     "outbox_watch_ticks_total",

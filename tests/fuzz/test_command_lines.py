@@ -31,14 +31,14 @@ CHOSEN = {
 }
 # Appended, so that a command ends by itself and leaves the pipeline as it is.
 ENDINGS = {
-    "watch": ("--tidy-every", "never"),
+    "watch": ("--maintenance-every", "never"),
     "relay": ("--init", "--dry-run"),
     "support-bundle": ("--offline",),
     "tail": ("--timeout", "0.01"),
     "status": ("--interval", "0.2", "--no-history"),
     **dict.fromkeys(("apply", "destroy", "switch", "reshard", "recover", "replay", "send"), ("--dry-run",)),
 }
-LEFT_OUT = ("tidy", "tick_only")  # with these the watch would run
+LEFT_OUT = ("maintenance", "tick_only")  # with these the watch would run
 
 
 def values(parameter: click.Parameter) -> st.SearchStrategy[str]:

@@ -21,7 +21,7 @@ from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_connectors.shared.text import quantities
 from outbox_connectors.shared.text.escaping import excerpt, json_text
 from outbox_pipeline.cli import Invocation, output, several_pipelines
-from outbox_pipeline.operations import maintenance
+from outbox_pipeline.operations.maintenance import maintain
 from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.assessment.long_running import VerdictChange
 from outbox_pipeline.watch.output import document, notify, view
@@ -42,8 +42,8 @@ def run(
     repeat: str,
     tick: bool,
     observe: bool | None,
-    tidy: bool | None,
-    tidy_every: str,
+    maintenance: bool | None,
+    maintenance_every: str,
     keep_history: bool,
     restart_failed: bool,
     dry_run: bool,
@@ -59,17 +59,19 @@ def run(
         repeat_seconds=_seconds(repeat, "--repeat"),
         tick=tick,
         observe=observe,
-        maintenance_seconds=_seconds(tidy_every, "--tidy-every") if tidy_every else 0.0,
+        maintenance_seconds=_seconds(maintenance_every, "--maintenance-every") if maintenance_every else 0.0,
         restart_failed=restart_failed,
         restart_dry_run=dry_run,
     )
 
     def options_for(definition: Definition) -> WatchOptions:
-        maintains = tidy_every and (definition.ownership.our_connector if tidy is None else tidy)
+        maintains = maintenance_every and (
+            definition.ownership.our_connector if maintenance is None else maintenance
+        )
         file = history.file_of(os.environ, definition.pipeline, definition.source)
         return replace(
             options,
-            maintain=partial(maintenance.maintain, definition, _discard) if maintains else None,
+            maintain=partial(maintain, definition, _discard) if maintains else None,
             history_file=file if keep_history else None,
         )
 

@@ -66,12 +66,12 @@ STOP_SECONDS = 2.0  # how long to wait for the tickers to close their sessions
 )
 @click.option("--no-tick", is_flag=True, help="Send no ticks, because another process sends them.")
 @click.option(
-    "--tidy/--no-tidy",
+    "--maintenance/--no-maintenance",
     default=None,
     help="Create partitions and prune old rows (maintenance). On by default, except for adopted pipelines.",
 )
 @click.option(
-    "--tidy-every",
+    "--maintenance-every",
     metavar="DURATION",
     default="6h",
     show_default=True,
@@ -96,8 +96,8 @@ def watch(
     repeat: str,
     observe: bool | None,
     no_tick: bool,
-    tidy: bool | None,
-    tidy_every: str,
+    maintenance: bool | None,
+    maintenance_every: str,
     restart_failed: bool,
     dry_run: bool,
     no_history: bool,
@@ -113,7 +113,7 @@ def watch(
     slot and measures the latency from commit to Kafka. Ticks are sent only if the connector captures that
     table and its topic exists; without the topic the connector would hang.
 
-    Runs maintenance at the --tidy-every interval: creates the coming week's partitions if the outbox is
+    Runs maintenance at --maintenance-every intervals: creates the coming week's partitions if the outbox is
     partitioned by day, and prunes rows older than outbox.keep. Maintenance failures are only logged.
 
     If outboxctl apply did not create the connector, ticks and maintenance are off; --no-observe enables them.
@@ -126,7 +126,7 @@ def watch(
 
     Maintenance needs the privileges of the table's owner.
     """
-    observe = _observes(invocation, observe, writes=bool(tidy or restart_failed or tick_only))
+    observe = _observes(invocation, observe, writes=bool(maintenance or restart_failed or tick_only))
     _check_options(observe, restart_failed=restart_failed, dry_run=dry_run, tick_only=tick_only, once=once)
     if not tick_only:
         from outbox_pipeline.cli import live  # imports rich and the HTTP server
@@ -140,8 +140,8 @@ def watch(
             repeat=repeat,
             tick=not no_tick,
             observe=observe,
-            tidy=tidy,
-            tidy_every=tidy_every,
+            maintenance=maintenance,
+            maintenance_every=maintenance_every,
             keep_history=not no_history,
             restart_failed=restart_failed,
             dry_run=dry_run,

@@ -16,7 +16,7 @@ from outbox_pipeline.provision.pipeline import execute_sql
 from outbox_pipeline.servers import Connection, Say, catalog, postgres
 from outbox_pipeline.servers.plan import ChangeKind, State
 
-APPLICATION_NAME = "outboxctl watch tidy"
+APPLICATION_NAME = "outboxctl watch maintenance"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def _refused(conn: Connection, definition: Definition, problem: str) -> Refused:
         f"role {conn.info.user} cannot run the maintenance: {problem}",
         where=f"table {definition.outbox.table}",
         remedy="run outboxctl watch as the table's owner, "
-        "or pass --no-tidy and run outboxctl prune separately as the owner",
+        "or pass --no-maintenance and run outboxctl prune separately as the owner",
     )
 
 

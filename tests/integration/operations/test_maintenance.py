@@ -1,4 +1,4 @@
-"""The outbox is kept tidy: partitions ahead of their day, and the watch that sees to it."""
+"""The outbox is maintained: partitions ahead of their day, and the watch that sees to it."""
 
 from __future__ import annotations
 
@@ -75,4 +75,4 @@ def test_a_writer_is_told_that_it_takes_the_owner(postgres: Stack, new_site: New
     definition = replace(site.definition, postgres=replace(site.definition.postgres, admin=as_writer))
     with pytest.raises(Refused, match=f"role {writer} cannot run the maintenance: {writer} lacks ") as raised:
         maintenance.maintain(definition, lambda line: None)
-    assert "--no-tidy" in raised.value.remedy
+    assert "--no-maintenance" in raised.value.remedy

@@ -89,7 +89,7 @@ def test_the_watch_ticks_and_proves_delivery(secured_shop: SecuredShop) -> None:
         return False
 
     shop.send()
-    with shop.started(f"watch --interval 1 --no-history --no-tidy --serve {address}") as (process, _):
+    with shop.started(f"watch --interval 1 --no-history --no-maintenance --serve {address}") as (process, _):
         until(lambda: process.poll() or has_seen_a_tick(), "the arrival of a tick", pause_seconds=0.5)
     assert process.returncode == 0
 

@@ -217,7 +217,7 @@ def test_watch_serves_and_ends_on_sigterm(real: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_tidying_that_fails_is_a_line_and_a_metric_and_the_watch_goes_on(
+def test_a_maintenance_run_that_fails_is_a_line_and_a_metric_and_the_watch_goes_on(
     real: Bench, database: Database
 ) -> None:
     with database.connect() as conn:
@@ -225,7 +225,14 @@ def test_a_tidying_that_fails_is_a_line_and_a_metric_and_the_watch_goes_on(
     port = free_port()
     process = subprocess.Popen(
         real.command(
-            "watch", "--serve", f"127.0.0.1:{port}", "--interval", "1", "--tidy-every", "1s", "--no-observe"
+            "watch",
+            "--serve",
+            f"127.0.0.1:{port}",
+            "--interval",
+            "1",
+            "--maintenance-every",
+            "1s",
+            "--no-observe",
         ),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
@@ -246,7 +253,7 @@ def test_a_tidying_that_fails_is_a_line_and_a_metric_and_the_watch_goes_on(
     finally:
         process.kill()
     assert process.returncode == 0, err
-    assert "tidy failed: " in err
+    assert "maintenance failed: " in err
     assert "Traceback" not in err
 
 
@@ -287,7 +294,7 @@ def test_a_port_that_is_taken_is_one_line(real: Bench) -> None:
     [
         ("watch", "--serve", "9187"),
         ("watch", "--repeat", "often"),
-        ("watch", "--tidy-every", "often"),
+        ("watch", "--maintenance-every", "often"),
         ("watch", "--notify", "nowhere"),
         ("watch", "--once"),
         ("status", "--interval", "0"),

@@ -33,7 +33,7 @@ def file(stack: Stack, database: Database, pipeline_name: str, tmp_path: Path) -
 def started(file: Path, stack: Stack, *command: str | Path) -> Iterator[subprocess.Popen[bytes]]:
     with (file.parent / "out").open("w") as out, (file.parent / "log").open("w") as log:
         process = subprocess.Popen(
-            [*command, "-f", file, "watch", "--no-tidy", "--no-history"],
+            [*command, "-f", file, "watch", "--no-maintenance", "--no-history"],
             stdout=out,
             stderr=log,
             env={"PATH": os.environ["PATH"], "HOME": str(file.parent), "NO_COLOR": "1", **stack.environ},

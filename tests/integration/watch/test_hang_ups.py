@@ -87,7 +87,17 @@ def watching(definition: Path, *arguments: str, stdout: int | None = None) -> It
     log = definition.parent / "log"
     with log.open("w") as err:
         process = subprocess.Popen(
-            [PROGRAM, "-f", definition, "watch", "--interval", "0.5", "--no-tick", "--no-tidy", *arguments],
+            [
+                PROGRAM,
+                "-f",
+                definition,
+                "watch",
+                "--interval",
+                "0.5",
+                "--no-tick",
+                "--no-maintenance",
+                *arguments,
+            ],
             stdout=subprocess.DEVNULL if stdout is None else stdout,
             stderr=err,
             text=True,

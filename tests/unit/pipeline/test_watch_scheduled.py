@@ -17,7 +17,7 @@ def done(
     runs, left = ScheduledRuns(), list(outcomes)
     repeat(
         lambda: left.pop(0)(),
-        "tidy",
+        "maintenance",
         every_seconds=every_seconds,
         stopped=lambda: not left,
         wait=waits.append,
@@ -39,7 +39,7 @@ def _break() -> object:
 def test_it_is_done_soon_and_then_on_schedule() -> None:
     runs, said, waits = done(lambda: "3 rows", lambda: "")
     assert (runs.done, runs.failed, runs.last_done_at) == (2, 0, 1000.0)
-    assert said == ["tidy: 3 rows"]
+    assert said == ["maintenance: 3 rows"]
     assert waits == [FIRST_SECONDS, 3600.0, 3600.0]
 
 
@@ -51,8 +51,8 @@ def test_a_failure_of_any_kind_is_a_line_and_a_number_and_the_next_time_comes() 
     runs, said, _ = done(_refuse, _break, lambda: "")
     assert (runs.done, runs.failed) == (1, 2)
     assert said == [
-        "tidy failed: table outbox: no right; grant it",
-        "tidy failed: ZeroDivisionError: a bug of ours",
+        "maintenance failed: table outbox: no right; grant it",
+        "maintenance failed: ZeroDivisionError: a bug of ours",
     ]
 
 

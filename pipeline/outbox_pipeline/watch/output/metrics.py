@@ -131,7 +131,7 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
             float(counts.maintenance_failures_in_a_row),
         ),
         (
-            "outbox_watch_last_tidy_timestamp_seconds",
+            "outbox_watch_last_maintenance_timestamp_seconds",
             "When the last maintenance run succeeded; 0: none yet.",
             counts.last_maintenance_at or 0.0,
         ),

@@ -350,7 +350,7 @@ class RunningWatch:
 
         scheduled.repeat(
             unless_foreign,
-            "tidy",
+            "maintenance",
             every_seconds=self._options.maintenance_seconds,
             stopped=self._stopped.is_set,
             wait=self._wait,
