@@ -19,6 +19,7 @@ from fuzz.hostile_values import BYTES, DOCUMENTS, TEXTS
 from fuzz.runner import assert_printable, fuzz, outboxctl
 from outbox_connectors.definition_file import loading
 from outbox_connectors.record import HEADERS
+from outbox_connectors.shared.text.escaping import json_text
 from outbox_consumers import Consumer, DeadLetterLimit, DurableInbox, Event, RetryStrategy
 from outbox_consumers.durable import steps
 from outbox_consumers.inbox import schema
@@ -109,7 +110,9 @@ def test_records_in_a_consumer_and_in_tail(
         until(lambda: finished(app) >= written, "the end of every record")
         check_output(bench, caplog)
         for arrived in reader.read(0.1):
-            assert ("".join(topic_reader.row(arrived)) + topic_reader.document_line(arrived)).isprintable()
+            assert (
+                "".join(topic_reader.row(arrived)) + json_text(topic_reader.document(arrived))
+            ).isprintable()
 
     with running(app):
         fuzz(RECORDS, check, examples=25)

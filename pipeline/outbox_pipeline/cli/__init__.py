@@ -224,9 +224,7 @@ class LazyGroup(click.Group):
 
     def invoke(self, ctx: click.Context) -> object:
         try:
-            result: object = self.result_of(ctx)
-            if not isinstance(result, Result):
-                return result
+            result = self.result_of(ctx)
             ctx.obj.show(result)
         except BrokenPipeError as error:
             # `standard_output` handles a closed stdout, so this error comes from a network connection. Click

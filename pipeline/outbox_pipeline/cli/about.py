@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import platform
 from collections.abc import Callable, Mapping
-from contextlib import redirect_stdout
 from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime
 from functools import partial
 from importlib.metadata import distributions
-from io import StringIO
 
 import click
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
@@ -72,7 +69,7 @@ def support_bundle(invocation: Invocation, offline: bool) -> Result:
     if not offline:
         for name, command in _REPORTS.items():
             output.progress(f"running outboxctl {' '.join(command)}")
-            bundle[name] = _result_or_error(partial(_run, "--file", str(invocation.file), *command))
+            bundle[name] = _result_or_error(partial(_document, "--file", str(invocation.file), *command))
     note = "secrets are masked, but host, role and topic names are not: read the output before sharing it"
     return Result({name: _masked(name, part) for name, part in bundle.items()}, notes=[output.hint(note)])
 
@@ -82,17 +79,14 @@ def _versions() -> dict[str, str]:
     return {**installed, "python": platform.python_version(), "system": platform.platform()}
 
 
-def _run(*arguments: str) -> object:
-    with redirect_stdout(StringIO()) as printed:
-        cli.main(["--json", *arguments], prog_name="outboxctl", standalone_mode=False)
-    return json.loads(printed.getvalue())
+def _document(*arguments: str) -> object:
+    with cli.make_context("outboxctl", ["--json", *arguments]) as context:
+        return cli.result_of(context).document
 
 
 def _result_or_error(collect: Callable[[], object]) -> object:
     try:
         return collect()
-    except click.Abort:  # Ctrl-C
-        raise
     except Exception as error:  # this may be the very bug that is being reported
         return {"error": f"{type(error).__name__}: {error}"}
 

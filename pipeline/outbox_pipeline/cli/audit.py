@@ -10,11 +10,12 @@ import click
 from psycopg import sql
 
 from outbox_connectors.definition import TableName
-from outbox_connectors.errors import ExitCode, UsageError
+from outbox_connectors.errors import UsageError
 from outbox_consumers.handlers.session import qualified
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
-from outbox_pipeline.cli.options import FiniteRange, moment
+from outbox_pipeline.cli.options import FiniteRange, moment, since_option
+from outbox_pipeline.cli.output import Lines, Result
 from outbox_pipeline.operations import audit, prune
 from outbox_pipeline.operations.confirm_audit import audit_confirms
 from outbox_pipeline.servers import postgres, trust
@@ -24,7 +25,7 @@ _TOO_EARLY = "a transaction of that time is still open, or this role may not upd
 
 
 @click.command("audit")
-@click.option("--since", metavar="TIME", help="Only events that occurred at or after this time (ISO 8601).")
+@since_option
 @click.option(
     "--inbox",
     "reference",
@@ -68,7 +69,7 @@ _TOO_EARLY = "a transaction of that time is still open, or this role may not upd
 @pass_invocation
 def audit_(
     invocation: Invocation, /, since: str | None, reference: str | None, settle: float, **of_inbox: Any
-) -> int:
+) -> Result:
     """Compare the event ids in the outbox, the topics and an inbox.
 
     Exits 5 if an event is missing from the topics. With --inbox, also exits 5 if the consumer has not
@@ -84,7 +85,7 @@ def audit_(
     consumer = None if reference is None else audited_consumer(reference, **of_inbox)
     definition = invocation.definition()
     invocation.require("--topic", of_inbox["topics"])
-    begin = None if since is None else moment(since)
+    begin = moment(since)
     with ExitStack() as opened:
         pipeline = opened.enter_context(invocation.pipeline())
         inbox = None if consumer is None else _open_inbox(consumer, opened)
@@ -94,21 +95,15 @@ def audit_(
             report = audit_confirms(
                 pipeline, since=begin, inbox=inbox, types=of_inbox["types"], settle_seconds=settle
             )
-    if invocation.json:
-        output.json_document(report.document())
-    else:
-        show(report)
-    if report.ignored and not (report.applied or report.unapplied):
-        output.warning("the consumer handles none of the delivered events: check its topics and types")
-    return report.exit_code
+    ignores_all = report.ignored and not (report.applied or report.unapplied)
+    note = output.warning_line(
+        "the consumer handles none of the delivered events: check its topics and types"
+    )
+    return Result(report.document(), audit_lines(report), report.exit_code, [note] if ignores_all else [])
 
 
 def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTable:
-    """Connect to the consumer's database and return its inbox table.
-
-    The connection is closed when `opened` exits. Raises Refused if reading the inbox could run code written
-    by an untrusted role.
-    """
+    """Raises Refused if reading the inbox could run code written by an untrusted role."""
     conn = opened.enter_context(postgres.connect(consumer.dsn, application_name="outboxctl audit"))
     schema, _, name = qualified(conn, consumer.table).rpartition(".")
     table = TableName(schema or "public", name)
@@ -117,8 +112,8 @@ def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTabl
     return audit.InboxTable(conn, table, consumer.name, consumer.inbox_ids)
 
 
-def show(report: audit.AuditReport, prefix: str = "") -> None:
-    """Print the counts of an audit after `prefix`, then the first ids and what needs attention."""
+def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
+    """Return the counts of an audit after `prefix`, then the first ids and what needs attention."""
     always = {"written": report.written, "delivered": report.delivered}
     if report.applied is not None:
         always |= {"applied": report.applied, "unapplied": report.unapplied}
@@ -132,44 +127,42 @@ def show(report: audit.AuditReport, prefix: str = "") -> None:
         "written off": report.written_off,
     }
     counts = always | {name: count for name, count in others.items() if count}
-    output.line(prefix + "  ".join(f"{name} {count:,}" for name, count in counts.items()))
-    for text in filter(None, (report.limits, *report.reasons)):
-        output.line(text)
-    show_ids("missing", report.missing_ids, report.missing)
-    show_ids("unknown", report.unknown_ids, report.unknown)
-    show_ids("unapplied", report.unapplied_ids, report.unapplied)
+    yield prefix + "  ".join(f"{name} {count:,}" for name, count in counts.items())
+    yield from filter(None, (report.limits, *report.reasons))
+    yield from id_lines("missing", report.missing_ids, report.missing)
+    yield from id_lines("unknown", report.unknown_ids, report.unknown)
+    yield from id_lines("unapplied", report.unapplied_ids, report.unapplied)
     if report.in_flight:
-        output.warning(
+        yield output.warning_line(
             f"{report.in_flight:,} of the missing events may still arrive: the publisher has not confirmed "
             "them; see outboxctl status"
         )
     if report.unknown:
-        output.warning(
+        yield output.warning_line(
             "unknown events are neither published again nor pruned: if consumers have them, run outboxctl "
             "write-off --only-unknown, otherwise outboxctl replay"
         )
     if report.dead_letters:
-        output.warning(
+        yield output.warning_line(
             f"dead letters, which are in no topic and are not counted above: {report.dead_letters:,}; "
             "see outboxctl dead-letters outbox list"
         )
     for gap in report.gaps:
         why = "only outboxctl recover repairs this" if gap.needs_repair else report.why_open or _TOO_EARLY
-        output.warning(f"{gap}; still open: {why}")
+        yield output.warning_line(f"{gap}; still open: {why}")
 
 
-def show_ids(what: str, ids: Sequence[str], count: int) -> None:
-    """Print the first of `count` ids, one a line."""
-    for one in ids[:SHOWN]:
-        output.line(f"{what} {one}")
+def id_lines(what: str, ids: Sequence[str], count: int) -> Lines:
+    """Return the first of `count` ids, one a line."""
+    yield from (f"{what} {one}" for one in ids[:SHOWN])
     if len(ids) > SHOWN:
-        output.line(f"and {count - SHOWN:,} more {what}: --json lists them")
+        yield f"and {count - SHOWN:,} more {what}: --json lists them"
 
 
 @click.command("prune")
 @click.option("--dry-run", is_flag=True, help="Show what would be removed and change nothing.")
 @pass_invocation
-def prune_(invocation: Invocation, dry_run: bool) -> int:
+def prune_(invocation: Invocation, dry_run: bool) -> Result:
     """Remove delivered rows that are older than outbox.keep.
 
     A row is removed only if its record was found on Kafka, a compacted topic has superseded it, or it was
@@ -180,20 +173,19 @@ def prune_(invocation: Invocation, dry_run: bool) -> int:
     refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
     """
     with invocation.pipeline() as pipeline:
-        now = prune.read_clock(pipeline.conn)
-        done = prune.prune(pipeline, now, dry_run=dry_run)
-    if invocation.json:
-        output.json_document({**done.document(), "dry_run": dry_run})
-        return ExitCode.OK
+        done = prune.prune(pipeline, prune.read_clock(pipeline.conn), dry_run=dry_run)
+    return Result({**done.document(), "dry_run": dry_run}, _pruned_lines(done, dry_run))
+
+
+def _pruned_lines(done: prune.PruneResult, dry_run: bool) -> Lines:
     verb = "would be removed" if dry_run else "removed"
-    output.line(
+    yield (
         f"{done.rows:,} rows {verb}, {len(done.partitions)} daily partitions dropped, "
         f"{done.freed_bytes:,} bytes freed, {done.reusable_bytes:,} bytes reusable for new rows"
     )
     if done.stopped:
-        output.warning(f"stopped early: {done.stopped}")
+        yield output.warning_line(f"stopped early: {done.stopped}")
     if done.unproven:
-        output.warning(
+        yield output.warning_line(
             f"{done.unproven:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
         )
-    return ExitCode.OK

@@ -2,39 +2,32 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Iterable
 from dataclasses import replace
 
 import click
-from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from outbox_connectors.checks.finding_kinds import mentioned
-from outbox_connectors.errors import Unreachable
+from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
-from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.options import all_findings_option
+from outbox_pipeline.cli.output import Line, Lines, Result
 from outbox_pipeline.cli.provision import set_up_relay, systems
 from outbox_pipeline.cli.secret_options import connection_string
-from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations import failover_check as failover
 from outbox_pipeline.operations import upgrade_check as upgrade
 from outbox_pipeline.provision import doctor as examination
 from outbox_pipeline.provision.doctor import Report
-from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.shell_commands import CommandTarget
 
 _COLOURS = {Severity.WARNING: "yellow", Severity.CRITICAL: "red", Severity.OK: "green"}
 
 
 @click.command()
-@click.option(
-    "--all",
-    "everything",
-    is_flag=True,
-    help="Also report harmless differences from this project's record format and connector settings.",
-)
+@all_findings_option
 @pass_invocation
-def doctor(invocation: Invocation, everything: bool) -> int:
+def doctor(invocation: Invocation, everything: bool) -> Result:
     """Check server, privileges, connector and versions for known problems.
 
     Prints the cause and the next step of each finding. Exits 0 when there is none, 4 for a warning, 5 for a
@@ -49,29 +42,24 @@ def doctor(invocation: Invocation, everything: bool) -> int:
                 report = examination.examine_relayed(pipeline, set_up_relay(pipeline, dry_run=True))
     else:
         report = examination.examine_without_outbox(definition)
-    if invocation.json:
-        output.json_document(report.document())
-        return report.exit_code
     shown = mentioned(report.findings, everything=everything)
-    for found in shown:
-        print_finding(found)
-    for unseen in report.unseen:
-        output.warning(f"not checked: {unseen}")
-    if not shown and not report.unseen:
-        output.line("no known problem found")
-    return report.exit_code
+    lines = [*_lines(shown), *(output.warning_line(f"not checked: {unseen}") for unseen in report.unseen)]
+    return Result(report.document(), lines or ["no known problem found"], report.exit_code)
 
 
-def print_finding(found: Finding) -> None:
-    """Print a finding with its next step and its source."""
-    kind = f" ({found.kind.replace('_', ' ')})" if found.kind is not None else ""
-    output.labelled(
-        found.severity.ljust(8), f"  {found.code}{kind}: {found.cause}", colour=_COLOURS[found.severity]
-    )
-    for label, part in found.next_step.labelled():
-        output.line(f"{'':8}  {label}: {part}")
-    if found.source:
-        output.line(f"{'':8}  source: {found.source}")
+def _lines(findings: Iterable[Finding]) -> Lines:
+    for found in findings:
+        kind = f" ({found.kind.replace('_', ' ')})" if found.kind is not None else ""
+        yield Line(f"  {found.code}{kind}: {found.cause}", found.severity.ljust(8), _COLOURS[found.severity])
+        for label, part in found.next_step.labelled():
+            yield f"{'':8}  {label}: {part}"
+        if found.source:
+            yield f"{'':8}  source: {found.source}"
+
+
+def _addressed(findings: Iterable[Finding], definition: Definition) -> tuple[Finding, ...]:
+    address = CommandTarget.of(definition).address
+    return tuple(replace(one, next_step=address(one.next_step)) for one in findings)
 
 
 @click.command("failover-check")
@@ -83,33 +71,16 @@ def print_finding(found: Finding) -> None:
     help="Connection string of the standby, such as host=db2. What it leaves out is as for the primary.",
 )
 @pass_invocation
-def failover_check(invocation: Invocation, standby: str) -> int:
+def failover_check(invocation: Invocation, standby: str) -> Result:
     """Say whether a standby may be promoted now, without losing a change. Changes nothing.
 
     Exits 0 for go, 4 for go with a warning, 5 for no-go.
     """
     definition = invocation.definition()
-    with ExitStack() as opened:
-        primary = opened.enter_context(postgres.as_admin(definition, "outboxctl", only_look=True))
-        shared = {**conninfo_to_dict(definition.postgres.admin.value), "hostaddr": None}
-        address = make_conninfo("", **{**shared, "target_session_attrs": "any", **conninfo_to_dict(standby)})
-        there = replace(definition, postgres=replace(definition.postgres, admin=Secret(address)))
-        try:
-            second = opened.enter_context(postgres.as_admin(there, "outboxctl", only_look=True))
-        except Unreachable as error:
-            raise Unreachable(error.problem, where=error.where, remedy="check --standby") from error
-        client = opened.enter_context(ConnectClient(definition.connect)) if definition.connect.url else None
-        found = failover.check(primary, second, client, definition)
-    target = CommandTarget.of(definition)
-    report = Report(tuple(replace(one, next_step=target.address(one.next_step)) for one in found), ())
+    report = Report(_addressed(failover.check(definition, standby), definition), ())
     go = report.severity is not Severity.CRITICAL
-    if invocation.json:
-        output.json_document({"go": go, **report.document()})
-    else:
-        for one in report.findings:
-            print_finding(one)
-        output.line("go: the standby has the slot and all that was read from it" if go else "no-go")
-    return report.exit_code
+    verdict = "go: the standby has the slot and all that was read from it" if go else "no-go"
+    return Result({"go": go, **report.document()}, [*_lines(report.findings), verdict], report.exit_code)
 
 
 @click.command("upgrade-check")
@@ -122,7 +93,7 @@ def failover_check(invocation: Invocation, standby: str) -> int:
     help="The new major version.",
 )
 @pass_invocation
-def upgrade_check(invocation: Invocation, target: int) -> int:
+def upgrade_check(invocation: Invocation, target: int) -> Result:
     """Show what to do before and after pg_upgrade so that no event is lost. Changes nothing.
 
     Follow the printed steps and rerun the command until no critical finding remains. Do this on the old
@@ -132,14 +103,7 @@ def upgrade_check(invocation: Invocation, target: int) -> int:
     definition = invocation.definition()
     with systems(definition) as pipeline:
         report = upgrade.check(pipeline, target)
-    address = CommandTarget.of(definition).address
-    findings = tuple(replace(one, next_step=address(one.next_step)) for one in report.findings)
-    report = replace(report, findings=findings)
-    if invocation.json:
-        output.json_document(report.document())
-    else:
-        output.line(f"PostgreSQL {report.major}, {report.phase} the upgrade to {target}")
-        for found in report.findings:
-            print_finding(found)
-        output.line(f"next: {report.next_step}")
-    return report.severity.exit_code
+    report = replace(report, findings=_addressed(report.findings, definition))
+    title = f"PostgreSQL {report.major}, {report.phase} the upgrade to {target}"
+    lines = [title, *_lines(report.findings), f"next: {report.next_step}"]
+    return Result(report.document(), lines, report.severity.exit_code)

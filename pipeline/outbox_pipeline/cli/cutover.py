@@ -5,11 +5,19 @@ from __future__ import annotations
 import click
 
 from outbox_connectors.definition import MAX_SHARDS
-from outbox_connectors.errors import ExitCode, UsageError
+from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.options import moment
+from outbox_pipeline.cli.options import dry_run_option, moment
+from outbox_pipeline.cli.output import Result
 from outbox_pipeline.operations import reshard, switch, take_over
 from outbox_pipeline.servers import slots
+
+_START_RELAY = "the relay is the publisher now: start outboxctl relay"
+_STEPS = {
+    "relay": "move published rows to the history table, stop the connector, drop its slot",
+    "cdc": "stop the relay's workers, create a slot, let the relay publish the earlier rows, "
+    "start the connector",
+}
 
 delivered_until_option = click.option(
     "--delivered-until",
@@ -34,11 +42,11 @@ delivered_until_option = click.option(
     metavar="CONDITION",
     help="Take over from your own poller: a SQL condition that is true for the rows that it has published.",
 )
-@click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
+@dry_run_option()
 @pass_invocation
 def switch_(
     invocation: Invocation, publisher: str, delivered_until: int | None, published: str | None, dry_run: bool
-) -> int:
+) -> Result:
     """Switch a live outbox from the connector to the relay, or back.
 
     No event is lost: each one is published by either the connector or the relay. If the command is
@@ -56,37 +64,26 @@ def switch_(
         if publisher != "relay" or delivered_until is not None:
             raise UsageError("--published requires --to relay, and excludes --delivered-until")
         return _from_poller(invocation, published, dry_run)
-    definition = invocation.definition()
     with invocation.pipeline() as pipeline:
         if dry_run:
             (switch.check_to_relay if publisher == "relay" else switch.check_to_cdc)(pipeline)
-            slot = slots.find_any(pipeline.conn, definition)
-            live = "the connector's" if slot is not None else "the relay's"
-            plan = {
-                "relay": "move published rows to the history table, stop the connector, drop its slot",
-                "cdc": "stop the relay's workers, create a slot, let the relay publish the earlier rows, "
-                "start the connector",
-            }[publisher]
-            found = {"publisher": publisher, "now": live, "plan": plan}
-            if invocation.json:
-                output.json_document(found)
-            else:
-                output.line(f"publisher now: {'connector' if slot is not None else 'relay'}; steps: {plan}")
-            return ExitCode.OK
+            has_slot = slots.find_any(pipeline.conn, pipeline.definition) is not None
+            document = {
+                "publisher": publisher,
+                "now": "cdc" if has_slot else "relay",
+                "plan": _STEPS[publisher],
+            }
+            line = f"publisher now: {'connector' if has_slot else 'relay'}; steps: {_STEPS[publisher]}"
+            return Result(document, [line])
         if publisher == "relay":
             done = switch.to_relay(pipeline, delivered_until=delivered_until)
         else:
             done = switch.to_cdc(pipeline)
-    if invocation.json:
-        output.json_document({"publisher": done.publisher, "rows": done.rows})
-    elif publisher == "relay":
-        output.line("the relay is the publisher now: start outboxctl relay")
-    else:
-        output.line("the connector is the publisher now")
-    return ExitCode.OK
+    line = _START_RELAY if publisher == "relay" else "the connector is the publisher now"
+    return Result({"publisher": done.publisher, "rows": done.rows}, [line])
 
 
-def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> int:
+def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> Result:
     definition = invocation.definition()
     with invocation.pipeline() as pipeline:
         found = (take_over.plan if dry_run else take_over.take_over)(pipeline, condition)
@@ -95,18 +92,16 @@ def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> int:
             "the newest row counts as published, but older ones do not and will be sent: check that the "
             "condition is not inverted. To correct it, run this command with another one before the relay"
         )
-    if invocation.json:
-        counts = found or take_over.RowCounts()
-        output.json_document({"publisher": "relay", "rows": counts.published, "pending": counts.pending})
-    elif found is None:
-        output.line("the relay has taken over with this condition already")
-    else:
-        moved = "would be moved" if dry_run else "were moved"
-        output.line(f"{found.published:,} published rows {moved} to table {definition.outbox.table}_legacy")
-        output.line(f"{found.pending:,} rows are left for the relay to publish")
-        if not dry_run:
-            output.line("the relay is the publisher now: start outboxctl relay")
-    return ExitCode.OK
+    counts = found or take_over.RowCounts()
+    document = {"publisher": "relay", "rows": counts.published, "pending": counts.pending}
+    if found is None:
+        return Result(document, ["the relay has taken over with this condition already"])
+    moved = "would be moved" if dry_run else "were moved"
+    lines = [
+        f"{found.published:,} published rows {moved} to table {definition.outbox.table}_legacy",
+        f"{found.pending:,} rows are left for the relay to publish",
+    ]
+    return Result(document, lines if dry_run else [*lines, _START_RELAY])
 
 
 @click.command("reshard")
@@ -122,7 +117,7 @@ def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> int:
     help="Show the steps and how long they would block writes to the outbox. Change nothing.",
 )
 @pass_invocation
-def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bool) -> int:
+def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bool) -> Result:
     """Distribute the events of a live outbox across SHARDS slots and connectors.
 
     No event is lost, and each aggregate keeps its order. Delivery pauses while the connectors are replaced.
@@ -131,19 +126,14 @@ def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bo
     You must also set postgres.shards to SHARDS in the definition file, either before or after this command.
     Then restart outboxctl watch.
     """
-    definition, waited = invocation.definition(), None
-    begin = None if since is None else moment(since)
+    definition, begin = invocation.definition(), moment(since)
     with invocation.pipeline() as pipeline, reshard.locked(pipeline):
         planned = reshard.plan(pipeline, shards)
-        show = output.line if dry_run and not invocation.json else output.progress
+        show = invocation.tell if dry_run else output.progress
         for number, step in enumerate(planned.steps(), 1):
             show(f"{number}. {step}")
         show(planned.writers_wait)
-        if not dry_run:
-            waited = reshard.reshard(pipeline, planned, since=begin)
-    if invocation.json:
-        output.json_document({**planned.document(), "dry_run": dry_run, "writers_waited_seconds": waited})
-    elif not dry_run:
-        edit = "" if definition.postgres.shards == shards else f"set postgres.shards: {shards} and "
-        output.line(f"shards: {shards}, all delivering; {edit}restart outboxctl watch")
-    return ExitCode.OK
+        waited = None if dry_run else reshard.reshard(pipeline, planned, since=begin)
+    edit = "" if definition.postgres.shards == shards else f"set postgres.shards: {shards} and "
+    lines = [] if dry_run else [f"shards: {shards}, all delivering; {edit}restart outboxctl watch"]
+    return Result({**planned.document(), "dry_run": dry_run, "writers_waited_seconds": waited}, lines)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -12,23 +13,20 @@ from typing import BinaryIO
 from uuid import UUID
 
 import click
-import psycopg
-from psycopg.rows import TupleRow
 
 from outbox_connectors import event as contract
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition, Payload
-from outbox_connectors.errors import AccessDenied, ExitCode, Failed, Refused, UsageError
-from outbox_connectors.record import HEADERS, WRITTEN, JsonText, OutboxEvent
+from outbox_connectors.errors import ExitCode, UsageError
+from outbox_connectors.record import HEADERS, JsonText, OutboxEvent
 from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.outbox_table import OutboxTable, parameters
-from outbox_pipeline.provision import tables
-from outbox_pipeline.servers import outbox_shape, postgres, topic_reader
+from outbox_pipeline.cli.output import NOTHING, Lines, Result
+from outbox_pipeline.operations import send as sending
+from outbox_pipeline.servers import topic_reader
 from outbox_pipeline.servers.destination import destination_of
-from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.relay_names import internal_topics
 
 _MAX_INPUT_BYTES = 5_000_000  # well above the limit of a payload, since JSON may be indented
@@ -71,7 +69,7 @@ def send(
     event_id: UUID | None,
     occurred_at: str | None,
     dry_run: bool,
-) -> int:
+) -> Result:
     """Write one event into the outbox and print its id.
 
     PAYLOAD is JSON (any text for a bytea outbox), @FILE, or - for standard input:
@@ -100,135 +98,47 @@ def send(
     )
     contract.validate(event, definition.outbox.payload)
     if not definition.ownership.our_table:
-        return _send_elsewhere(invocation, definition, event, dry_run=dry_run, own_id=event_id is not None)
+        with invocation.pipeline() as pipeline:
+            table, row = sending.to_custom_table(
+                pipeline, event, own_id=event_id is not None, dry_run=dry_run
+            )
+        title = "nothing was written; the row would be" if dry_run else f"written to {table}"
+        document = {
+            "written": not dry_run,
+            "topic": definition.kafka.topic_of(aggregate_type),
+            "columns": row,
+        }
+        return Result(document, [output.hint(title), *_fields(row.items())])
     if not dry_run:
-        _write(definition, event)
-    if definition.has_kafka:
-        _show(invocation, definition, event, dry_run)
-    else:
-        _show_route(invocation, definition, event, dry_run)
-    return ExitCode.OK
+        with invocation.pipeline() as pipeline:
+            sending.write(pipeline, event)
+    return (_record if definition.has_kafka else _route)(definition, event, dry_run)
 
 
-def _send_elsewhere(
-    invocation: Invocation, definition: Definition, event: OutboxEvent, *, dry_run: bool, own_id: bool
-) -> int:
-    """Insert an event into an outbox table that has custom columns, and print the row.
-
-    Raises UsageError if --id was given but the table generates its own numeric ids. Raises Refused if a NOT
-    NULL column would get no value.
-    """
-    with postgres.as_admin(definition, "outboxctl send") as conn:
-        shape = outbox_shape.read(conn, definition.outbox)
-        table = _elsewhere(conn, definition, shape, own_id=own_id)
-        values = parameters(event, table)
-        if not dry_run:
-            _write(definition, event, table)
-    written = {name: values[field] for field, name in table.columns.items()}
-    shown = {
-        name: value.decode("utf-8", "replace") if isinstance(value, bytes) else value
-        for name, value in written.items()
-    }
-    topic = definition.kafka.topic_of(event.aggregate_type)
-    if invocation.json:
-        output.json_document({"written": not dry_run, "topic": topic, "columns": shown})
-        return ExitCode.OK
-    output.progress("nothing was written; the row would be" if dry_run else f"written to {shape.table}")
-    for name, value in shown.items():
-        output.line(f"{name}: {'(null)' if value is None else value}")
-    return ExitCode.OK
-
-
-def _elsewhere(
-    conn: psycopg.Connection[TupleRow], definition: Definition, shape: OutboxShape, *, own_id: bool
-) -> OutboxTable:
-    """Map the event's fields to the columns of an outbox table that has custom columns.
-
-    If the table has numeric ids, the database generates them, so the id is not mapped. Raises UsageError if
-    the user gave --id (`own_id`) for such a table. Raises Refused if a NOT NULL column would get no value.
-    """
-    fields = {one.name: shape.columns[one.name] for one in WRITTEN if one.name in shape.columns}
-    if shape.id_kind is IdKind.NUMBER:
-        if own_id:
-            raise UsageError(
-                f"column {fields['id']} holds numbers", where=f"table {shape.table}", remedy="leave out --id"
-            )
-        del fields["id"]
-    live = tables.read(conn, definition.outbox.table)
-    for column in live.columns if live is not None else ():
-        given = column["name"] in fields.values() or column["default"] is not None or column["identity"]
-        if column["not_null"] and not given:
-            raise Refused(
-                f"column {column['name']} has no default, and outboxctl send has no value for it",
-                where=f"table {shape.table}",
-                remedy="give the column a default, or use outbox.add with OutboxTable.constants",
-            )
-    return OutboxTable(definition.outbox.table, fields)
-
-
-def _write(definition: Definition, event: OutboxEvent, table: OutboxTable | None = None) -> None:
-    with postgres.as_admin(definition, "outboxctl send") as conn:
-        try:
-            with conn.transaction():
-                outbox.add_many(conn, [event], table=table or definition.outbox.table)
-        except psycopg.Error as error:
-            raise _refused(error, definition, event) from error
-
-
-def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -> AccessDenied | Failed:
-    place = f"table {definition.outbox.table} of database {definition.postgres.database}"
-    if isinstance(error, psycopg.errors.UniqueViolation):
-        return Failed(f"an event with id {event.id} exists already", where=place, remedy="leave out --id")
-    problem = " ".join((error.diag.message_primary or str(error)).split())
-    if isinstance(error, psycopg.errors.UndefinedTable):
-        return Failed(problem, where=place, remedy="run outboxctl apply")
-    if isinstance(error, psycopg.errors.InsufficientPrivilege):
-        return AccessDenied(
-            problem, where=place, remedy="connect as one of outbox.writers, or add this role there"
-        )
-    return Failed(problem, where=place)
-
-
-def _show_route(invocation: Invocation, definition: Definition, event: OutboxEvent, dry_run: bool) -> None:
+def _route(definition: Definition, event: OutboxEvent, dry_run: bool) -> Result:
     place = destination_of(definition).route(event)
-    route = "be published to " + ", ".join(
-        f"{name.replace('_', ' ')} {value}" for name, value in place.items()
-    )
-    if invocation.json:
-        shown = {"id": str(event.id), "written": not dry_run, **place}
-        output.json_document(shown)
-    elif dry_run:
-        output.line(f"nothing was written; the event would {route}")
-    else:
-        output.progress(f"written; will {route}")
-        output.line(str(event.id))
+    route = "be published to " + ", ".join(f"{name.replace('_', ' ')} {one}" for name, one in place.items())
+    document = {"id": str(event.id), "written": not dry_run, **place}
+    if dry_run:
+        return Result(document, [f"nothing was written; the event would {route}"])
+    return Result(document, [output.hint(f"written; will {route}"), str(event.id)])
 
 
-def _show(invocation: Invocation, definition: Definition, event: OutboxEvent, dry_run: bool) -> None:
+def _record(definition: Definition, event: OutboxEvent, dry_run: bool) -> Result:
     topic = definition.kafka.topic_of(event.aggregate_type)
-    if not (invocation.json or dry_run):
-        output.progress(
-            f"written to {definition.outbox.table}; will be published to {topic}, key {event.aggregate_id}"
-        )
-        output.line(str(event.id))
-        return
     record = contract.record_of(event, topic, definition.outbox.payload)
-    shown = {
-        "id": str(event.id),
-        "written": not dry_run,
-        "topic": topic,
-        "key": topic_reader.text(record.key),
-        "value": topic_reader.text(record.value),
-        "headers": {name: topic_reader.text(value) for name, value in record.headers},
-    }
-    if invocation.json:
-        output.json_document(shown)
-        return
-    output.progress("nothing was written; the record would be")
-    for name, value in ("topic", topic), ("key", shown["key"]), ("value", shown["value"]):
-        output.line(f"{name}: {'(null)' if value is None else value}")
-    for name, raw in record.headers:
-        output.line(f"header {name}: {'(null)' if raw is None else raw.decode()}")
+    fields = {"topic": topic, "key": topic_reader.text(record.key), "value": topic_reader.text(record.value)}
+    headers = {name: topic_reader.text(value) for name, value in record.headers}
+    document = {"id": str(event.id), "written": not dry_run, **fields, "headers": headers}
+    if dry_run:
+        shown = _fields([*fields.items(), *((f"header {name}", value) for name, value in headers.items())])
+        return Result(document, [output.hint("nothing was written; the record would be"), *shown])
+    written = f"written to {definition.outbox.table}; will be published to {topic}, key {event.aggregate_id}"
+    return Result(document, [output.hint(written), str(event.id)])
+
+
+def _fields(fields: Iterable[tuple[str, object]]) -> Lines:
+    return [f"{name}: {'(null)' if value is None else value}" for name, value in fields]
 
 
 def _payload(argument: str | None, tombstone: bool, kind: Payload) -> JsonText | bytes | None:
@@ -313,7 +223,7 @@ def tail(
     aggregates: tuple[str, ...],
     limit: int | None,
     timeout_seconds: float | None,
-) -> int:
+) -> Result:
     """Print the events that arrive on Kafka: time, topic, key, type, id, payload.
 
     Joins no consumer group and commits nothing, so no consumer is affected. Control characters are escaped,
@@ -337,19 +247,17 @@ def tail(
                 arrived = replace(
                     record, headers=tuple((names.get(key, key), value) for key, value in record.headers)
                 )
-                if invocation.json:
-                    output.line(topic_reader.document_line(arrived))
-                else:
-                    output.line("  ".join(topic_reader.row(arrived)))
+                line = "  ".join(topic_reader.row(arrived))
+                invocation.show(Result(topic_reader.document(arrived), [line], streamed=True))
                 shown += 1
                 if reader_gone():
-                    return ExitCode.OK
+                    return NOTHING
     except KeyboardInterrupt:
-        return ExitCode.OK
+        return NOTHING
     if limit is not None and shown < limit:
-        output.progress(f"{shown} of {limit} records arrived within {timeout_seconds:g} s")
-        return ExitCode.FAILED
-    return ExitCode.OK
+        note = output.hint(f"{shown} of {limit} records arrived within {timeout_seconds:g} s")
+        return Result(None, (), ExitCode.FAILED, [note])
+    return NOTHING
 
 
 def _contract_names(definition: Definition) -> dict[str, str]:

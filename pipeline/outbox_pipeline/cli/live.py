@@ -14,13 +14,14 @@ from rich.console import Console
 from rich.live import Live
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import ExitCode, Failed, UsageError
+from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import Stopping
 from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_connectors.shared.text import quantities
-from outbox_connectors.shared.text.escaping import excerpt, json_text
+from outbox_connectors.shared.text.escaping import excerpt
 from outbox_pipeline.cli import Invocation, output, several_pipelines
+from outbox_pipeline.cli.output import NOTHING, Result
 from outbox_pipeline.operations.maintenance import maintain
 from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.assessment.long_running import VerdictChange
@@ -47,7 +48,7 @@ def run(
     keep_history: bool,
     restart_failed: bool,
     dry_run: bool,
-) -> int:
+) -> Result:
     """Run the watch until SIGTERM or Ctrl-C."""
     if serve:
         listen_address(serve, "--serve")
@@ -83,28 +84,28 @@ def run(
 
 def _watch_several(
     invocation: Invocation, options_for: Callable[[Definition], WatchOptions], serve: str
-) -> int:
+) -> Result:
     def new_watch(definition: Definition) -> tuple[RunningWatch, Callable[[Assessment], None]]:
         prefix, options = f"{definition.pipeline}: ", replace(options_for(definition), serve="")
         watch = RunningWatch(definition, options, lambda line: output.progress(prefix + line))
-        return watch, _Lines(watch, invocation.json, prefix).show
+        return watch, _Lines(watch, invocation, prefix).show
 
     found = several_pipelines.load(invocation)
-    several_pipelines.print_errors(found.rejected)
+    invocation.show(Result(None, (), notes=several_pipelines.error_lines(found.rejected)))
     if found.definitions:
         combined = CombinedWatch(found, new_watch, output.progress)
         with Stopping(combined.stop) as stopping:
             combined.run(serve)
         output.progress(f"the watch ended: {stopping.received}")
-    return several_pipelines.exit_code((), found.rejected)
+    return Result(None, (), several_pipelines.exit_code((), found.rejected))
 
 
-def _watch_one(invocation: Invocation, definition: Definition, options: WatchOptions) -> int:
+def _watch_one(invocation: Invocation, definition: Definition, options: WatchOptions) -> Result:
     console = Console()
     drawn = console.is_terminal and not invocation.json
     watch = RunningWatch(definition, options, output.progress)
     live = Live(console=console, auto_refresh=False, screen=False, transient=False) if drawn else None
-    lines = _Lines(watch, invocation.json)
+    lines = _Lines(watch, invocation)
 
     def show(answer: Assessment) -> None:
         if live is not None:
@@ -120,7 +121,7 @@ def _watch_one(invocation: Invocation, definition: Definition, options: WatchOpt
             remedy="run it again, as a service that restarts automatically",
         )
     output.progress(f"the watch ended: {stopping.received or 'it was stopped'}")
-    return ExitCode.OK
+    return NOTHING
 
 
 def _discard(line: str) -> None:
@@ -142,8 +143,8 @@ class _Lines:
     line is printed every STATUS_LINE_SECONDS.
     """
 
-    def __init__(self, watch: RunningWatch, as_json: bool, prefix: str = "") -> None:
-        self._watch, self._json, self._prefix = watch, as_json, prefix
+    def __init__(self, watch: RunningWatch, invocation: Invocation, prefix: str = "") -> None:
+        self._watch, self._invocation, self._prefix = watch, invocation, prefix
         self._change_written: VerdictChange | None = None
         self._reader_gone = False
         self._written_at = float("-inf")
@@ -159,10 +160,8 @@ class _Lines:
             self._write(answer, view.status_line(answer))
 
     def _write(self, answer: Assessment, line: str) -> None:
-        if self._json:
-            output.line(json_text(document.status(answer.facts, answer.verdict)))
-        else:
-            output.line(excerpt(self._prefix + line))
+        status = document.status(answer.facts, answer.verdict)
+        self._invocation.show(Result(status, [excerpt(self._prefix + line)], streamed=True))
         if reader_gone() and not self._reader_gone:
             self._reader_gone = True
             output.progress("stdout was closed by its reader; the watch continues until SIGTERM or Ctrl-C")

@@ -47,6 +47,9 @@ def dry_run_option(
     return click.option("--dry-run", is_flag=True, help=text)
 
 
+since_option = click.option(
+    "--since", metavar="TIME", help="Only events that occurred at or after this time (ISO 8601)."
+)
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 all_findings_option = click.option(
     "--all",

@@ -55,6 +55,9 @@ class Result:
     streamed: bool = False  # one of many results, so its document takes one line
 
 
+NOTHING: Final = Result(None, ())
+
+
 def show(result: Result, *, as_json: bool) -> None:
     """Print a result."""
     if result.lines is not None and not as_json:
@@ -119,31 +122,6 @@ def warning(text: str) -> None:
 def error(text: str) -> None:
     """Print an error now."""
     _print([error_line(text)])
-
-
-def json_document(document: object) -> None:
-    """OLD."""
-    show(Result(document), as_json=True)
-
-
-def line(text: str = "") -> None:
-    """OLD."""
-    _print([text])
-
-
-def lines(text: str) -> None:
-    """OLD."""
-    _print(text.split("\n"))
-
-
-def labelled(label: str, text: str, *, colour: str, bold: bool | None = None) -> None:
-    """OLD."""
-    _print([Line(text, label, colour, bold)])
-
-
-def print_table(rows: Sequence[Sequence[str]], header: Sequence[str]) -> None:
-    """OLD."""
-    _print(table(rows, header))
 
 
 def width() -> int | None:

@@ -10,7 +10,7 @@ import click
 import psycopg
 
 from outbox_connectors.connector import strimzi
-from outbox_connectors.connector.profile import Reason, Version, reasons
+from outbox_connectors.connector.profile import Version, reasons
 from outbox_connectors.connector.profile import render as render_connector
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import kept_properties
@@ -19,15 +19,15 @@ from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
+from outbox_pipeline.cli.options import yes_option
+from outbox_pipeline.cli.output import Line, Lines, Result
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.provision import delivery_check, event_topics
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits
-from outbox_pipeline.servers.plan import ObjectPlan, Plan, Removal, State, text_of
-
-APPLICATION_NAME = "outboxctl"
+from outbox_pipeline.servers.plan import Plan, State, text_of
 
 _COLOURS = {State.PRESENT: "green", State.MISSING: "yellow", State.DIFFERENT: "yellow", State.BLOCKED: "red"}
 
@@ -40,14 +40,7 @@ _add_partitions = click.option(
 
 @contextmanager
 def systems(definition: Definition, *, only_look: bool = False) -> Iterator[Pipeline]:
-    """Open the pipeline with the short time limits of `plan`.
-
-    Raises Refused if a query on the outbox's tables could execute code that an untrusted role
-    controls, such as a trigger. A command that reads only the system catalogs can skip this check
-    with `only_look=True`.
-
-    A psycopg error inside the block is re-raised as Unreachable or Failed.
-    """
+    """Open the pipeline with the time limits of `plan`. A psycopg error becomes Unreachable or Failed."""
     database = definition.postgres.database
     try:
         with open_pipeline(definition, say=output.progress, only_look=only_look, impatient=True) as pipeline:
@@ -67,7 +60,7 @@ def systems(definition: Definition, *, only_look: bool = False) -> Iterator[Pipe
 @click.option("--verifier", is_flag=True, help="With --sql: include the role's password as a SCRAM verifier.")
 @_add_partitions
 @pass_invocation
-def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: bool) -> int:
+def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: bool) -> Result:
     """Show what differs between the definition and the live system. Changes nothing.
 
     Exits 0 when nothing differs, 3 when something does, 6 when an object could not be read.
@@ -81,13 +74,9 @@ def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: b
     if invocation.several:
         return _plan_of_several(invocation, add_partitions)
     found = _plan(invocation.definition(), add_partitions)
-    if invocation.json:
-        output.json_document(found.document())
-    elif as_sql:
-        _print_sql(found, verifier)
-    else:
-        _print_plan(found)
-    return found.exit_code
+    return Result(
+        found.document(), _sql_lines(found, verifier) if as_sql else _plan_lines(found), found.exit_code
+    )
 
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
@@ -98,22 +87,19 @@ def _plan(definition: Definition, add_partitions: bool) -> Plan:
         return provision.plan(pipeline, add_partitions=add_partitions)
 
 
-def _plan_of_several(invocation: Invocation, add_partitions: bool) -> int:
+def _plan_of_several(invocation: Invocation, add_partitions: bool) -> Result:
     plans, errors = several_pipelines.run_each(invocation, lambda one, _: _plan(one, add_partitions))
-    if invocation.json:
-        documents = [{"pipeline": one.pipeline, **found.document()} for one, found in plans]
-        differences = sum(found.differences for _, found in plans)
-        output.json_document(
-            {"pipelines": documents, "differences": differences, "errors": error_documents(errors)}
-        )
-    else:
-        for definition, found in plans:
-            output.line(f"== {definition.pipeline} ({definition.source})")
-            _print_plan(
-                Plan(tuple(one for one in found.objects if one.state is not State.PRESENT or one.warnings))
-            )
-    several_pipelines.print_errors(errors)
-    return several_pipelines.exit_code((found.exit_code for _, found in plans), errors)
+    document = {
+        "pipelines": [{"pipeline": one.pipeline, **found.document()} for one, found in plans],
+        "differences": sum(found.differences for _, found in plans),
+        "errors": error_documents(errors),
+    }
+    lines: list[str | Line] = []
+    for definition, found in plans:
+        shown = Plan(tuple(one for one in found.objects if one.state is not State.PRESENT or one.warnings))
+        lines += [f"== {definition.pipeline} ({definition.source})", *_plan_lines(shown)]
+    code = several_pipelines.exit_code((found.exit_code for _, found in plans), errors)
+    return Result(document, lines, code, several_pipelines.error_lines(errors))
 
 
 @click.command()
@@ -121,7 +107,7 @@ def _plan_of_several(invocation: Invocation, add_partitions: bool) -> int:
 @click.option("--no-wait", is_flag=True, help="Skip the check that the pipeline delivers.")
 @_add_partitions
 @pass_invocation
-def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: bool) -> int:
+def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: bool) -> Result:
     """Create missing objects and make safe changes, then check that the pipeline delivers.
 
     Creates and changes one object at a time and stops at the first failure. Run the command again to
@@ -136,21 +122,21 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     definition = invocation.definition()
     with systems(definition) as pipeline:
         if not definition.has_kafka:
-            return _print_relay_set_up(invocation, set_up_relay(pipeline, dry_run=dry_run), dry_run)
+            found = set_up_relay(pipeline, dry_run=dry_run)
+            return (
+                Result(found.document(), _plan_lines(found), found.exit_code) if dry_run else _applied(found)
+            )
         if dry_run:
             found = provision.plan(pipeline, add_partitions=add_partitions)
-            if not invocation.json:
-                _print_plan(found)
+            invocation.show(Result(None, _plan_lines(found)))
             provision.check(pipeline, add_partitions=add_partitions)
-            if invocation.json:
-                output.json_document(found.document())
-            return found.exit_code
+            return Result(found.document(), (), found.exit_code)
         done = provision.apply(pipeline, add_partitions=add_partitions)
         if awaits_operator(definition, done):
-            return _print_left_to_operator(invocation, done)
-        delivery = None if no_wait else _check_delivery(pipeline, done)
-    _print_applied(invocation, done, delivery)
-    return ExitCode.OK
+            title = "applied, except for the connector, which a Kubernetes operator manages:"
+            left = _plan_lines(Plan(done.objects[-definition.postgres.shards :]))
+            return Result(_applied(done).document, [title, *left], ExitCode.DIFFERENT)
+        return _applied(done, None if no_wait else delivery_check.after_apply(pipeline, done))
 
 
 def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
@@ -164,61 +150,28 @@ def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
     return relay_objects.init(conn, definition, options, say=output.progress)
 
 
-def _print_relay_set_up(invocation: Invocation, found: Plan, dry_run: bool) -> int:
-    if not dry_run:
-        _print_applied(invocation, found, None)
-    elif invocation.json:
-        output.json_document(found.document())
-    else:
-        _print_plan(found)
-    return found.exit_code if dry_run else ExitCode.OK
-
-
-def _print_left_to_operator(invocation: Invocation, done: Plan) -> int:
-    if invocation.json:
-        _print_applied(invocation, done, None)
-    else:
-        output.line("applied, except for the connector, which a Kubernetes operator manages:")
-        _print_plan(Plan(done.objects[-invocation.definition().postgres.shards :]))
-    return ExitCode.DIFFERENT
-
-
-def _check_delivery(pipeline: Pipeline, done: Plan) -> delivery_check.DeliveryCheck:
-    # If nothing was changed, the task has been running all the time.
-    touched = any(found.state is not State.PRESENT for found in done.objects)
-    steady = delivery_check.STEADY_SECONDS if touched else 0.0
-    output.progress(f"waiting until the task runs{f' {steady:.0f} s without a break' if touched else ''}")
-    return delivery_check.check_delivery(pipeline, steady_seconds=steady)
-
-
-def _print_applied(invocation: Invocation, done: Plan, delivery: delivery_check.DeliveryCheck | None) -> None:
-    if invocation.json:
-        document: dict[str, Any] = {**done.document(), "proof": None}
-        if delivery is not None:
-            document["proof"] = {
-                "steady_seconds": round(delivery.steady_seconds, 3),
-                "canary_seconds": delivery.canary_seconds and round(delivery.canary_seconds, 3),
-            }
-        output.json_document(document)
-        return
+def _applied(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> Result:
     created = sum(found.state is State.MISSING for found in done.objects)
     changed = sum(found.state is State.DIFFERENT for found in done.objects)
-    unchanged = len(done.objects) - created - changed
-    output.line(f"applied: {created} created, {changed} changed, {unchanged} unchanged")
+    counts = (
+        f"applied: {created} created, {changed} changed, {len(done.objects) - created - changed} unchanged"
+    )
     if delivery is None:
-        return
-    if delivery.canary_seconds is None:
-        output.line("the task runs, but delivery was not tested: run outboxctl audit")
-    else:
-        output.line(
-            f"proved: the task is running (watched for {delivery.steady_seconds:.1f} s), and a canary went "
-            f"from PostgreSQL to Kafka in {delivery.canary_seconds * 1000:.0f} ms"
+        return Result({**done.document(), "proof": None}, [counts])
+    steady, canary = delivery.steady_seconds, delivery.canary_seconds
+    proof = {"steady_seconds": round(steady, 3), "canary_seconds": canary and round(canary, 3)}
+    line = "the task runs, but delivery was not tested: run outboxctl audit"
+    if canary is not None:
+        line = (
+            f"proved: the task is running (watched for {steady:.1f} s), and a canary went "
+            f"from PostgreSQL to Kafka in {canary * 1000:.0f} ms"
         )
+    return Result({**done.document(), "proof": proof}, [counts, line])
 
 
 @click.command()
 @pass_invocation
-def ddl(invocation: Invocation) -> None:
+def ddl(invocation: Invocation) -> Result:
     """Print the SQL that creates the outbox and the tables beside it, for a migration. Needs no server.
 
     The SQL contains no date and creates only what is missing. For a consumer's tables, see inbox init --sql.
@@ -226,15 +179,12 @@ def ddl(invocation: Invocation) -> None:
     from outbox_pipeline.frameworks.ddl import outbox_script  # imports the consumers
 
     script = outbox_script(invocation.definition())
-    if invocation.json:
-        output.json_document({"statements": [script]})
-    else:
-        output.lines(f"{script};")
+    return Result({"statements": [script]}, f"{script};".split("\n"))
 
 
 @click.command()
 @click.option("--data", is_flag=True, help="Also remove the topics and the outbox table with all events.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @click.option("--dry-run", is_flag=True, help="Show what would be removed and change nothing.")
 @click.option(
     "--skip",
@@ -243,7 +193,7 @@ def ddl(invocation: Invocation) -> None:
     help="Do not contact this system, and keep its objects. Repeatable.",
 )
 @pass_invocation
-def destroy(invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: tuple[str, ...]) -> int:
+def destroy(invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: tuple[str, ...]) -> Result:
     """Remove the objects that apply created: connector, slot, publication, role. Keeps table and topics.
 
     Events that the connector has not delivered yet stay in the table, but no connector will send them.
@@ -251,28 +201,14 @@ def destroy(invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: 
     definition = invocation.definition()
     with systems(definition) as pipeline:
         removals = destruction.plan(pipeline, data=data, skip=skip)
-        if dry_run or not invocation.json:
-            _print_removals(invocation, removals, done=False)
+        rows = [(removal.action, removal.kind, removal.name, removal.why) for removal in removals]
+        invocation.show(Result(None, output.table(rows, ("ACTION", "KIND", "NAME", "WHY"))))
         destruction.check(pipeline, removals)
-        if dry_run or not any(removal.removes for removal in removals):
-            if invocation.json and not dry_run:
-                _print_removals(invocation, removals, done=True)
-            return ExitCode.OK
-        if not yes and not invocation.agrees("Remove them?", "destroy"):
-            output.progress("nothing was removed")
-            return ExitCode.OK
-        done = destruction.destroy(pipeline, data=data, skip=skip)
-    if invocation.json:
-        _print_removals(invocation, done, done=True)
-    return ExitCode.OK
-
-
-def _print_removals(invocation: Invocation, removals: tuple[Removal, ...], *, done: bool) -> None:
-    if invocation.json:
-        output.json_document({"objects": [removal.document() for removal in removals], "done": done})
-        return
-    rows = [(removal.action, removal.kind, removal.name, removal.why) for removal in removals]
-    output.print_table(rows, ("ACTION", "KIND", "NAME", "WHY"))
+        if not dry_run and any(removal.removes for removal in removals):
+            if not yes and not invocation.agrees("Remove them?", "destroy"):
+                return Result(None, [output.hint("nothing was removed")])
+            removals = destruction.destroy(pipeline, data=data, skip=skip)
+    return Result({"objects": [removal.document() for removal in removals], "done": not dry_run}, ())
 
 
 @click.command()
@@ -317,7 +253,7 @@ def render(
     kafka_cluster: str,
     api_version: str | None,
     show_secrets: bool,
-) -> int:
+) -> Result:
     """Print the connector's configuration.
 
     Asks Connect and PostgreSQL for their versions unless --debezium and --postgres are given. With several
@@ -331,26 +267,20 @@ def render(
     version = _debezium(definition, debezium_text)
     postgres_major = _postgres_major(definition) if major is None else major
     if explain:
-        _print_reasons(invocation, definition, version, postgres_major)
-        return ExitCode.OK
+        return _explained(definition, version, postgres_major)
     configs = {
         shard.connect.connector: _printable(shard, version, postgres_major, show_secrets)
         for shard in definition.shards
     }
     if file_format == "json":
-        _print_documents([{"name": name, "config": config} for name, config in configs.items()])
-        return ExitCode.OK
+        return Result(_one_or_all([{"name": name, "config": config} for name, config in configs.items()]))
     api = api_version or ("v1" if file_format == "strimzi" else "v1beta2")
     topics = event_topics.specs(definition) if file_format == "strimzi" else ()
     resources = [strimzi.topic_resource(topic, kafka_cluster, api) for topic in topics]
     resources += [strimzi.resource(name, config, cluster, api) for name, config in configs.items()]
-    if invocation.json and file_format == "strimzi":
-        output.json_document({"apiVersion": "v1", "kind": "List", "items": resources})
-    elif invocation.json:
-        _print_documents(resources)
-    else:
-        output.lines("---\n".join(map(strimzi.as_yaml, resources)).rstrip())
-    return ExitCode.OK
+    listed = {"apiVersion": "v1", "kind": "List", "items": resources}
+    lines = "---\n".join(map(strimzi.as_yaml, resources)).rstrip().split("\n")
+    return Result(listed if file_format == "strimzi" else _one_or_all(resources), lines)
 
 
 def _check_resource_names(definition: Definition, clusters: dict[str, str]) -> None:
@@ -360,8 +290,8 @@ def _check_resource_names(definition: Definition, clusters: dict[str, str]) -> N
             raise UsageError(f"{name!r} is not a name that Kubernetes accepts", where=where, remedy=remedy)
 
 
-def _print_documents(documents: list[dict[str, Any]]) -> None:
-    output.json_document(documents[0] if len(documents) == 1 else documents)
+def _one_or_all(documents: list[dict[str, Any]]) -> object:
+    return documents[0] if len(documents) == 1 else documents
 
 
 def _printable(shard: Definition, version: Version, major: int, show_secrets: bool) -> dict[str, str]:
@@ -397,63 +327,43 @@ def _debezium(definition: Definition, text: str | None) -> Version:
 
 
 def _postgres_major(definition: Definition) -> int:
-    with postgres.as_admin(definition, APPLICATION_NAME, only_look=True) as conn:
+    with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
         return postgres.server_major(conn)
 
 
-def _print_reasons(invocation: Invocation, definition: Definition, version: Version, major: int) -> None:
-    found = {
-        one.connect.connector: reasons(one, debezium=version, postgres_major=major)
-        for one in definition.shards
-    }
-    if invocation.json:
-        _print_documents([_reasons_document(name, explained) for name, explained in found.items()])
-        return
-    for name, explained in found.items():
-        if len(found) > 1:
-            output.line(f"# {name}")
-        for reason in explained:
-            output.line(f"{reason.key} = {reason.value}")
-            output.line(f"    {reason.why}")
+def _explained(definition: Definition, version: Version, major: int) -> Result:
+    documents, lines = [], []
+    for shard in definition.shards:
+        name, found = shard.connect.connector, reasons(shard, debezium=version, postgres_major=major)
+        properties = [
+            {"key": r.key, "value": r.value, "why": r.why, "overridden": r.overridden} for r in found
+        ]
+        documents.append({"name": name, "properties": properties})
+        lines += [f"# {name}"] if len(definition.shards) > 1 else []
+        lines += [line for r in found for line in (f"{r.key} = {r.value}", f"    {r.why}")]
+    return Result(_one_or_all(documents), lines)
 
 
-def _reasons_document(name: str, found: tuple[Reason, ...]) -> dict[str, Any]:
-    properties = [{"key": r.key, "value": r.value, "why": r.why, "overridden": r.overridden} for r in found]
-    return {"name": name, "properties": properties}
-
-
-# -- rendering ---------------------------------------------------------------------------------------
-
-
-def _print_plan(found: Plan) -> None:
+def _plan_lines(found: Plan) -> Lines:
     width = max((len(planned.kind) for planned in found.objects), default=0)
     for planned in found.objects:
-        title = f"  {planned.kind.ljust(width)}  {planned.name}"
-        output.labelled(planned.state.ljust(9), title, colour=_COLOURS[planned.state])
-        for text in _details(planned):
-            output.line(f"{'':9}    {text}")
-    for planned in found.objects:
-        for text in planned.warnings:
-            output.warning(text)
-    if not found.differences:
-        output.line("nothing differs")
-    else:
-        noun = "object differs" if found.differences == 1 else "objects differ"
-        output.line(f"{found.differences} {noun}")
+        yield Line(
+            f"  {planned.kind.ljust(width)}  {planned.name}", planned.state.ljust(9), _COLOURS[planned.state]
+        )
+        for change in planned.changes:
+            yield f"{'':13}{change.field}: {change.have} -> {change.want}"
+        if planned.why:
+            yield f"{'':13}why: {planned.why}"
+        if planned.remedy:
+            yield f"{'':13}do:  {planned.remedy}"
+    yield from (output.warning_line(text) for planned in found.objects for text in planned.warnings)
+    noun = "object differs" if found.differences == 1 else "objects differ"
+    yield f"{found.differences} {noun}" if found.differences else "nothing differs"
 
 
-def _details(planned: ObjectPlan) -> Iterator[str]:
-    for change in planned.changes:
-        yield f"{change.field}: {change.have} -> {change.want}"
-    if planned.why:
-        yield f"why: {planned.why}"
-    if planned.remedy:
-        yield f"do:  {planned.remedy}"
-
-
-def _print_sql(found: Plan, verifier: bool) -> None:
+def _sql_lines(found: Plan, verifier: bool) -> Lines:
     for planned in found.objects:
         if planned.state is State.BLOCKED:
-            output.line(f"-- {planned.kind} {planned.name} is blocked: {planned.why}; {planned.remedy}")
+            yield f"-- {planned.kind} {planned.name} is blocked: {planned.why}; {planned.remedy}"
         elif planned.sql:
-            output.lines(text_of(planned.sql) if verifier else planned.statement)
+            yield from (text_of(planned.sql) if verifier else planned.statement).split("\n")

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any, TextIO
 
 import click
 
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.audit import show, show_ids
+from outbox_pipeline.cli.audit import audit_lines, id_lines
 from outbox_pipeline.cli.cutover import delivered_until_option
-from outbox_pipeline.cli.options import FiniteRange, moment
+from outbox_pipeline.cli.options import FiniteRange, dry_run_option, moment, since_option
+from outbox_pipeline.cli.output import Result
 from outbox_pipeline.operations import missing_rows, recover, replay
 from outbox_pipeline.operations.audit import MAX_LISTED
-from outbox_pipeline.servers import expired_records, outbox_shape
+from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 
 
 @click.command("recover")
-@click.option("--since", metavar="TIME", help="Only events that occurred at or after this time (ISO 8601).")
+@since_option
 @click.option(
     "--rate",
     type=FiniteRange(min=1),
@@ -35,7 +35,7 @@ from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
     help="Longest wait, in seconds, for the connector to confirm the events in flight.",
 )
 @delivered_until_option
-@click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
+@dry_run_option()
 @pass_invocation
 def recover_(
     invocation: Invocation,
@@ -44,7 +44,7 @@ def recover_(
     settle: float,
     delivered_until: int | None,
     dry_run: bool,
-) -> int:
+) -> Result:
     """Publish the missing events, and repair a lost slot or a restore.
 
     If the connector cannot resume, stops it and recreates the slot. Publishes the missing rows in their
@@ -52,43 +52,26 @@ def recover_(
     refuses becomes a dead letter. Ends with an audit, and with its exit code. If the command is
     interrupted, run it again.
     """
-    begin = None if since is None else moment(since)
+    begin = moment(since)
     with invocation.pipeline() as pipeline:
         found = recover.plan(pipeline)
-        _show(found)
+        output.progress(f"{found.title}: {found.cause}")
+        for number, step in enumerate(found.steps, 1):
+            output.progress(f"  {number}. {step}")
         if dry_run:
             rows = recover.preview(pipeline, found, since=begin, after=delivered_until)
-            if invocation.json:
-                listed = [str(one) for one in rows[:MAX_LISTED]]
-                counts = {"missing": listed, "missing_count": len(rows)}
-                output.json_document({**found.document(), **counts, "dry_run": True})
-            else:
-                output.line(f"{len(rows):,} events are known to be missing now, and would be published")
-                show_ids("missing", [str(one) for one in rows[:MAX_LISTED]], len(rows))
-            return ExitCode.OK
+            listed = [str(one) for one in rows[:MAX_LISTED]]
+            document = {**found.document(), "missing": listed, "missing_count": len(rows), "dry_run": True}
+            title = f"{len(rows):,} events are known to be missing now, and would be published"
+            return Result(document, [title, *id_lines("missing", listed, len(rows))])
         done = recover.recover(
-            pipeline,
-            since=begin,
-            delivered_until=delivered_until,
-            rate=rate,
-            settle_seconds=settle,
+            pipeline, since=begin, delivered_until=delivered_until, rate=rate, settle_seconds=settle
         )
-    report = done.report
-    if invocation.json:
-        output.json_document(done.document())
-    else:
-        show(report, f"{done.published:,} events published; ")
-        if report.unexpected:
-            output.warning(
-                "unexpected records have no row in the outbox: their rows were pruned, or lost in a restore"
-            )
-    return done.exit_code
-
-
-def _show(found: recover.RecoveryPlan) -> None:
-    output.progress(f"{found.title}: {found.cause}")
-    for number, step in enumerate(found.steps, 1):
-        output.progress(f"  {number}. {step}")
+    lines = list(audit_lines(done.report, f"{done.published:,} events published; "))
+    if done.report.unexpected:
+        why = "unexpected records have no row in the outbox: their rows were pruned, or lost in a restore"
+        lines.append(output.warning_line(why))
+    return Result(done.document(), lines, done.exit_code)
 
 
 @click.command("write-off")
@@ -101,28 +84,17 @@ def _show(found: recover.RecoveryPlan) -> None:
 @pass_invocation
 def write_off_(
     invocation: Invocation, reason: str, ids: tuple[str, ...], only_unknown: bool, dry_run: bool
-) -> int:
+) -> Result:
     """Accept the loss of missing events, with a reason.
 
     Writes off every event that is missing or unknown, and every gap. They are no longer reported, outboxctl
     recover does not publish them, and outboxctl prune removes their rows when they are old enough.
     """
     with invocation.pipeline() as pipeline:
-        done = missing_rows.write_off(
-            pipeline,
-            reason,
-            ids=ids,
-            only_unknown=only_unknown,
-            dry_run=dry_run,
-        )
-    if invocation.json:
-        output.json_document({**done.document(), "dry_run": dry_run})
-        return ExitCode.OK
-    output.line(f"{done.events:,} events {'would be ' if dry_run else ''}written off")
-    show_ids("event", done.ids, done.events)
-    for gap in done.gaps:
-        output.line(f"gap: {gap}")
-    return ExitCode.OK
+        done = missing_rows.write_off(pipeline, reason, ids=ids, only_unknown=only_unknown, dry_run=dry_run)
+    title = f"{done.events:,} events {'would be ' if dry_run else ''}written off"
+    lines = [title, *id_lines("event", done.ids, done.events), *(f"gap: {gap}" for gap in done.gaps)]
+    return Result({**done.document(), "dry_run": dry_run}, lines)
 
 
 @click.command("replay")
@@ -130,7 +102,7 @@ def write_off_(
 @click.option(
     "--ids-from", type=click.File("r"), help="File with one event id per line; - is standard input."
 )
-@click.option("--since", metavar="TIME", help="Only events that occurred at or after this time (ISO 8601).")
+@since_option
 @click.option("--until", metavar="TIME", help="Only events that occurred before this time (ISO 8601).")
 @click.option("--aggregate-type", metavar="TYPE", help="Only events of this aggregate type.")
 @click.option("--aggregate", nargs=2, metavar="TYPE ID", help="Only events of this aggregate.")
@@ -155,7 +127,7 @@ def replay_(
     rate: float,
     dry_run: bool,
     **conditions: Any,
-) -> int:
+) -> Result:
     """Publish retained events again, with the same ids.
 
     Consumers skip the events that they have already applied.
@@ -173,31 +145,24 @@ def replay_(
         raise UsageError("--accept-loss needs --for-group")
     if for_group and any(conditions[name] for name in ("ids", "ids_from", "aggregate")):
         raise UsageError("--for-group cannot select single events", remedy="run what status prints")
-    definition = invocation.definition()
     with invocation.pipeline() as pipeline:
-        conn = pipeline.conn
-        selection = _selection(outbox_shape.read(conn, definition.outbox), **conditions)
-        expired = replay.expired_in(conn, definition, for_group, selection) if for_group else {}
-        selection = replace(selection, everything=bool(expired))
+        selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
+        expired = replay.expired_in(pipeline, for_group, selection) if for_group else {}
         if for_group and not expired:
             output.warning(f"no expired records of group {for_group} are known for this selection")
-        count = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run)
-        gone = max(0, replay.fewest_events(conn, definition, expired.values()) - count) if expired else 0
-        if not dry_run and (accept_loss or not gone):
-            expired_records.clear(conn, definition, expired)
-    if invocation.json:
-        found = {"events": count, "published": not dry_run, "selection": str(selection), "not_retained": gone}
-        output.json_document(found)
-    else:
-        events = "1 event" if count == 1 else f"{count:,} events"
-        output.line(f"{events} {'would be ' if dry_run else ''}published again")
-    if gone and not accept_loss:
-        output.error(
-            f"at least {gone:,} of the expired events are not in the outbox, or not selected: restore their "
-            "rows and run the command again, or add --accept-loss"
+        count, gone = replay.replace_expired(
+            pipeline, selection, expired, reason, accept_loss=accept_loss, rate=rate, dry_run=dry_run
         )
-        return ExitCode.CRITICAL
-    return ExitCode.OK
+    document = {"events": count, "published": not dry_run, "selection": str(selection), "not_retained": gone}
+    events = "1 event" if count == 1 else f"{count:,} events"
+    lines = [f"{events} {'would be ' if dry_run else ''}published again"]
+    if accept_loss or not gone:
+        return Result(document, lines)
+    problem = (
+        f"at least {gone:,} of the expired events are not in the outbox, or not selected: restore their "
+        "rows and run the command again, or add --accept-loss"
+    )
+    return Result(document, lines, ExitCode.CRITICAL, [output.error_line(problem)])
 
 
 def _selection(
@@ -213,8 +178,8 @@ def _selection(
     if aggregate and aggregate_type is not None:
         raise UsageError("--aggregate and --aggregate-type cannot be used together")
     kind, key = aggregate or (aggregate_type, None)
-    start = None if since is None else moment(since)
-    end = None if until is None else moment(until, "--until")
+    start = moment(since)
+    end = moment(until, "--until")
     if start and end and end <= start:
         raise UsageError(f"--until {until} is not after --since {since}")
     named = [*map(shape.parse_id, ids), *(_ids(ids_from, shape) if ids_from else ())]

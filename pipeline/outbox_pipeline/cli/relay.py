@@ -11,13 +11,14 @@ from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.output import Lines, Result
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.health import RelayCounters
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, DEFAULT_STRIPES, MAX_BATCH, MAX_STRIPES
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import postgres
-from outbox_pipeline.servers.plan import State
+from outbox_pipeline.servers.plan import Plan, State
 from outbox_pipeline.servers.relay_names import relay_names
 
 
@@ -90,7 +91,7 @@ def relay_(
     no_notify: bool,
     archive: bool,
     dry_run: bool,
-) -> int:
+) -> Result:
     """Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect.
 
     Kafka records are identical to Debezium's, and read_committed consumers see each event exactly once.
@@ -130,15 +131,8 @@ def relay_(
         )
     why, code = (stopping.received, ExitCode.OK) if stopping.received else _left(invocation, settings, done)
     output.progress(f"the relay ended: {why}")
-    _print_counters(invocation, done)
-    return code
-
-
-def _print_counters(invocation: Invocation, done: RelayCounters) -> None:
-    if invocation.json:
-        output.json_document(done.document())
-    else:
-        output.line(", ".join(f"{name.replace('_', ' ')} {n:,}" for name, n in done.document().items()))
+    line = ", ".join(f"{name.replace('_', ' ')} {n:,}" for name, n in done.document().items())
+    return Result(done.document(), [line], code)
 
 
 def _left(invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters) -> tuple[str, ExitCode]:
@@ -162,7 +156,9 @@ def _stored_mode(invocation: Invocation) -> relay.Mode:
     return relay.Mode.ARCHIVE if archives else relay.Mode.DELETE
 
 
-def _init(invocation: Invocation, stripes: int | None, *, notify: bool, archive: bool, dry_run: bool) -> int:
+def _init(
+    invocation: Invocation, stripes: int | None, *, notify: bool, archive: bool, dry_run: bool
+) -> Result:
     definition = invocation.definition()
     with postgres.as_admin(definition, "outboxctl relay") as conn:
         stored = read_settings(conn, relay_names(definition))
@@ -172,12 +168,14 @@ def _init(invocation: Invocation, stripes: int | None, *, notify: bool, archive:
             found = relay_objects.plan(conn, definition, options)
         else:
             found = relay_objects.init(conn, definition, options, say=output.progress)
-    if invocation.json:
-        output.json_document(found.document())
-        return found.exit_code if dry_run else ExitCode.OK
+    return Result(
+        found.document(), _set_up_lines(found, dry_run), found.exit_code if dry_run else ExitCode.OK
+    )
+
+
+def _set_up_lines(found: Plan, dry_run: bool) -> Lines:
     for planned in found.objects:
         state = planned.state if dry_run else "present"
-        output.line(f"{planned.kind} {planned.name}: {state}{': ' + planned.why if planned.why else ''}")
+        yield f"{planned.kind} {planned.name}: {state}{': ' + planned.why if planned.why else ''}"
         if dry_run and planned.state is not State.PRESENT and planned.statement:
-            output.lines("  " + planned.statement.replace("\n", "\n  "))
-    return found.exit_code if dry_run else ExitCode.OK
+            yield from (f"  {line}" for line in planned.statement.split("\n"))

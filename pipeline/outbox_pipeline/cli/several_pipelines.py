@@ -20,7 +20,7 @@ from outbox_pipeline.watch.run.turns import Turns
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
 OPEN_FILES: Final = 65_536
 
-Result = TypeVar("Result")
+Answer = TypeVar("Answer")
 
 
 def load(invocation: Invocation) -> DefinitionSet:
@@ -34,16 +34,12 @@ def load(invocation: Invocation) -> DefinitionSet:
 
 
 def run_each(
-    invocation: Invocation, work: Callable[[Definition, Turns], Result]
-) -> tuple[list[tuple[Definition, Result]], dict[str, OutboxError]]:
-    """Run `work` for each pipeline in its own thread and return (results, errors).
-
-    `results` is a list of (definition, return value) pairs. `errors` maps each definition file that could not
-    be loaded or processed to its error.
-    """
+    invocation: Invocation, work: Callable[[Definition, Turns], Answer]
+) -> tuple[list[tuple[Definition, Answer]], dict[str, OutboxError]]:
+    """Run `work` for each pipeline in its own thread. The errors are keyed by definition file."""
     found, turns = load(invocation), Turns()
 
-    def in_turn(definition: Definition) -> Result:
+    def in_turn(definition: Definition) -> Answer:
         with turns:
             return work(definition, turns)
 
@@ -67,10 +63,9 @@ def _described(error: Exception) -> OutboxError:
     return Failed(f"internal error: {type(error).__name__}: {error}", remedy=remedy)
 
 
-def print_errors(errors: Mapping[str, OutboxError]) -> None:
-    """Print each definition file's error as one line on stderr."""
-    for file, error in errors.items():
-        output.error(error.in_file(file))
+def error_lines(errors: Mapping[str, OutboxError]) -> list[output.Line]:
+    """Return one line for each definition file's error."""
+    return [output.error_line(error.in_file(file)) for file, error in errors.items()]
 
 
 def exit_code(codes: Iterable[int], errors: Mapping[str, OutboxError]) -> int:

@@ -18,6 +18,7 @@ from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped, excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import FiniteRange
+from outbox_pipeline.cli.output import Line, Lines, Result
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.assessment.across_shards import assess_all
 from outbox_pipeline.watch.assessment.assess import Assessment
@@ -72,7 +73,7 @@ class _Options:
 @pass_invocation
 def status(
     invocation: Invocation, interval: float, wait: float, evidence: bool, nagios: bool, no_history: bool
-) -> int:
+) -> Result:
     """Show the state of the pipeline.
 
     Prints the overall verdict first, followed by the state of each stage that an event passes through. Given
@@ -92,11 +93,8 @@ def status(
     answer = _look(invocation.definition(), options)
     if nagios:
         return _nagios(answer)
-    if invocation.json:
-        output.json_document(_document(answer, evidence))
-    else:
-        _print(answer, evidence)
-    return _exit_code(answer.verdict.severity, answer.nothing_seen)
+    found = document.status(answer.facts, answer.verdict) | ({"sample": _rows(answer)} if evidence else {})
+    return Result(found, _lines(answer, evidence), _exit_code(answer.verdict.severity, answer.nothing_seen))
 
 
 def _look(definition: Definition, options: _Options, turns: Turns | None = None) -> Assessment:
@@ -122,31 +120,21 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
         return assess_all([*looks, *(partial(look_at, other, time.sleep) for other in others)])
 
 
-def _status_of_several(invocation: Invocation, options: _Options) -> int:
+def _status_of_several(invocation: Invocation, options: _Options) -> Result:
     results, errors = several_pipelines.run_each(
         invocation, lambda one, turns: overview.PipelineStatus.of(_look(one, options, turns))
     )
     answers = overview.worst_first(answer for _, answer in results)
-    if invocation.json:
-        output.json_document(overview.statuses(answers, errors))
-    elif answers:
-        output.print_table([answer.row for answer in answers], overview.HEADER)
-        output.line(overview.summary(answers, len(errors)))
-    several_pipelines.print_errors(errors)
-    return several_pipelines.exit_code(
+    table = output.table([answer.row for answer in answers], overview.HEADER)
+    lines = [*table, overview.summary(answers, len(errors))] if answers else []
+    code = several_pipelines.exit_code(
         (_exit_code(one.severity, one.nothing_seen) for one in answers), errors
     )
+    return Result(overview.statuses(answers, errors), lines, code, several_pipelines.error_lines(errors))
 
 
 def _exit_code(severity: Severity, nothing_seen: bool) -> int:
     return ExitCode.UNREACHABLE if nothing_seen else severity.exit_code
-
-
-def _document(answer: Assessment, evidence: bool) -> dict[str, Any]:
-    found = document.status(answer.facts, answer.verdict)
-    if evidence:
-        found["sample"] = _rows(answer)
-    return found
 
 
 def _rows(answer: Assessment) -> dict[str, Any]:
@@ -157,59 +145,56 @@ def _rows(answer: Assessment) -> dict[str, Any]:
     }
 
 
-def _print(answer: Assessment, evidence: bool) -> None:
+def _lines(answer: Assessment, evidence: bool) -> Lines:
     verdict = answer.verdict
     key = f"{verdict.severity.value}: {verdict.key}"
     first, *rest = wrapped(f"{key}: {excerpt(verdict.cause)}", output.width(), "  ")
-    output.labelled(first[: len(key)], first[len(key) :], colour=COLOURS[verdict.severity], bold=True)
-    for line in rest:
-        output.line(line)
+    yield Line(first[len(key) :], first[: len(key)], COLOURS[verdict.severity], bold=True)
+    yield from rest
     if verdict.next_step.advice:
-        _print_wrapped(f"  do: {verdict.next_step.advice}")
+        yield from _wrapped(f"  do: {verdict.next_step.advice}")
     if verdict.next_step.commands:
-        output.line(f"  run: {verdict.next_step.command_line}")  # in one line, so that it can be copied
+        yield f"  run: {verdict.next_step.command_line}"  # in one line, so that it can be copied
     if verdict.severity is not Severity.OK:
-        output.line(f"  read: {runbook.command(verdict.key)}")
+        yield f"  read: {runbook.command(verdict.key)}"
     remarks = headlines.remarks(verdict)
     if remarks.same_cause:
-        _print_wrapped(f"  same cause: {remarks.same_cause}")
+        yield from _wrapped(f"  same cause: {remarks.same_cause}")
     for found in remarks.findings:
-        _print_wrapped(f"  also {found.severity}: {found.code}: {found.cause}")
+        yield from _wrapped(f"  also {found.severity}: {found.code}: {found.cause}")
     for unseen in remarks.unseen:
-        _print_wrapped(
+        yield from _wrapped(
             f"  not seen: {unseen.source}: {unseen.reason}" + (f"; {unseen.remedy}" if unseen.remedy else "")
         )
     for note in verdict.notes:
-        _print_wrapped(f"  note: {note}")
-    output.line()
-    for line in stages.lines(answer.facts, output.width()):
-        output.line(line)
+        yield from _wrapped(f"  note: {note}")
+    yield ""
+    yield from stages.lines(answer.facts, output.width())
     if answer.shards:
-        output.line()
+        yield ""
         rows = [(str(n), one.facts.names.slot, one.verdict.key) for n, one in enumerate(answer.shards, 1)]
-        output.print_table(rows, ("SHARD", "SLOT", "VERDICT"))
+        yield from output.table(rows, ("SHARD", "SLOT", "VERDICT"))
     if evidence:
-        output.line()
-        _print_rows(_rows(answer), "")
+        yield ""
+        yield from _evidence(_rows(answer), "")
 
 
-def _print_wrapped(text: str) -> None:
-    for line in wrapped(escaped(text), output.width(), "    "):
-        output.line(line)
+def _wrapped(text: str) -> Lines:
+    return wrapped(escaped(text), output.width(), "    ")
 
 
-def _print_rows(value: object, path: str) -> None:
+def _evidence(value: object, path: str) -> Lines:
     if isinstance(value, dict):
         for name, inner in value.items():
-            _print_rows(inner, f"{path}.{name}" if path else str(name))
+            yield from _evidence(inner, f"{path}.{name}" if path else str(name))
     elif isinstance(value, (list, tuple)) and value:
         for number, inner in enumerate(value):
-            _print_rows(inner, f"{path}.{number}")
+            yield from _evidence(inner, f"{path}.{number}")
     else:
-        output.line(f"{path} = {'-' if value in (None, ()) else value}")
+        yield f"{path} = {'-' if value in (None, ()) else value}"
 
 
-def _nagios(answer: Assessment) -> int:
+def _nagios(answer: Assessment) -> Result:
     verdict, facts = answer.verdict, answer.facts
     code, word = (3, "UNKNOWN") if answer.nothing_seen else NAGIOS[verdict.severity]
     left = facts.left.earliest if facts.left else None
@@ -224,8 +209,8 @@ def _nagios(answer: Assessment) -> int:
         f"'{name}'={value:.0f}{tail}" for name, value, tail in numbers if value is not None
     )
     cause = verdict.cause.replace("|", "/")
-    output.line(f"OUTBOX {word} - {verdict.key}: {cause}" + (f" | {performance}" if performance else ""))
-    return code
+    line = f"OUTBOX {word} - {verdict.key}: {cause}" + (f" | {performance}" if performance else "")
+    return Result(None, [line], code)
 
 
 HEADER = ("slot", "kind", "database", "held by", "status", "keeps", "xmin age", "left")
@@ -240,7 +225,7 @@ HEADER = ("slot", "kind", "database", "held by", "status", "keeps", "xmin age", 
     help="Seconds between the two samples used to compute rates.",
 )
 @pass_invocation
-def slots(invocation: Invocation, interval: float) -> int:
+def slots(invocation: Invocation, interval: float) -> Result:
     """List every slot on the server: the WAL it keeps, who uses it, and the time left until it is lost.
 
     The estimate in the `left` column assumes that the slot does not advance from now on. Changes nothing.
@@ -262,14 +247,10 @@ def slots(invocation: Invocation, interval: float) -> int:
     found = [
         document.slot_row(postgres, slot, slot.name in ours, document.left(nearest)) for slot, nearest in rows
     ]
-    if invocation.json:
-        output.json_document({"slots": found, "max_replication_slots": _limit(postgres)})
-        return ExitCode.OK
-    output.print_table(
-        [_cells(row, slot, nearest) for row, (slot, nearest) in zip(found, rows, strict=True)], HEADER
-    )
-    output.line(f"{len(found)} of {_limit(postgres)} slots")
-    return ExitCode.OK
+    cells = [_cells(row, slot, nearest) for row, (slot, nearest) in zip(found, rows, strict=True)]
+    limit = postgres.server.settings.max_replication_slots
+    lines = [*output.table(cells, HEADER), f"{len(found)} of {limit} slots"]
+    return Result({"slots": found, "max_replication_slots": limit}, lines)
 
 
 def _seen(sample: Sample) -> PostgresSample:
@@ -277,10 +258,6 @@ def _seen(sample: Sample) -> PostgresSample:
         raise Unreachable(sample.postgres.reason, remedy=sample.postgres.remedy)
     assert sample.postgres is not None
     return sample.postgres
-
-
-def _limit(postgres: PostgresSample) -> int:
-    return postgres.server.settings.max_replication_slots
 
 
 def _cells(row: dict[str, Any], slot: Slot, nearest: SecondsLeft | None) -> list[str]:

@@ -17,10 +17,11 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import ExitCode, Failed, Refused, UsageError
+from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
+from outbox_pipeline.cli.output import Result
 from outbox_pipeline.cli.secret_options import notify_option
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.connect.heartbeats import HeartbeatCheck
@@ -103,7 +104,7 @@ def watch(
     no_history: bool,
     tick_only: bool,
     once: bool,
-) -> int:
+) -> Result:
     """Monitor the pipeline and keep its slot moving, until SIGTERM or Ctrl-C.
 
     Reports each change of verdict, as a live view on a terminal and as log lines otherwise. Waits for
@@ -168,7 +169,7 @@ def _check_options(
         raise UsageError("--restart-failed cannot be used with --observe or --tick-only")
 
 
-def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> int:
+def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> Result:
     invocation.refuse_for_several({"--tick-only": True})
     definition = invocation.definition()
     invocation.require("--tick-only")
@@ -189,11 +190,8 @@ def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> int:
     ticks = heartbeat.Ticks(
         sum(one.sent for one in counts), sum(one.failed for one in counts), counts[-1].last_lsn
     )
-    if invocation.json:
-        output.json_document(asdict(ticks))
-    else:
-        output.line(f"ticks sent: {ticks.sent}, failed: {ticks.failed}, last at {ticks.last_lsn or '-'}")
-    return ExitCode.OK
+    line = f"ticks sent: {ticks.sent}, failed: {ticks.failed}, last at {ticks.last_lsn or '-'}"
+    return Result(asdict(ticks), [line])
 
 
 def _connect(definition: Definition) -> psycopg.Connection[TupleRow]:

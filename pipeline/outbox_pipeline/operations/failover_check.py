@@ -7,16 +7,19 @@ slot; the connector has got nothing that the standby lacks; and synchronized_sta
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
 
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import UsageError
-from outbox_pipeline.servers import Connection, catalog
+from outbox_pipeline.errors import Unreachable, UsageError
+from outbox_pipeline.servers import Connection, catalog, postgres
 from outbox_pipeline.servers.catalog import Slot
 
 SYNCS_SLOTS = 17  # the first major version that copies slots to a standby
@@ -46,14 +49,28 @@ class FailoverSlot:
     stopped: bool
 
 
-def check(
-    primary: Connection, standby: Connection, client: ConnectClient | None, definition: Definition
-) -> list[Finding]:
+def check(definition: Definition, standby: str) -> list[Finding]:
     """Return what speaks against promoting the standby; a critical finding means no-go. Changes nothing.
 
-    `client` is None if no connector is known. Raises UsageError if the servers are not a primary and its
-    standby, and Unreachable.
+    What the connection string `standby` leaves out is as for the primary. Raises UsageError if the servers
+    are not a primary and its standby, and Unreachable.
     """
+    with ExitStack() as opened:
+        primary = opened.enter_context(postgres.as_admin(definition, "outboxctl", only_look=True))
+        shared = {**conninfo_to_dict(definition.postgres.admin.value), "hostaddr": None}
+        address = make_conninfo("", **{**shared, "target_session_attrs": "any", **conninfo_to_dict(standby)})
+        there = replace(definition, postgres=replace(definition.postgres, admin=Secret(address)))
+        try:
+            second = opened.enter_context(postgres.as_admin(there, "outboxctl", only_look=True))
+        except Unreachable as error:
+            raise Unreachable(error.problem, where=error.where, remedy="check --standby") from error
+        client = opened.enter_context(ConnectClient(definition.connect)) if definition.connect.url else None
+        return _check(primary, second, client, definition)
+
+
+def _check(
+    primary: Connection, standby: Connection, client: ConnectClient | None, definition: Definition
+) -> list[Finding]:
     found = []
     for shard in definition.shards:
         name, connector = shard.postgres.slot, shard.connect.connector

@@ -140,10 +140,9 @@ def replay(
     return sent
 
 
-def expired_in(
-    conn: Connection, definition: Definition, group: str, selection: Selection
-) -> dict[GroupPartition, ExpiryCount]:
+def expired_in(pipeline: Pipeline, group: str, selection: Selection) -> dict[GroupPartition, ExpiryCount]:
     """Return the records that expired before `group` read them, as far as `selection` covers them."""
+    conn, definition = pipeline.conn, pipeline.definition
     return {
         key: entry
         for key, entry in expired_records.read(conn, definition).items()
@@ -154,10 +153,29 @@ def expired_in(
     }
 
 
-def fewest_events(conn: Connection, definition: Definition, expired: Iterable[ExpiryCount]) -> int:
-    """Return how many events the expired offsets held at least: a relay follows each batch with a marker."""
-    offsets = sum(entry.records for entry in expired)
-    return offsets // 2 if relay_objects.read(conn, relay_names(definition)).settings else offsets
+def replace_expired(
+    pipeline: Pipeline,
+    selection: Selection,
+    expired: dict[GroupPartition, ExpiryCount],
+    reason: str,
+    *,
+    accept_loss: bool,
+    rate: float,
+    dry_run: bool,
+) -> tuple[int, int]:
+    """Replay `selection`. Return how many events were published, and how many of `expired` are gone at least.
+
+    The expired records are forgotten only if none is gone, or with `accept_loss`.
+    """
+    conn, definition = pipeline.conn, pipeline.definition
+    count = replay(pipeline, replace(selection, everything=bool(expired)), reason, rate=rate, dry_run=dry_run)
+    fewest = sum(entry.records for entry in expired.values())
+    if expired and relay_objects.read(conn, relay_names(definition)).settings:
+        fewest //= 2  # a relay follows each batch with a marker
+    gone = max(0, fewest - count)
+    if not dry_run and (accept_loss or not gone):
+        expired_records.clear(conn, definition, expired)
+    return count, gone
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:

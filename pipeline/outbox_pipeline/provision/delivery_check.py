@@ -20,6 +20,7 @@ from outbox_pipeline.errors import Failed
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import debezium_connector
 from outbox_pipeline.servers import catalog, gap_table, time_limits
+from outbox_pipeline.servers.plan import Plan, State
 
 STEADY_SECONDS = 15.0
 TIMEOUT_SECONDS = 120.0
@@ -36,6 +37,14 @@ class DeliveryCheck:
 
     steady_seconds: float
     canary_seconds: float | None  # None: an adopted connector that captures no canary
+
+
+def after_apply(pipeline: Pipeline, done: Plan) -> DeliveryCheck:
+    """Check delivery after `done` was applied. If that changed nothing, the task has run all the time."""
+    touched = any(found.state is not State.PRESENT for found in done.objects)
+    steady = STEADY_SECONDS if touched else 0.0
+    pipeline.say(f"waiting until the task runs{f' {steady:.0f} s without a break' if touched else ''}")
+    return check_delivery(pipeline, steady_seconds=steady)
 
 
 def check_delivery(

@@ -34,7 +34,7 @@ from outbox_connectors.record import HEADERS
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_connectors.shared.clients.watermarks import watermarks
-from outbox_connectors.shared.text.escaping import escaped, json_text
+from outbox_connectors.shared.text.escaping import escaped
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
@@ -128,11 +128,6 @@ def document(arrived: Arrival) -> dict[str, Any]:
     if arrived.unreadable_headers:
         shown["note"] = UNREADABLE
     return shown
-
-
-def document_line(arrived: Arrival) -> str:
-    """Format a record as one line of JSON that is safe to print on a terminal."""
-    return json_text(document(arrived))
 
 
 def _payload(value: bytes | None) -> Any:

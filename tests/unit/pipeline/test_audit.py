@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.cli.audit import show
+from outbox_pipeline.cli import output
+from outbox_pipeline.cli.audit import audit_lines
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.spool import Spool, temporary_spool
 from outbox_pipeline.servers.gap_table import Gap, described
@@ -56,7 +57,8 @@ def test_a_bucket_that_is_partly_on_disk_keeps_its_order() -> None:
 
 def test_the_warning_says_why_a_gap_stays_open(capsys: pytest.CaptureFixture[str]) -> None:
     gaps = (Gap("slot_lost", "slot s was lost", 60.0), Gap("history_diverged", "restored", position=7))
-    show(AuditReport(gaps=gaps, why_open="only a part of the rows was compared"))
+    report = AuditReport(gaps=gaps, why_open="only a part of the rows was compared")
+    output.show(output.Result(None, audit_lines(report)), as_json=False)
     lost, diverged = capsys.readouterr().err.splitlines()
     assert lost.endswith("still open: only a part of the rows was compared")
     assert diverged.endswith("only outboxctl recover repairs this")

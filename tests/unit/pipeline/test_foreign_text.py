@@ -14,6 +14,7 @@ import pytest
 from rich.console import Console
 
 from outbox_connectors.findings import NextStep
+from outbox_connectors.shared.text.escaping import json_text
 from outbox_consumers import Event
 from outbox_consumers.event import about
 from outbox_pipeline.cli import output, status
@@ -43,8 +44,8 @@ def assert_harmless(text: str) -> None:
 
 
 def test_status_and_messages(capsys: pytest.CaptureFixture[str]) -> None:
-    status._print(ANSWER, evidence=True)
-    status._nagios(ANSWER)
+    output.show(output.Result(None, status._lines(ANSWER, evidence=True)), as_json=False)
+    output.show(status._nagios(ANSWER), as_json=False)
     output.show(output.Result(None, output.table([[HOSTILE]], ["NAME"])), as_json=False)
     for say in (output.progress, output.warning, output.error):
         say(HOSTILE + "é" * 100_000 + "; the remedy")
@@ -65,7 +66,7 @@ def test_screen_page_and_notification_of_the_watch() -> None:
 def test_json_keeps_the_value(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     output.show(output.Result({"payload": text}), as_json=True)
     tailed = topic_reader.Arrival("orders", 0, 0, None, None, json.dumps(text).encode(), ())
-    for printed in (capsys.readouterr().out, topic_reader.document_line(tailed)):
+    for printed in (capsys.readouterr().out, json_text(topic_reader.document(tailed))):
         assert_harmless(printed)
         assert json.loads(printed)["payload"] == text
 

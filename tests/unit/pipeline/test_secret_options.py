@@ -10,6 +10,7 @@ import pytest
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import cli
 from outbox_pipeline.cli import live
+from outbox_pipeline.cli.output import NOTHING, Result
 from outbox_pipeline.interruption import Interruption
 from support.secret_files import from_file
 from unit.connectors.definitions import MINIMAL
@@ -46,7 +47,12 @@ def test_a_password_is_taken_only_from_a_file(
 
 def test_a_webhook_with_a_token_is_no_argument(monkeypatch: pytest.MonkeyPatch) -> None:
     urls: list[str] = []
-    monkeypatch.setattr(live, "run", lambda _, **options: urls.append(options["notify_url"]))
+
+    def watch(_: object, *, notify_url: str, **others: object) -> Result:
+        urls.append(notify_url)
+        return NOTHING
+
+    monkeypatch.setattr(live, "run", watch)
     assert run("watch", "--notify", WEBHOOK) == ExitCode.USAGE
     run("watch", "--notify", "http://alerts.monitoring.example/hook")
     run("watch", "--notify", from_file(WEBHOOK + "\n"))

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from outbox_connectors.shared.text.escaping import json_text
 from outbox_pipeline.servers import topic_reader
 
 WHEN = datetime(2026, 11, 29, 12, 0, 0, 5000, tzinfo=UTC)
@@ -139,6 +140,6 @@ def test_unreadable_headers_have_a_note() -> None:
 
 @pytest.mark.parametrize("value", [b'"\\ud800"', b'{"\\udfff": 1}', b"NaN", '"é"'.encode()])
 def test_a_line_can_always_be_written(value: bytes) -> None:
-    line = topic_reader.document_line(arrived(value))
+    line = json_text(topic_reader.document(arrived(value)))
     assert line.encode()
     json.loads(line, parse_constant=pytest.fail)

@@ -13,7 +13,7 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.cli import status
+from outbox_pipeline.cli import output, status
 from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.output import chart_svg, page, stages, view
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
@@ -197,7 +197,7 @@ def test_status_breaks_its_headline_between_words(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    status._print(STOPPED, evidence=False)
+    output.show(output.Result(None, status._lines(STOPPED, evidence=False)), as_json=False)
     headline, _, rest = capsys.readouterr().out.partition("  do: ")
     assert max(map(len, headline.splitlines())) <= 80 < len(headline)
     assert headline.split() == f"critical: connector_stopped: {STOPPED.verdict.cause}".split()

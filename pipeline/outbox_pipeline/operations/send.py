@@ -1,0 +1,77 @@
+"""Write one event into the outbox, in a transaction of its own."""
+
+from __future__ import annotations
+
+import psycopg
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import AccessDenied, Failed, Refused, UsageError
+from outbox_connectors.record import WRITTEN, OutboxEvent
+from outbox_pipeline import outbox
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.outbox_table import OutboxTable, parameters
+from outbox_pipeline.provision import tables
+from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
+
+
+def write(pipeline: Pipeline, event: OutboxEvent, table: OutboxTable | None = None) -> None:
+    """Commit `event`. Raises Failed or AccessDenied if PostgreSQL refuses it."""
+    try:
+        with pipeline.conn.transaction():
+            outbox.add_many(pipeline.conn, [event], table=table or pipeline.definition.outbox.table)
+    except psycopg.Error as error:
+        raise _refused(error, pipeline.definition, event) from error
+
+
+def to_custom_table(
+    pipeline: Pipeline, event: OutboxEvent, *, own_id: bool, dry_run: bool
+) -> tuple[str, dict[str, object]]:
+    """Commit `event` to an outbox with custom columns, and return the table's name and the row.
+
+    Raises UsageError if the user chose the id (`own_id`) but the table generates numeric ones. Raises Refused
+    if a NOT NULL column would get no value.
+    """
+    shape = outbox_shape.read(pipeline.conn, pipeline.definition.outbox)
+    table = _mapping(pipeline, shape, own_id=own_id)
+    values = parameters(event, table)
+    if not dry_run:
+        write(pipeline, event, table)
+    row = ((name, values[field]) for field, name in table.columns.items())
+    return str(shape.table), {
+        name: value.decode("utf-8", "replace") if isinstance(value, bytes) else value for name, value in row
+    }
+
+
+def _mapping(pipeline: Pipeline, shape: OutboxShape, *, own_id: bool) -> OutboxTable:
+    fields = {one.name: shape.columns[one.name] for one in WRITTEN if one.name in shape.columns}
+    if shape.id_kind is IdKind.NUMBER:
+        if own_id:
+            raise UsageError(
+                f"column {fields['id']} holds numbers", where=f"table {shape.table}", remedy="leave out --id"
+            )
+        del fields["id"]
+    live = tables.read(pipeline.conn, pipeline.definition.outbox.table)
+    for column in live.columns if live is not None else ():
+        given = column["name"] in fields.values() or column["default"] is not None or column["identity"]
+        if column["not_null"] and not given:
+            raise Refused(
+                f"column {column['name']} has no default, and outboxctl send has no value for it",
+                where=f"table {shape.table}",
+                remedy="give the column a default, or use outbox.add with OutboxTable.constants",
+            )
+    return OutboxTable(pipeline.definition.outbox.table, fields)
+
+
+def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -> AccessDenied | Failed:
+    place = f"table {definition.outbox.table} of database {definition.postgres.database}"
+    if isinstance(error, psycopg.errors.UniqueViolation):
+        return Failed(f"an event with id {event.id} exists already", where=place, remedy="leave out --id")
+    problem = " ".join((error.diag.message_primary or str(error)).split())
+    if isinstance(error, psycopg.errors.UndefinedTable):
+        return Failed(problem, where=place, remedy="run outboxctl apply")
+    if isinstance(error, psycopg.errors.InsufficientPrivilege):
+        return AccessDenied(
+            problem, where=place, remedy="connect as one of outbox.writers, or add this role there"
+        )
+    return Failed(problem, where=place)
