@@ -27,7 +27,6 @@ class Thresholds:
     quiet_bytes: int = 16 * MIB
     pinned: float = 300.0
     pinned_bytes: int = 64 * MIB
-    catching_up_bytes: int = 64 * MIB
     idle: float = 300.0
     # With an older proof of delivery the verdict is `unproven`.
     proof_current: float = 10.0

@@ -178,7 +178,7 @@ def test_a_standby_runs_no_worker() -> None:
 
 
 def shown(sample: Sample) -> list[stages.Stage]:
-    return stages.stages_of(facts_of(history_of([sample]), sample, Thresholds()))
+    return stages.tree(facts_of(history_of([sample]), sample, Thresholds()))
 
 
 def test_the_relay_takes_the_place_of_slot_and_connector_in_the_picture() -> None:

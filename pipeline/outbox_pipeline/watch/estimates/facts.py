@@ -80,7 +80,6 @@ class Facts:
     insert_rate: float | None
     confirmed_still: float  # observed seconds since the confirmed position last advanced
     flush_lag: float | None  # the server's flush lag; None once the position has been observed to advance
-    restart_still: float
     inserted_since: int | None  # rows inserted since the confirmed position stopped moving
     decoded_since: int | None  # transactions that the slot's decoder has seen since then
     pending_seconds: float  # how long rows have been seen to wait
@@ -175,7 +174,6 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     wal_rate = rate(points, lambda p: p.wal)
     kept = retained_bytes(postgres, slot) or 0
     pin = pin_of(points, slot, postgres, kept, wal_rate, reserve, thresholds) if slot and postgres else None
-    restart_still = _still(points, lambda p: p.restart)
     stood = standing_seconds(points, slot, kept, wal_rate) if slot else 0.0
     left = left_of(points, slot, kept, reserve, pin, stood, thresholds)
     inserted_since = _since(counted_from, present, lambda p: p.inserted)
@@ -200,7 +198,6 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         insert_rate=rate(points, lambda p: p.inserted),
         confirmed_still=confirmed_still,
         flush_lag=flush_lag,
-        restart_still=restart_still,
         inserted_since=inserted_since,
         decoded_since=_since(still_from, present, lambda p: p.total_txns),
         pending_seconds=_pending(points, counted_from),

@@ -42,11 +42,6 @@ class Stage:
     severity: Severity | None = Severity.OK  # of this stage alone; None if it could not be sampled
 
 
-def stages_of(facts: Facts) -> list[Stage]:
-    """List the pipeline's stages for display, in order from the outbox table to the consumer groups."""
-    return [*_sources(facts), *_topics(facts), *_groups(facts)]
-
-
 def tree(facts: Facts) -> list[Stage]:
     """List the stages in tree order, with consumer groups nested under the topics they read.
 

@@ -33,7 +33,6 @@ class Point:
     at: float
     cluster: str | None = None  # system identifier and timeline
     started_at: float | None = None
-    stats_reset_at: float | None = None
     wal: int | None = None
     redo: int | None = None
     confirmed: int | None = None
@@ -98,7 +97,6 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         redo=server.redo_position,
         tickers=postgres.tickers,
         inserted=outbox.inserted if outbox else postgres.changed_rows,
-        stats_reset_at=outbox.stats_reset_at if outbox else None,
         other_restart=_other_restart(postgres, slot_name),
     )
     relay = postgres.relay

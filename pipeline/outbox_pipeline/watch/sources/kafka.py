@@ -76,14 +76,12 @@ class KafkaSource:
         if self._clock() - self._listed_at >= TOPICS_SECONDS or not self._partitions:
             self._list(clients)
         ends, starts = self._ends_and_starts(clients)
-        ends_at = self._clock()
         missing = [name for name in self._named() if name not in {topic for topic, _ in self._partitions}]
         sample = KafkaSample(
             ends=ends,
             starts=starts,
             groups=self._look_at_groups(clients),
             missing_topics=tuple(missing),
-            ends_at=ends_at,
             heartbeat_topic=self._heartbeat_topic_exists,
         )
         groups = (

@@ -255,7 +255,6 @@ class KafkaSample:
     starts: Mapping[tuple[str, int], int]
     groups: tuple[GroupSample, ...]
     missing_topics: tuple[str, ...] = ()
-    ends_at: float | None = None  # monotonic, when all ends were known
     heartbeat_topic: bool | None = None  # whether the topic of ticks and canaries exists; None: not checked
 
     def ranges(self, group: GroupSample) -> dict[tuple[str, int], range]:
