@@ -63,6 +63,21 @@ def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> Non
     assert "does not read RabbitMQ's queues" in site.run("audit").out
 
 
+def test_no_supported_command_asks_for_kafka_or_a_connector(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+    event = site.run("send", "order", "1", "OrderPlaced", "{}").out.strip()
+    for command in (
+        "ddl",
+        f"trace {event}",
+        "upgrade-check --to 30",
+        "support-bundle",
+        "relay --init --archive",
+    ):
+        answer = site.run("--json", *command.split())
+        assert answer.code != ExitCode.USAGE, answer.err
+        assert not re.search("this command is for|has no connector", answer.out + answer.err), command
+
+
 def test_doctor_names_what_keeps_events_from_their_queues(unapplied: ToRabbitMQ) -> None:
     site = unapplied
 
