@@ -8,9 +8,8 @@ from __future__ import annotations
 import gc
 import sys
 
-from outbox_connectors.shared.service.signals import trace_crashes
+from outbox_connectors.shared.service.signals import Interruption, trace_crashes
 from outbox_connectors.shared.service.standard_output import outlive_readers
-from outbox_pipeline.interruption import Interruption
 
 # New objects between two garbage collections. With the default of 700, imports take a tenth longer.
 COLLECTION_OBJECTS = 10_000

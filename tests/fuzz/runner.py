@@ -30,8 +30,8 @@ from hypothesis.internal.constants_ast import Constants
 
 from conformance.strategies import drawn
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 from support.run_length import LONG, SEED, sized
 from support.waiting import PATIENCE_SECONDS
 

@@ -18,11 +18,11 @@ import click
 from click.shell_completion import CompletionItem
 
 from outbox_connectors.errors import ExitCode, Failed, OutboxError, UsageError
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_connectors.shared.text.masking import without_passwords
 from outbox_pipeline.cli import output
 from outbox_pipeline.cli.output import Result
-from outbox_pipeline.interruption import PROBLEM, REMEDY, Interruption
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -376,7 +376,8 @@ def run(argv: list[str], interruption: Interruption) -> int:
 
 def interrupted(*, as_json: bool) -> int:
     """Report that the command was interrupted; return the exit code."""
-    output.show(output.failure(Failed(PROBLEM, remedy=REMEDY)), as_json=as_json)
+    error = Failed("interrupted; completed steps are kept", remedy="run the command again to continue")
+    output.show(output.failure(error), as_json=as_json)
     return ExitCode.FAILED
 
 

@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from fixtures.stack import Database
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 
 LETTERS = """
 INSERT INTO inbox_dead_letter (consumer, event_id, event_type, topic, partition, "offset", key, payload,

@@ -23,8 +23,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 
 from fixtures.consumer import Bench
 from fixtures.provision import PROGRAM
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 from support.run_length import LONG, SEED, sized
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until

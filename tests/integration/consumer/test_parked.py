@@ -13,6 +13,7 @@ from psycopg.errors import QueryCanceled
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database, Stack
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.dead_letter import DeadLetterFilter
@@ -22,7 +23,6 @@ from outbox_consumers.identity import USUAL
 from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 from support import pages
 from support.secret_files import from_file
 from support.waiting import until

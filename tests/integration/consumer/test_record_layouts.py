@@ -20,11 +20,11 @@ from confluent_kafka import Message
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers import DurableInbox, Event, RecordLayout, Reject, claim, claim_async
 from outbox_consumers.errors import Failed, UsageError
 from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 from support import pages
 from support.secret_files import from_file
 from support.waiting import until

@@ -12,10 +12,10 @@ from psycopg.errors import InsufficientPrivilege
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database, Stack
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers import DurableInbox, claim
 from outbox_consumers.errors import InboxUnusable
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 from support import pages
 from support.secret_files import from_file
 from support.waiting import until

@@ -9,8 +9,8 @@ import pytest
 
 from fixtures.provision import Pipeline
 from outbox_connectors.definition_file import loading
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline.cli import run
-from outbox_pipeline.interruption import Interruption
 
 NEW = "new.yaml"
 

@@ -9,8 +9,8 @@ import pytest
 
 from fixtures.provision import NewSite
 from fixtures.stack import Stack
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 
 
 @pytest.mark.parametrize(

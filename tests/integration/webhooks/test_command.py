@@ -22,9 +22,9 @@ from fixtures.stack import Database
 from fixtures.webhooks import REFERENCE, SECRET, Hooks
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.service.health_port import serving
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers.webhooks import DeliveryPolicy
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 from support import pages
 from support.waiting import until
 

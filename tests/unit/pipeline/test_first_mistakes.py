@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 
 Capture = pytest.CaptureFixture[str]
 

@@ -9,8 +9,8 @@ import pytest
 from outbox_connectors import checks
 from outbox_connectors.connector import profile
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 from unit.connectors.definitions import MINIMAL, definition
 
 VALIDATE = ("connectors", "--url", "http://127.0.0.1:1", "validate", "--file", "input")

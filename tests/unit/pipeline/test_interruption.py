@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline.cli import run
-from outbox_pipeline.interruption import Interruption
 
 # Python 3.11 puts an error of a __set_name__, as each field of a dataclass has one, into a RuntimeError.
 IN_SET_NAME = """

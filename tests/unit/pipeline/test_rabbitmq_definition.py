@@ -14,10 +14,10 @@ from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.record import Row
 from outbox_connectors.shared.clients.secret_reference import resolve
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import cli
 from outbox_pipeline.destinations.rabbitmq.message import rounds
-from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.servers.destination import NEED_KAFKA, destination_of
 
 REFUSED = (

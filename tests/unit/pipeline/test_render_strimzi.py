@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from outbox_connectors.connector.strimzi import is_resource_name
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 
 REFERENCE = "${secrets:shop/cdc:password}"
 TEXT = """\

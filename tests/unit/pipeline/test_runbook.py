@@ -7,8 +7,8 @@ import json
 import pytest
 
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.watch.rules import declared
 
 

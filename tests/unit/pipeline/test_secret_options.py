@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
 from outbox_pipeline.cli import live
 from outbox_pipeline.cli.output import NOTHING, Result
-from outbox_pipeline.interruption import Interruption
 from support.secret_files import from_file
 from unit.connectors.definitions import MINIMAL
 

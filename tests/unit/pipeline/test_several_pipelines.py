@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.errors import DefinitionError, ExitCode
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
 from outbox_pipeline.cli.output import PRECEDENCE
 from outbox_pipeline.cli.several_pipelines import exit_code
-from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.watch.run.turns import AT_ONCE, Turns
 
 

@@ -14,10 +14,10 @@ from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, ExitCode, Unreachable
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
 from outbox_pipeline.cli.connect_target import ConnectTarget, each_shard
 from outbox_pipeline.cli.output import Result
-from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.servers.shard_layout import ShardPhase
 from outbox_pipeline.watch.assessment.across_shards import combine

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
 from outbox_pipeline.connect.answers import explained
-from outbox_pipeline.interruption import Interruption
 
 CONFIG = {
     "connector.class": "io.debezium.connector.postgresql.PostgresConnector",

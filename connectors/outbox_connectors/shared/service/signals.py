@@ -1,4 +1,4 @@
-"""Stop a loop on SIGTERM, SIGINT and SIGHUP, and print a stack trace when a process crashes."""
+"""Stop a loop on SIGTERM, SIGINT and SIGHUP, record a Ctrl-C, and print a stack trace after a crash."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import faulthandler
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, Self
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_REPEAT_SECONDS: Final = 0.001
 
 
 class Stopping:
@@ -61,3 +63,47 @@ def trace_crashes() -> None:
     if not faulthandler.is_enabled():
         with suppress(RuntimeError, OSError, ValueError):  # no stderr, or one without a file descriptor
             faulthandler.enable(sys.stderr)
+
+
+class Interruption:
+    """Records a Ctrl-C, even if another exception replaces its KeyboardInterrupt.
+
+    If it interrupts a query, the clean-up that follows may fail with "another command is already in
+    progress". So the command line checks for the signal itself before it prints an error.
+    """
+
+    def __init__(self) -> None:
+        self.received = False
+        self._main = 0
+
+    def watch(self) -> None:
+        """Install a SIGINT handler that records the signal and raises KeyboardInterrupt.
+
+        Does nothing if the process ignores SIGINT, as a shell's background jobs do.
+        """
+        if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+            self._main = _thread.get_ident()
+            signal.signal(signal.SIGINT, self._on_signal)
+            sys.unraisablehook = self._unraisable
+
+    def ignore_from_now(self) -> None:
+        """Ignore SIGINT from now on: the result is final, and the shutdown must not be interrupted."""
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        self.received = True
+        if frame is not None and frame.f_code is Interruption._unraisable.__code__:
+            _thread.start_new_thread(self._repeat, ())  # an exception raised there is only printed
+        else:
+            raise KeyboardInterrupt
+
+    def _unraisable(self, found: sys.UnraisableHookArgs) -> None:
+        """Send SIGINT again if Python discarded its KeyboardInterrupt, as it does inside a destructor."""
+        if issubclass(found.exc_type, KeyboardInterrupt):
+            _thread.start_new_thread(self._repeat, ())
+        else:
+            sys.__unraisablehook__(found)
+
+    def _repeat(self) -> None:
+        time.sleep(_REPEAT_SECONDS)
+        signal.pthread_kill(self._main, signal.SIGINT)
