@@ -18,7 +18,7 @@ from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import sql as statements
-from outbox_pipeline.provision import auxiliary, dotted_types, tables
+from outbox_pipeline.provision import dotted_types, indexes, tables
 from outbox_pipeline.servers import auxiliary_tables
 from outbox_pipeline.servers.plan import text_of
 
@@ -30,8 +30,8 @@ def outbox_script(definition: Definition) -> str:
     create_schema = sql.SQL(statements.get("create_schema")).format(schema=namespace)
     parts = [_when(f"to_regnamespace({_literal(namespace)}) IS NULL", text_of([create_schema]))]
     if definition.ownership.our_table:
-        indexes = (one for index in auxiliary.outbox_indexes(outbox) for one in index.on_new_table())
-        created = (*tables.ddl(outbox, None), *dotted_types.first_check(definition), *indexes)
+        indexed = (one for index in indexes.outbox_indexes(outbox) for one in index.on_new_table())
+        created = (*tables.ddl(outbox, None), *dotted_types.first_check(definition), *indexed)
         parts.append(_when(_missing(table), text_of(created)))
     for suffix in auxiliary_tables.CREATED:
         name = tables.identifier(auxiliary_tables.name(outbox.table, suffix))

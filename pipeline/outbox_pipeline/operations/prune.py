@@ -94,7 +94,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not dry_run:
-        auxiliary.prune_dedup(conn, definition.outbox, now, pipeline.say)
+        auxiliary.prune_dedup(pipeline, now)
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
     before = now - definition.outbox.keep

@@ -36,7 +36,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit, cutover, missing_rows, slot_contents, switch
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.cutover import detach
-from outbox_pipeline.provision import missing_events, preflight, tables
+from outbox_pipeline.provision import auxiliary, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import Outcome, compare
 from outbox_pipeline.relay import relay_objects
@@ -142,7 +142,7 @@ def plan(pipeline: Pipeline) -> RecoveryPlan:
     """
     conn, definition = pipeline.conn, pipeline.definition
     if publisher.read_current(conn, definition) is Publisher.RELAY:
-        return _with_missing_events(conn, definition, _relay_plan(conn, definition))
+        return _with_missing_events(pipeline, _relay_plan(conn, definition))
     shard_layout.refuse_other(conn, definition)
     switch.refuse_unfinished(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
@@ -157,7 +157,7 @@ def plan(pipeline: Pipeline) -> RecoveryPlan:
         readable=tuple(shard for one in plans for shard in one.readable),
         lost=tuple(shard for one in plans for shard in one.lost),
     )
-    return _with_missing_events(conn, definition, whole)
+    return _with_missing_events(pipeline, whole)
 
 
 def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
@@ -170,8 +170,8 @@ def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
     return RecoveryPlan(Publisher.RELAY, "a relay publishes this outbox", False, (_PUBLISH_STEP, _AUDIT_STEP))
 
 
-def _with_missing_events(conn: Connection, definition: Definition, found: RecoveryPlan) -> RecoveryPlan:
-    cause = "" if found.broken else missing_events.described(conn, definition)
+def _with_missing_events(pipeline: Pipeline, found: RecoveryPlan) -> RecoveryPlan:
+    cause = "" if found.broken else auxiliary.missing_events(pipeline)
     return replace(found, code=EVENTS_MISSING, cause=cause) if cause else found
 
 

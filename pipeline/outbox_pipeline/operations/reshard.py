@@ -37,7 +37,6 @@ from outbox_pipeline.provision import (
     debezium_connector,
     delivery_check,
     destroy,
-    missing_events,
     preflight,
     publications,
     server,
@@ -164,7 +163,7 @@ def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
 
 def _check_old(live: Pipeline) -> None:
     """Raise Refused unless the existing shards are healthy and resharding can remove them."""
-    lost = missing_events.described(live.conn, live.definition)
+    lost = auxiliary.missing_events(live)
     for shard in live.shards:
         found, name = recover.diagnose(shard), shard.definition.postgres.publication
         if found.broken or lost:
@@ -236,7 +235,7 @@ def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None 
     for shard in wanted.shards:
         _start(shard)
     cutover.wait_for_canary(wanted)
-    for text in missing_events.warnings(conn, planned.wanted):
+    for text in auxiliary.loss_warnings(wanted):
         pipeline.say(f"warning: {text}")
     return waited
 

@@ -256,12 +256,13 @@ def _remove_publication(conn: Connection, definition: Definition) -> None:
 
 
 def _plan_heartbeat(conn: Connection, definition: Definition) -> Removal:
-    live = auxiliary.read_heartbeat(conn, definition)
+    live, foreign = auxiliary.read(conn, definition.outbox.table, auxiliary.HEARTBEAT)
+    _, named_by = auxiliary.read_heartbeat(conn, definition)
     own = {shard.postgres.publication for shard in _all_shards(conn, definition)}
-    others = [name for name in live.named_by if name not in own]
+    others = [name for name in named_by if name not in own]
     keep = f"publication {others[0]} publishes it too" if others else ""
-    keep = "apply did not create it" if live.is_foreign else keep
-    return removal_of(auxiliary.HEARTBEAT, str(definition.heartbeat_table), live.table is not None, keep)
+    keep = "apply did not create it" if foreign else keep
+    return removal_of(auxiliary.HEARTBEAT, str(definition.heartbeat_table), live is not None, keep)
 
 
 def _plan_role(conn: Connection, definition: Definition) -> Removal:

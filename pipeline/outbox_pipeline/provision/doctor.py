@@ -22,11 +22,11 @@ from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
+    auxiliary,
     captured_table,
     debezium_connector,
     event_topics,
     message_rights,
-    missing_events,
     publications,
     role_reach,
     server,
@@ -43,6 +43,7 @@ from outbox_pipeline.servers import (
     slots,
 )
 from outbox_pipeline.servers.destination import destination_of
+from outbox_pipeline.servers.gap_table import EVENTS_MISSING
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
 from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres import server_major
@@ -111,7 +112,9 @@ def examine(pipeline: Pipeline) -> Report:
     found += role_reach.findings(role_reach.read(conn, definition), definition)
     for shard in definition.shards:
         found += _slot_findings(conn, shard)
-    found += missing_events.findings(conn, definition)
+    if cause := auxiliary.missing_events(pipeline):
+        source = "tables OUTBOX_checkpoint and OUTBOX_gap"
+        found.append(Finding(EVENTS_MISSING, Severity.CRITICAL, cause, RECOVERY, source))
     found += _transport_findings(conn, definition)
     unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
     if not any(planned.unseen for planned in plan.objects if planned.kind == event_topics.KIND):

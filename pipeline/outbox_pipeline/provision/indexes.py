@@ -15,9 +15,9 @@ from typing import Final, LiteralString
 from psycopg import sql
 from psycopg.rows import class_row
 
-from outbox_connectors.definition import TableName
+from outbox_connectors.definition import Outbox, TableName
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers import Connection, auxiliary_tables
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, text_of
 
 KIND = "index"
@@ -109,3 +109,40 @@ def _statement(
 ) -> sql.Composed:
     own = {"index": sql.Identifier(part.index), "table": sql.Identifier(part.schema, part.name)}
     return sql.SQL(statements.get(name)).format(key=key, **own | places)
+
+
+@dataclass(frozen=True, slots=True)
+class WantedIndex:
+    """An index on one column, named like its table with a suffix."""
+
+    table: TableName
+    suffix: str
+    column: str
+    brin: bool
+
+    @property
+    def name(self) -> str:
+        """The index's name, without the schema."""
+        return f"{self.table.name}_{self.suffix}"
+
+    def plan(self, parts: list[IndexPart]) -> ObjectPlan:
+        """Plan the index from what `read` has found. Pure."""
+        return plan(parts, sql.Identifier(self.column), brin=self.brin)
+
+    def on_new_table(self) -> tuple[sql.Composed, ...]:
+        """Return the statements that create the index on an empty table."""
+        return self.plan([of_new_table(self.table, self.name)]).sql
+
+
+def outbox_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
+    """Yield the index by which new rows are found, unless the column `position` is somebody else's."""
+    if outbox.columns is None or outbox.add_position:
+        yield WantedIndex(outbox.table, "position", "position", brin=True)
+
+
+def history_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
+    """Yield the indexes by which the relay's archived rows are found: by position, and by id."""
+    history = auxiliary_tables.name(outbox.table, "history")
+    for index in outbox_indexes(outbox):
+        yield WantedIndex(history, index.suffix, index.column, index.brin)
+    yield WantedIndex(history, "id", outbox.column("id"), brin=False)

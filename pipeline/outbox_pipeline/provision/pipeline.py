@@ -26,7 +26,6 @@ from outbox_pipeline.provision import (
     former_names,
     indexes,
     message_rights,
-    missing_events,
     monitoring,
     publications,
     roles,
@@ -120,12 +119,12 @@ def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     if auxiliary.wants_dedup(definition):
         yield step(auxiliary.DEDUP, f"{definition.outbox.table}_dedup", auxiliary.plan_dedup)
     if definition.ownership.our_connector:  # its plan lists only what loses events
-        for index in auxiliary.outbox_indexes(definition.outbox):
+        for index in indexes.outbox_indexes(definition.outbox):
             yield index_step(pipeline, index)
-        yield step(auxiliary.CHECKPOINT, auxiliary.name(definition), auxiliary.plan_checkpoint)
+        yield step(auxiliary.CHECKPOINT, f"{definition.outbox.table}_checkpoint", auxiliary.plan_checkpoint)
 
 
-def index_step(pipeline: Pipeline, index: auxiliary.WantedIndex) -> ProvisioningStep:
+def index_step(pipeline: Pipeline, index: indexes.WantedIndex) -> ProvisioningStep:
     """Return the step for an index of the reconciliation."""
     return ProvisioningStep(
         indexes.KIND,
@@ -166,16 +165,19 @@ def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[Provi
 
 
 def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
-    """Compare the pipeline's objects (tables, slots, topics and so on) with `definition`.
-
-    The plan also warns of open gaps, and if no process is sending ticks.
-    """
-    compared = compare(pipeline, add_partitions=add_partitions)
-    found = missing_events.warned(pipeline.conn, pipeline.definition, compared)
-    if pipeline.definition.watch.ticker is None or slots.has_ticker(pipeline.conn):
-        return found
-    first = next((one for one in found.objects if one.kind == slots.KIND), None)
-    return Plan(tuple(_with_heartbeat_warning(one) if one is first else one for one in found.objects))
+    """Return what `compare` does, with a warning at the first slot if events are missing or nobody ticks."""
+    objects = compare(pipeline, add_partitions=add_partitions).objects
+    first = next((one for one in objects if one.kind == slots.KIND), None)
+    if first is None:
+        return Plan(objects)
+    warnings = [*first.warnings, *auxiliary.loss_warnings(pipeline)]
+    if pipeline.definition.watch.ticker is not None and not slots.has_ticker(pipeline.conn):
+        warnings.append(
+            "no process sends the heartbeat, so an idle slot does not advance: run outboxctl watch as a "
+            "service. If apply did not create the connector, see docs/explanation/slots.md first: by "
+            "default, the watch only observes such a connector"
+        )
+    return Plan(tuple(replace(one, warnings=tuple(warnings)) if one is first else one for one in objects))
 
 
 def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
@@ -220,15 +222,6 @@ def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[Ob
     return tuple(found)
 
 
-def _with_heartbeat_warning(planned: ObjectPlan) -> ObjectPlan:
-    warning = (
-        "no process sends the heartbeat, so an idle slot does not advance: run outboxctl watch as a service. "
-        "If apply did not create the connector, see docs/explanation/slots.md first: by default, the watch "
-        "only observes such a connector"
-    )
-    return replace(planned, warnings=(*planned.warnings, warning))
-
-
 def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """Create the pipeline's missing objects, and update existing objects where that is safe.
 
@@ -258,7 +251,9 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         # Until the operator has corrected it, an adopted connector might capture the gap table too.
         if not awaits_operator(definition, done):
             auxiliary.add_checkpoint(pipeline)
-            missing_events.prepare(pipeline)
+            auxiliary.add_gaps(pipeline)
+            for text in auxiliary.loss_warnings(pipeline):
+                pipeline.say(f"warning: {text}")
         for step in monitoring_steps(pipeline):
             _apply_step(step, lambda _: None)  # the grants on these tables
         return done

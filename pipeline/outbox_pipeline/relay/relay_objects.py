@@ -145,7 +145,7 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
     yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", objects, create_objects)
     build = partial(build_index, pipeline)
     yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", index, build)
-    for wanted in auxiliary.history_indexes(outbox) if options.archive else ():
+    for wanted in indexes.history_indexes(outbox) if options.archive else ():
         yield index_step(pipeline, wanted)
     yield from monitoring_steps(pipeline)
     yield from destination_of(definition).steps(options.stripes)

@@ -5,6 +5,7 @@ This is the one list of them. Migrations, `outboxctl ddl`, Alembic's filter and 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -48,3 +49,8 @@ def ddl(outbox: TableName, suffix: str) -> tuple[sql.Composed, ...]:
     places = {one: sql.Identifier(outbox.schema, name(outbox, one).name) for one in SUFFIXES}
     places["table"] = places[suffix]
     return tuple(sql.SQL(statements.get(one)).format(**places) for one in CREATED[suffix])
+
+
+def columns(suffix: str) -> list[str]:
+    """Return the columns of a table of CREATED, in order."""
+    return re.findall(r"^    ([a-z_]+) ", statements.get(CREATED[suffix][0]), re.MULTILINE)

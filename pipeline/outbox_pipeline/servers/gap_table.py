@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final, LiteralString
@@ -22,7 +21,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, auxiliary_tables, trust
+from outbox_pipeline.servers import Connection, trust
 
 POLL_SECONDS = 0.1
 # Codes are stored. Most are the key of the verdict that saw the loss.
@@ -74,17 +73,6 @@ def relation(table: TableName) -> dict[str, str]:
 def name_of(table: TableName) -> sql.Identifier:
     """Return the quoted name of the gap table."""
     return sql.Identifier(table.schema, f"{table.name}_gap")
-
-
-def create(conn: Connection, definition: Definition) -> None:
-    """Create the gap table, unless it exists. Raises psycopg errors."""
-    if exists(conn, definition):
-        return
-    # If two sessions create the table at once, the second can fail despite IF NOT EXISTS.
-    with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():
-        for statement in auxiliary_tables.ddl(definition.outbox.table, "gap"):
-            conn.execute(statement)
-    trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner))
 
 
 def exists(conn: Connection, definition: Definition) -> bool:

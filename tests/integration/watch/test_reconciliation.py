@@ -10,8 +10,9 @@ import psycopg
 from fixtures.relay import Relayed
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import Secret
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.reconciliation import Standing
-from outbox_pipeline.servers import gap_table
 from outbox_pipeline.watch.assessment.assess import findings_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.run.gap_memory import GapMemory
@@ -77,7 +78,7 @@ def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed
         return {found.code: found.cause for found in findings_of(facts)}
 
     with relayed.connect() as conn:
-        gap_table.create(conn, definition)
+        auxiliary.add_gaps(Pipeline(conn, definition))
     assert "publication_missing" in causes()
     with relayed.connect() as conn:
         conn.execute(f"CREATE PUBLICATION {definition.postgres.publication} FOR TABLE outbox".encode())
