@@ -14,15 +14,14 @@ from typing import Any, Final
 
 import psycopg
 from confluent_kafka import Message
-from psycopg import sql
 
 from outbox_connectors.connector.profile import render_for_oldest
-from outbox_connectors.definition import Definition, TableName
+from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, spool
-from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, expected_events, temporary_spool
+from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, temporary_spool
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, compare
@@ -126,8 +125,9 @@ def audit(
     checked = gap_table.checkable(conn, definition, settle_seconds)
     holder, tick = conn.info.backend_pid, delivery.ticker(conn, definition)
     with ExitStack() as opened:
-        expected = opened.enter_context(expected_events(inbox.inbox_ids)) if inbox else None
-        records = _Records.of(conn, definition, shape, expected, opened.enter_context(temporary_spool()))
+        rowless_ids, *spools = (opened.enter_context(temporary_spool()) for _ in range(3))
+        expected = ExpectedEvents(inbox.inbox_ids, *spools) if inbox else None
+        records = _Records(pipeline, shape, expected, rowless_ids)
         if not publisher.outbox_is_empty(conn, definition):
             pipeline.say("comparing the rows with the topics")
         with compare(
@@ -204,45 +204,23 @@ def _remember(pipeline: Pipeline, report: AuditReport) -> int:
     return rowless
 
 
-@dataclass(frozen=True, slots=True)
 class _Records:
     """Collects the records that have no row, and those that a consumer should have applied."""
 
-    conn: Connection
-    names: HeaderNames
-    lookups: tuple[sql.Composed, ...]  # find ids in the outbox and in the history
-    rows_kept: bool  # False: a relay deletes what it has published
-    topics: frozenset[str]  # to be read although no row is routed to them
-    expected: ExpectedEvents | None
-    rowless: Spool
-
-    @classmethod
-    def of(
-        cls,
-        conn: Connection,
-        definition: Definition,
-        shape: OutboxShape,
-        expected: ExpectedEvents | None,
-        rowless: Spool,
-    ) -> _Records:
-        names = relay_names(definition)
-        live = relay_objects.read(conn, names)
+    def __init__(
+        self, pipeline: Pipeline, shape: OutboxShape, expected: ExpectedEvents | None, rowless: Spool
+    ) -> None:
+        definition, names = pipeline.definition, relay_names(pipeline.definition)
+        live = relay_objects.read(pipeline.conn, names)
         tables = [names.outbox, *([names.history] if live.history else [])]
-        kept, kafka = live.history or not live.settings, definition.kafka
-        unnamed = (
-            ()
-            if kept or kafka.only_aggregates
-            else preflight.existing_topics(administrator(kafka), definition)
-        )
-        return cls(
-            conn,
-            HeaderNames.of(render_for_oldest(definition), shape),
-            tuple(shape.statement("ids_find", table=names.qualified(table)) for table in tables),
-            kept,
-            frozenset(unnamed) - internal_topics(definition),
-            expected,
-            rowless,
-        )
+        self.conn, self.expected, self.rowless = pipeline.conn, expected, rowless
+        self.names = HeaderNames.of(render_for_oldest(definition), shape)
+        self.lookups = [shape.statement("ids_find", table=names.qualified(table)) for table in tables]
+        self.rows_kept = live.history or not live.settings  # False: a relay deletes what it has published
+        self.topics = frozenset[str]()  # to be read although no row is routed to them
+        if not (self.rows_kept or definition.kafka.only_aggregates):
+            existing = preflight.existing_topics(administrator(definition.kafka), definition)
+            self.topics = frozenset(existing) - internal_topics(definition)
 
     def note(self, matched: list[Message], others: list[Message]) -> None:
         """Take the records of the compared rows, and the other records that have an id."""

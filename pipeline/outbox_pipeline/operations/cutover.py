@@ -11,7 +11,6 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import psycopg
-from psycopg import sql
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition, ManagedBy
@@ -108,7 +107,7 @@ def block_writers(pipeline: Pipeline) -> None:
     Call it inside `table_locks.run`.
     """
     table = tables.identifier(pipeline.definition.outbox.table)
-    pipeline.conn.execute(sql.SQL(statements.get("cutover_lock_outbox")).format(table=table))
+    pipeline.conn.execute(statements.compose("cutover_lock_outbox", table=table))
 
 
 def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | None], bool]) -> None:
@@ -144,10 +143,7 @@ def resume(shard: Pipeline, outdated: Callable[[SourceOffset | None], bool]) -> 
 def _start_at_slot(pipeline: Pipeline) -> None:
     """Make a stopped connector start at its slot's position, without a snapshot of the table."""
     client = pipeline.client
-    name, slot = (
-        pipeline.connector,
-        catalog.read_slot(pipeline.conn, pipeline.slot),
-    )
+    name, slot = pipeline.connector, catalog.read_slot(pipeline.conn, pipeline.slot)
     confirmed = slot.confirmed_lsn if slot else None
     if confirmed is None or (client.config(name) or {}).get("snapshot.mode") == "no_data":
         client.reset_offsets(name)

@@ -11,16 +11,15 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
-from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Unreachable, UsageError
 from outbox_pipeline.servers import Connection, catalog, postgres
 from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.postgres import read_rows
 
 SYNCS_SLOTS = 17  # the first major version that copies slots to a standby
 
@@ -80,18 +79,12 @@ def _check(
         live, copy = catalog.read_slot(primary, name), catalog.read_slot(standby, name)
         found.append(FailoverSlot(name, live, copy, offset.resume_at if offset else None, stopped))
     # The standby is read last: all positions advance, and it must not seem to be behind for that reason.
-    first, second = _read(primary), _read(standby)
+    first, second = (read_rows(one, FailoverServer, "failover_read_server")[0] for one in (primary, standby))
     if first.in_recovery:
         raise UsageError("the pipeline's server is a standby", remedy="connect to the primary")
     if not second.in_recovery or second.system_identifier != first.system_identifier:
         raise UsageError("--standby is no standby of the pipeline's server", remedy="check its address")
     return list(dict.fromkeys(one for slot in found for one in judge(first, second, slot)))
-
-
-def _read(conn: Connection) -> FailoverServer:
-    with conn.cursor(row_factory=class_row(FailoverServer)) as cursor:
-        (server,) = cursor.execute(statements.get("failover_read_server"))
-    return server
 
 
 def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) -> Iterator[Finding]:

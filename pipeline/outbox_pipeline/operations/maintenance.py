@@ -9,11 +9,11 @@ import psycopg
 
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.pipeline import execute_sql
-from outbox_pipeline.servers import Connection, Say, catalog, postgres
+from outbox_pipeline.servers import Connection, Say, catalog
 from outbox_pipeline.servers.plan import ChangeKind, State
 
 APPLICATION_NAME = "outboxctl watch maintenance"
@@ -44,13 +44,17 @@ def maintain(definition: Definition, say: Say) -> MaintenanceResult:
     psycopg.Error.
     """
     table = definition.outbox.table
-    with postgres.as_admin(definition, APPLICATION_NAME) as conn:
+    with open_pipeline(definition, APPLICATION_NAME, say) as pipeline:
+        conn = pipeline.conn
         try:
             preflight.table_rights(conn, table.schema, {table.name: ("SELECT", "DELETE")})
         except Refused as error:
             raise _refused(conn, definition, error.problem) from error
         try:
-            return _maintain(Pipeline(conn, definition, say))
+            now = prune.read_clock(conn)
+            created = create_partitions(conn, definition, now)
+            done = prune.prune(pipeline, now)
+            return MaintenanceResult(created, tuple(done.partitions), done.rows)
         except psycopg.errors.InsufficientPrivilege as error:
             problem = error.diag.message_primary or "permission denied"
             raise _refused(conn, definition, problem) from error
@@ -63,13 +67,6 @@ def _refused(conn: Connection, definition: Definition, problem: str) -> Refused:
         remedy="run outboxctl watch as the table's owner, "
         "or pass --no-maintenance and run outboxctl prune separately as the owner",
     )
-
-
-def _maintain(pipeline: Pipeline) -> MaintenanceResult:
-    now = prune.read_clock(pipeline.conn)
-    created = create_partitions(pipeline.conn, pipeline.definition, now)
-    done = prune.prune(pipeline, now)
-    return MaintenanceResult(created, tuple(done.partitions), done.rows)
 
 
 def create_partitions(conn: Connection, definition: Definition, now: datetime) -> tuple[str, ...]:

@@ -10,23 +10,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, LiteralString
 
 from psycopg import sql
-from psycopg.rows import dict_row
 
-from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
+from outbox_pipeline.operations.spool import page_ranges
 from outbox_pipeline.provision import auxiliary, preflight, tables
 from outbox_pipeline.reconciliation import Reconciler, compare
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import Connection, Say, catalog, outbox_shape, publisher, shard_layout
+from outbox_pipeline.servers import Connection, catalog, outbox_shape, publisher, shard_layout
 from outbox_pipeline.servers.outbox_shape import EVERY_ROW, OutboxShape
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.relay_names import RelayNames, relay_names
@@ -56,14 +55,7 @@ class PruneResult:
 
     def document(self) -> dict[str, Any]:
         """Return the result as a JSON document."""
-        return {
-            "rows": self.rows,
-            "partitions": self.partitions,
-            "freed_bytes": self.freed_bytes,
-            "reusable_bytes": self.reusable_bytes,
-            "unproven": self.unproven,
-            "stopped": self.stopped,
-        }
+        return asdict(self)
 
 
 def read_clock(conn: Connection) -> datetime:
@@ -72,9 +64,7 @@ def read_clock(conn: Connection) -> datetime:
     Partitions are UTC days. In the session's time zone, subtracting a duration would be off by an hour across
     a change of daylight saving time.
     """
-    row = conn.execute(statements.get("prune_read_clock")).fetchone()
-    assert row is not None  # a SELECT without FROM
-    now: datetime = row[0]
+    now: datetime = next(conn.execute(statements.get("prune_read_clock")))[0]
     return now.astimezone(UTC)
 
 
@@ -98,7 +88,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
     before = now - definition.outbox.keep
-    run = _Run(conn, definition, relay_names(definition), shape, before, dry_run, pipeline.say, PruneResult())
+    run = _Run(pipeline, relay_names(definition), shape, before, dry_run, PruneResult())
     live = relay_objects.read(conn, run.names)
     current = publisher.read_current(conn, definition)
     relayed = current is Publisher.RELAY or (current is None and live.settings)
@@ -133,13 +123,11 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    conn: Connection
-    definition: Definition
+    pipeline: Pipeline
     names: RelayNames
     shape: OutboxShape
     before: datetime
     dry_run: bool
-    say: Say
     done: PruneResult
     deletable: sql.Composable = field(default_factory=lambda: sql.SQL("false"))  # a condition on a row
 
@@ -154,8 +142,8 @@ class _Run:
         `moment` is the SQL expression for the row's timestamp, which is compared with `self.before`.
         """
         identifiers = {"table": self.names.qualified(table), "moment": moment}
-        query = sql.SQL(statements.get("prune_has_old_rows")).format(**identifiers)
-        row = self.conn.execute(query, {"before": self.before}).fetchone()
+        query = statements.compose("prune_has_old_rows", **identifiers)
+        row = self.pipeline.conn.execute(query, {"before": self.before}).fetchone()
         return bool(row and row[0])
 
     def over_old(
@@ -164,24 +152,24 @@ class _Run:
         """Run a statement on the old rows in some pages of a table, and return its two numbers."""
         place = self.names.qualified(table)
         query = self.shape.statement(name, table=place, moment=moment, deletable=self.deletable)
-        ((first, second),) = self.conn.execute(query, {**pages, "before": self.before})
+        ((first, second),) = self.pipeline.conn.execute(query, {**pages, "before": self.before})
         return first, second
 
 
 @contextmanager
 def _deletable(run: _Run) -> Iterator[sql.Composable]:
-    conn, definition = run.conn, run.definition
+    conn, definition = run.pipeline.conn, run.pipeline.definition
     if definition.has_kafka:
         preflight.event_topics(definition)
     tick = None if run.dry_run else delivery.ticker(conn, definition)
     with Reconciler(definition, store=not run.dry_run) as reconciler:
-        delivery.catch_up(reconciler, SETTLE_SECONDS, run.say, tick)
+        delivery.catch_up(reconciler, SETTLE_SECONDS, run.pipeline.say, tick)
         condition = reconciler.deletable()
     if condition is not None:
         yield condition
         return
     # This table has no checkpoint. The comparison holds a snapshot, so it ends before anything is deleted.
-    run.say("comparing the old rows with the topics")
+    run.pipeline.say("comparing the old rows with the topics")
     conn.execute(run.shape.statement("prune_create_found"))
     try:
         with compare(definition, before=run.before) as found:
@@ -206,10 +194,10 @@ def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, i
 
     For an unpartitioned table, the only entry is (table, None, 0).
     """
-    place = {"table": run.names.qualified(table).as_string(run.conn)}
-    with run.conn.cursor(row_factory=dict_row) as cursor:
-        found = cursor.execute(statements.get("prune_read_partitions"), place).fetchall()
-    return [(row["name"], row["behind"], row["bytes"]) for row in found] or [(table, None, 0)]
+    place = {"table": run.names.qualified(table).as_string(run.pipeline.conn)}
+    return run.pipeline.conn.execute(statements.get("prune_read_partitions"), place).fetchall() or [
+        (table, None, 0)
+    ]
 
 
 def _drop(run: _Run, name: str, size: int) -> None:
@@ -218,23 +206,25 @@ def _drop(run: _Run, name: str, size: int) -> None:
     count, deletable = run.over_old("prune_count", name, run.occurred_at, EVERY_ROW)
     if deletable < count:
         run.done.unproven += count - deletable
-        run.say(f"{name} is kept: {count - deletable:,} of its rows are not known to be delivered")
+        run.pipeline.say(f"{name} is kept: {count - deletable:,} of its rows are not known to be delivered")
         return
 
     def drop() -> bool:
-        run.conn.execute(sql.SQL(statements.get("prune_lock_partition")).format(**table))
+        run.pipeline.conn.execute(statements.compose("prune_lock_partition", **table))
         if run.over_old("prune_count", name, run.occurred_at, EVERY_ROW) != (count, count):
             return False
-        run.conn.execute(sql.SQL(statements.get("prune_drop_partition")).format(**table))
+        run.pipeline.conn.execute(statements.compose("prune_drop_partition", **table))
         return True
 
     try:
-        if not run.dry_run and not table_locks.run(run.conn, [run.names.qualified(run.names.outbox)], drop):
-            run.say(f"{name} is kept: a row has just been added")
+        if not run.dry_run and not table_locks.run(
+            run.pipeline.conn, [run.names.qualified(run.names.outbox)], drop
+        ):
+            run.pipeline.say(f"{name} is kept: a row has just been added")
             return
     except table_locks.TableBusy as error:
         run.done.stopped = f"{name} is in use by another session: {error.problem}"
-        run.say(f"stopped: {run.done.stopped}")
+        run.pipeline.say(f"stopped: {run.done.stopped}")
         return
     run.done.partitions.append(name)
     run.done.rows += count
@@ -243,10 +233,7 @@ def _drop(run: _Run, name: str, size: int) -> None:
 
 def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
     """Delete from an unpartitioned table, a few pages at a time. `moment` gives the time of a row."""
-    of = {"name": run.names.qualified(name).as_string(run.conn)}
-    ((count,),) = run.conn.execute(statements.get("ids_read_pages"), of)
-    for page in range(0, count, BATCH_PAGES):
-        pages = {"from_row": f"({page},0)", "to_row": f"({page + BATCH_PAGES},0)"}
+    for pages in page_ranges(run.pipeline.conn, run.names.qualified(name).as_string(None), BATCH_PAGES):
         old, rows = run.over_old("prune_count", name, moment, pages)
         run.done.unproven += old - rows
         if run.dry_run or not rows:
@@ -259,7 +246,7 @@ def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
         rows, size = run.over_old("prune_delete", name, moment, pages)
         run.done.rows += rows
         run.done.reusable_bytes += size
-        run.say(f"{run.done.rows:,} rows deleted")
+        run.pipeline.say(f"{run.done.rows:,} rows deleted")
 
 
 def _check_snapshots(run: _Run) -> None:
@@ -268,7 +255,11 @@ def _check_snapshots(run: _Run) -> None:
     Raises Refused if this run has not removed anything yet. Otherwise it stores the reason for stopping in
     the run's result, `run.done.stopped`.
     """
-    here = (one for one in catalog.read_transactions(run.conn) if one.database == run.conn.info.dbname)
+    here = (
+        one
+        for one in catalog.read_transactions(run.pipeline.conn)
+        if one.database == run.pipeline.conn.info.dbname
+    )
     oldest = next((one for one in here if one.prepared or one.backend_type == "client backend"), None)
     if oldest is None or (oldest.seconds or 0) < OLD_SNAPSHOT_SECONDS:
         return
@@ -276,6 +267,6 @@ def _check_snapshots(run: _Run) -> None:
     problem = f"{held}, so VACUUM could not reclaim deleted rows"
     if run.done.rows or run.done.partitions:
         run.done.stopped = problem
-        run.say(f"stopped: {problem}")
+        run.pipeline.say(f"stopped: {problem}")
         return
     raise Refused(problem, remedy="wait for that session or end it, then run outboxctl prune again")

@@ -22,7 +22,6 @@ from functools import partial
 from typing import Any
 
 import psycopg
-from psycopg import sql
 
 from outbox_connectors.connector.ownership import why_no_heartbeat
 from outbox_connectors.definition import Definition
@@ -49,7 +48,6 @@ from outbox_pipeline.servers import (
     row_format,
     shard_layout,
     slots,
-    wide_publications,
 )
 from outbox_pipeline.servers.gap_table import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
 from outbox_pipeline.servers.outbox_shape import EventId
@@ -88,22 +86,13 @@ class RecoveryPlan:
     @property
     def title(self) -> str:
         """Summarize the state in a few words."""
-        return (
-            "broken"
-            if self.broken
-            else "events may be missing"
-            if self.code == EVENTS_MISSING
-            else "not broken"
-        )
+        if self.broken:
+            return "broken"
+        return "events may be missing" if self.code == EVENTS_MISSING else "not broken"
 
     def document(self) -> dict[str, Any]:
         """Return the plan as a JSON document."""
-        return {
-            "code": self.code,
-            "cause": self.cause,
-            "broken": self.broken,
-            "steps": list(self.steps),
-        }
+        return {"code": self.code, "cause": self.cause, "broken": self.broken, "steps": list(self.steps)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,7 +233,6 @@ def _preflight(pipeline: Pipeline, *, broken: bool) -> None:
     """Check the prerequisites of a recovery before anything is changed. Raises Refused."""
     conn, definition = pipeline.conn, pipeline.definition
     outbox = definition.outbox.table
-    table = sql.Identifier(outbox.schema, outbox.name)
     wanted = {
         outbox.name: ("SELECT", preflight.LOCK),
         f"{outbox.name}_replay": ("SELECT", "INSERT", "UPDATE"),
@@ -253,26 +241,14 @@ def _preflight(pipeline: Pipeline, *, broken: bool) -> None:
     def repaired(planned: ObjectPlan) -> bool:
         return planned.kind == slots.KIND and broken and slots.is_lost(conn, planned.name)
 
-    def topics() -> None:
-        shape = outbox_shape.read(conn, definition.outbox)
-        types = preflight.aggregate_types(conn, shape, table)
-        preflight.event_topics(definition, types, creates=definition.ownership.our_connector)
-
     # Without the table nothing else can be checked.
     provision.check(pipeline, repaired_before=repaired, error=Refused)
     if tables.read(conn, outbox) is None:
         return
     row_format.read(conn, definition)
     outbox_shape.read_planned(conn, definition.outbox).require("outboxctl recover", "position")
-    preflight.require(
-        (
-            partial(preflight.slot_rights, conn, definition),
-            partial(preflight.table_rights, conn, outbox.schema, wanted),
-            partial(wide_publications.refuse_new_tables, conn, outbox, "replay", "dead_letter", "publisher"),
-            topics,
-            partial(preflight.room_for_ids, conn, definition),
-        )
-    )
+    new_tables, creates = ("replay", "dead_letter", "publisher"), definition.ownership.our_connector
+    preflight.before_cutover(pipeline, wanted, new_tables=new_tables, creates_topics=creates)
 
 
 def _steps(

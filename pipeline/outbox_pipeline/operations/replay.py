@@ -12,13 +12,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from functools import partial
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, Producer
-from psycopg import sql
 from psycopg.rows import args_row
 
 from outbox_connectors.connector.router_records import NoRecord
@@ -88,8 +87,6 @@ def replay(
     rate: float = 1000.0,
     dry_run: bool = False,
     undeliverable: Undeliverable | None = None,
-    sleep: Callable[[float], None] = time.sleep,
-    clock: Callable[[], float] = time.monotonic,
 ) -> int:
     """Republish the selected events in outbox order, and return how many were published.
 
@@ -125,18 +122,15 @@ def replay(
     if dry_run:
         return sum(len(chunk) for chunk in found)
     log = {"replay_log": names.qualified(f"{names.outbox}_replay")}
-    conn.execute(sql.SQL(statements.get("replay_create_log")).format(**log))
-    log_entry = conn.execute(
-        sql.SQL(statements.get("replay_begin")).format(**log),
-        {"reason": reason, "selection": str(selection)},
-    ).fetchone()
-    producer, sent, started = _RowProducer(rows, undeliverable or _fail), 0, clock()
+    conn.execute(statements.compose("replay_create_log", **log))
+    entry = {"reason": reason, "selection": str(selection)}
+    ((entry_id,),) = conn.execute(statements.compose("replay_begin", **log), entry)
+    producer, sent, started = _RowProducer(rows, undeliverable or _fail), 0, time.monotonic()
     for chunk in found:
         sent += producer.publish(chunk)
         pipeline.say(f"sent so far: {sent:,}")
-        sleep(max(0.0, sent / rate - (clock() - started)))
-    end = sql.SQL(statements.get("replay_end")).format(**log)
-    conn.execute(end, {"events": sent, "id": log_entry[0] if log_entry else None})
+        time.sleep(max(0.0, sent / rate - (time.monotonic() - started)))
+    conn.execute(statements.compose("replay_end", **log), {"events": sent, "id": entry_id})
     return sent
 
 
@@ -216,20 +210,14 @@ def _tables_with_published_events(conn: Connection, definition: Definition, name
 
 
 def _values(selection: Selection) -> dict[str, Any]:
-    return {
-        "ids": list(selection.ids) if selection.ids else None,
-        "since": selection.since,
-        "until": selection.until,
-        "aggregate_type": selection.aggregate_type,
-        "aggregate_id": selection.aggregate_id,
-    }
+    return asdict(replace(selection, ids=None)) | {"ids": list(selection.ids) if selection.ids else None}
 
 
 def _rows(conn: Connection, rows: RowFormat, names: RelayNames, selection: Selection) -> Iterator[list[Row]]:
     values = _values(selection)
     for table in _tables_with_published_events(conn, rows.definition, names):
         places = rows.places(names.qualified(table))
-        query = sql.SQL(statements.get("replay_read_rows")).format(**places)
+        query = statements.compose("replay_read_rows", **places)
         conn.execute(statements.get("replay_set_session"))
         # WITH HOLD: the server keeps the result, so that a slow replay holds no snapshot.
         with conn.cursor("replay", withhold=True, row_factory=args_row(Row)) as cursor:

@@ -339,4 +339,4 @@ def _store_phase(conn: Connection, shard: Definition, phase: ShardPhase) -> None
 
 def _run(conn: Connection, shard: Definition, name: LiteralString, **parts: sql.Composable) -> None:
     publication = sql.Identifier(shard.postgres.publication)
-    conn.execute(sql.SQL(statements.get(name)).format(publication=publication, **parts))
+    conn.execute(statements.compose(name, publication=publication, **parts))

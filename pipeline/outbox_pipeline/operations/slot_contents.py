@@ -7,7 +7,6 @@ lose events if the connector is adopted and, for example, also captures other ta
 from __future__ import annotations
 
 import psycopg
-from psycopg import sql
 
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition
@@ -77,7 +76,7 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str:
     if not _has_id_first(conn, definition):
         return ""
     table, postgres = outbox_tables.identifier(definition.outbox.table), definition.postgres
-    query = sql.SQL(statements.get("peek_removed_event")).format(table=table)
+    query = statements.compose("peek_removed_event", table=table)
     values = {"slot": postgres.slot, "publication": postgres.publication, "table": table.as_string(conn)}
     try:
         row = conn.execute(query, values).fetchone()

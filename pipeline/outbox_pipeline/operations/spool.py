@@ -11,8 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Final, LiteralString, Self, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import psycopg
 from confluent_kafka import Message
@@ -33,23 +32,13 @@ PAGES: Final = 4096  # pages of 8 kB for each query, so that its result stays sm
 
 
 class Spool:
-    """An on-disk collection of ids. Use it as a context manager."""
+    """A collection of ids in the files of an empty folder."""
 
     def __init__(self, folder: Path) -> None:
-        folder.mkdir()
         self.count = 0
         self._buffers = [bytearray() for _ in range(BUCKETS)]
         # Opened only while in use: an audit has six spools, and a process may be limited to 256 files.
         self._files = [folder / f"{number}" for number in range(BUCKETS)]
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        for file in self._files:
-            file.unlink(missing_ok=True)
 
     def add(self, ids: Iterable[bytes]) -> None:
         """Add 16-byte ids to the collection.
@@ -94,8 +83,8 @@ class Spool:
 @contextmanager
 def temporary_spool() -> Iterator[Spool]:
     """Create a Spool, an on-disk collection of ids, and delete its files after the `with` block."""
-    with tempfile.TemporaryDirectory(prefix="outbox-ids-") as folder, Spool(Path(folder) / "spool") as spool:
-        yield spool
+    with tempfile.TemporaryDirectory(prefix="outbox-ids-") as folder:
+        yield Spool(Path(folder))
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,13 +119,6 @@ class ExpectedEvents:
                 yield set(done), set(expected).difference(done)
 
 
-@contextmanager
-def expected_events(inbox_ids: InboxIds) -> Iterator[ExpectedEvents]:
-    """Yield an empty collection, in temporary files, for the events that an inbox is expected to contain."""
-    with temporary_spool() as ids, temporary_spool() as pairs:
-        yield ExpectedEvents(inbox_ids, ids, pairs)
-
-
 def read_events(
     conn: Connection,
     shape: OutboxShape,
@@ -149,41 +131,32 @@ def read_events(
 
     An empty `types` selects all. The tables must have the outbox's columns, and are read from one snapshot.
     """
-    _read(conn, shape.statement, "ids_read_rows", tables, {"since": since, "types": list(types)}, into)
+    queries = {table.as_string(conn): shape.statement("ids_read_rows", table=table) for table in tables}
+    _read(conn, queries, {"since": since, "types": list(types)}, into)
 
 
 def read_applied(conn: Connection, inbox: sql.Identifier, consumer: str | None, into: Spool) -> None:
     """Read the ids of the events that a consumer has applied. Raises Failed if the inbox does not exist."""
+    query = statements.compose("ids_read_inbox", inbox=inbox)
     try:
-        _read(conn, _of_inbox, "ids_read_inbox", [inbox], {"consumer": consumer}, into)
+        _read(conn, {inbox.as_string(conn): query}, {"consumer": consumer}, into)
     except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn) as error:
         problem = error.diag.message_primary or "there is no such inbox"
         raise Failed(problem, remedy="name the inbox with --inbox-table") from error
 
 
-def _of_inbox(name: LiteralString, *, table: sql.Composable) -> sql.Composed:
-    return sql.SQL(statements.get(name)).format(inbox=table)
-
-
-def _read(
-    conn: Connection,
-    compose: Callable[..., sql.Composed],
-    name: LiteralString,
-    tables: Sequence[sql.Identifier],
-    values: Mapping[str, Any],
-    into: Spool,
-) -> None:
-    """Read ids from `tables` into `into`, with one query per range of table pages.
-
-    All queries share one snapshot, so that no row is read twice or missed.
-    """
+def _read(conn: Connection, queries: Mapping[str, sql.Composed], values: dict[str, Any], into: Spool) -> None:
+    """Run each table's query on its pages. All share one snapshot, so that no row is read twice or missed."""
     with conn.transaction(), conn.cursor(binary=True) as cursor:
         cursor.execute(statements.get("audit_set_snapshot"))
-        for table in tables:
-            of = {"name": table.as_string(conn)}
-            pages = cursor.execute(statements.get("ids_read_pages"), of).fetchone()
-            query = compose(name, table=table)
-            for page in range(0, pages[0] if pages else 0, PAGES):
-                ends = {"from_row": f"({page},0)", "to_row": f"({page + PAGES},0)"}
-                for bucket, packed in cursor.execute(query, {**values, **ends}, binary=True):
+        for table, query in queries.items():
+            for pages in page_ranges(conn, table, PAGES):
+                for bucket, packed in cursor.execute(query, values | pages, binary=True):
                     into.put(bucket, packed)
+
+
+def page_ranges(conn: Connection, table: str, size: int) -> Iterator[dict[str, str]]:
+    """Yield the parameters `from_row` and `to_row` for every `size` pages of a table, which is quoted."""
+    row = conn.execute(statements.get("ids_read_pages"), {"name": table}).fetchone()
+    for page in range(0, row[0] if row else 0, size):
+        yield {"from_row": f"({page},0)", "to_row": f"({page + size},0)"}

@@ -23,7 +23,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from threading import Event
 from typing import LiteralString
 
@@ -157,26 +156,13 @@ def check_to_cdc(pipeline: Pipeline) -> None:
 
 
 def _preflight(pipeline: Pipeline) -> None:
-    conn, definition, names = pipeline.conn, pipeline.definition, relay_names(pipeline.definition)
+    names = relay_names(pipeline.definition)
     wanted = {
         names.outbox: ("SELECT", "DELETE", preflight.LOCK),
         names.history: ("SELECT", "INSERT"),
         names.settings: ("SELECT", "UPDATE"),
     }
-
-    def topics() -> None:
-        shape = outbox_shape.read(conn, definition.outbox)
-        types = preflight.aggregate_types(conn, shape, names.qualified(names.outbox))
-        preflight.event_topics(definition, types)
-
-    preflight.require(
-        (
-            partial(preflight.slot_rights, conn, definition),
-            partial(preflight.table_rights, conn, names.schema, wanted),
-            topics,
-            partial(preflight.room_for_ids, conn, definition),
-        )
-    )
+    preflight.before_cutover(pipeline, wanted)
 
 
 def _check_relay(pipeline: Pipeline) -> None:
@@ -212,7 +198,7 @@ def refuse_unfinished(pipeline: Pipeline) -> None:
 def _statement(pipeline: Pipeline, name: LiteralString, **places: sql.Composable) -> sql.Composed:
     names = relay_names(pipeline.definition)
     places |= {"settings": names.qualified(names.settings), "dead_letter": names.qualified(names.dead_letter)}
-    return sql.SQL(statements.get(name)).format(**places)
+    return statements.compose(name, **places)
 
 
 def _read_cutover(pipeline: Pipeline) -> int | None:

@@ -20,7 +20,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from psycopg import sql
-from psycopg.rows import class_row
 
 from outbox_connectors import checks
 from outbox_connectors.definition import Definition
@@ -34,6 +33,7 @@ from outbox_pipeline.provision import captured_table, message_rights
 from outbox_pipeline.servers import Connection, lsn, publisher, shard_layout, slots
 from outbox_pipeline.servers.plan import on_one_line
 from outbox_pipeline.servers.positions import APPLY, SlotAndOffset, judge
+from outbox_pipeline.servers.postgres import read_rows
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.shell_commands import psql, shell_word
 
@@ -108,7 +108,7 @@ def _changed_rights(server: UpgradeServer) -> Iterator[Finding]:
     restore = [sql.SQL(statements.get("grant_messages", server.major)).format(role=sql.SQL("PUBLIC"))]
     if server.message_grantees:
         roles = sql.SQL(", ").join(map(sql.Identifier, server.message_grantees))
-        restore.append(sql.SQL(statements.get("upgrade_revoke_messages")).format(roles=roles))
+        restore.append(statements.compose("upgrade_revoke_messages", roles=roles))
     if server.messages_revoked or server.message_grantees:
         step = NextStep(commands=(psql(on_one_line(restore)),))
         yield Finding("message_rights", Severity.CRITICAL, f"{cause} {server.database}", step)
@@ -267,8 +267,7 @@ def _read_server(conn: Connection, definition: Definition, own_slots: list[str])
         "writers": list(definition.outbox.writers),
         "ticker": slots.TICKER_APPLICATION,
     }
-    with conn.cursor(row_factory=class_row(UpgradeServer)) as cursor:
-        (server,) = cursor.execute(statements.get("upgrade_read_server"), values)
+    (server,) = read_rows(conn, UpgradeServer, "upgrade_read_server", **values)
     if server.flushed is None:
         raise Refused("this server is a standby", remedy="point postgres.admin to the primary")
     return server

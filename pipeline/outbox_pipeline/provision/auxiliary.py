@@ -23,7 +23,7 @@ from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
-from outbox_pipeline.provision.tables import LiveTable
+from outbox_pipeline.provision.tables import Change, LiveTable
 from outbox_pipeline.reconciliation.reconciler import stored_missing
 from outbox_pipeline.servers import (
     Connection,
@@ -37,7 +37,6 @@ from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import RECOVER
 
 HEARTBEAT, DEDUP, CHECKPOINT = "heartbeat", "dedup", "checkpoint"  # kinds of objects, and suffixes
-Change = tuple[FieldChange, sql.Composed]
 KEPT_AT_LEAST: Final = timedelta(days=1)
 _NAME_BYTES: Final = 63
 _TO_WRITE: Final = frozenset({"SELECT", "INSERT", "DELETE"})

@@ -127,7 +127,7 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
     live = client.config(name)
     status = None if live is None else client.status(name)
     planned = plan(live, status, wanted, name)
-    if _needs_exactly_once(wanted):
+    if wanted.get(_EXACTLY_ONCE, "").lower() == "required":
         if complaint := _why_not_exactly_once(client, wanted):
             return blocked(KIND, name, complaint, _ENABLE_EXACTLY_ONCE)
         if planned.state is not State.PRESENT or status is None or not is_working(status):
@@ -272,13 +272,11 @@ def _connect_as_admin(definition: Definition, database: str) -> Connection:
 
 def _changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> tuple[FieldChange, ...]:
     return tuple(
-        FieldChange(found.field, _value_text(found.have), _value_text(found.want))
-        for found in differences(live, wanted)
+        FieldChange(
+            one.field, ABSENT if one.have is None else one.have, ABSENT if one.want is None else one.want
+        )
+        for one in differences(live, wanted)
     )
-
-
-def _value_text(value: str | None) -> str:
-    return ABSENT if value is None else value
 
 
 def _refuse_invalid(client: ConnectClient, wanted: Mapping[str, str]) -> None:
@@ -291,11 +289,6 @@ def _refuse_invalid(client: ConnectClient, wanted: Mapping[str, str]) -> None:
             where=client.where,
             remedy="correct the definition; nothing was registered",
         )
-
-
-def _needs_exactly_once(config: Mapping[str, str]) -> bool:
-    """Return whether a connector's configuration demands exactly-once delivery."""
-    return config.get(_EXACTLY_ONCE, "").lower() == "required"
 
 
 def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> str:

@@ -10,12 +10,13 @@ Debezium 3.7.0.Final).
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectorStatus
+from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import debezium_connector
@@ -52,8 +53,6 @@ def check_delivery(
     *,
     steady_seconds: float = STEADY_SECONDS,
     timeout_seconds: float = TIMEOUT_SECONDS,
-    clock: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], None] = time.sleep,
 ) -> DeliveryCheck:
     """Wait until the connector's task is stable, then verify that a canary message reaches Kafka.
 
@@ -64,7 +63,7 @@ def check_delivery(
     deleted or reconfigured the connector. Also raises Failed, with the last observed state, if a task is not
     stable after `timeout_seconds`.
     """
-    started = clock()
+    started = time.monotonic()
     shards = [(one, debezium_connector.wanted_config(one)) for one in pipeline.shards]
     since: dict[tuple[str, int], float] = {}  # when each session of a slot was first seen
     while True:
@@ -74,18 +73,18 @@ def check_delivery(
             status = shard.client.status(shard.connector)
             _refuse_failed(status, shard)
             slot = catalog.read_slot(shard.conn, shard.slot)
-            if slot is not None and slot.active_pid is not None and _running(status):
+            if slot is not None and slot.active_pid is not None and status and is_working(status):
                 session = (shard.slot, slot.active_pid)
-                since[session] = before.get(session, clock())
-                if session in before and clock() - since[session] >= steady_seconds:
+                since[session] = before.get(session, time.monotonic())
+                if session in before and time.monotonic() - since[session] >= steady_seconds:
                     continue
-            if clock() >= started + timeout_seconds:
+            if time.monotonic() >= started + timeout_seconds:
                 raise _not_steady(status, slot, shard, timeout_seconds)
             steady = False
         if steady:
             break
-        sleep(POLL_SECONDS)
-    seconds = clock() - started
+        time.sleep(POLL_SECONDS)
+    seconds = time.monotonic() - started
     if not has_heartbeat_table(pipeline.definition):
         return DeliveryCheck(seconds, None)
     return DeliveryCheck(seconds, max(_canary_seconds(*shard) for shard in shards))
@@ -102,15 +101,6 @@ def _canary_seconds(shard: Pipeline, wanted: Mapping[str, str]) -> float:
         return send_canary(shard, time_limits.CANARY_AFTER_APPLY).seconds
     finally:  # if the connector was deleted, report that rather than the missing canary
         debezium_connector.refuse_undone(shard, wanted)
-
-
-def _running(status: ConnectorStatus | None) -> bool:
-    return (
-        status is not None
-        and status.state == "RUNNING"
-        and bool(status.tasks)
-        and all(task.state == "RUNNING" for task in status.tasks)
-    )
 
 
 def _refuse_failed(status: ConnectorStatus | None, shard: Pipeline) -> None:

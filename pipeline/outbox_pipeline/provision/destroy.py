@@ -179,16 +179,10 @@ def _all_shards(conn: Connection, definition: Definition) -> list[Definition]:
 
 
 def _capture_steps(shard: Pipeline, skip: Collection[str]) -> Iterator[RemovalStep]:
-    conn = shard.conn
     connector = RemovalStep(partial(_plan_connector, shard), partial(_remove_connector, shard))
     yield _unless_skipped(connector, skip, CONNECT, debezium_connector.KIND, shard.connector)
-    yield RemovalStep(
-        partial(_plan_slot, conn, shard.definition), partial(_remove_slot, conn, shard.definition)
-    )
-    yield RemovalStep(
-        partial(_plan_publication, conn, shard.definition),
-        partial(_remove_publication, conn, shard.definition),
-    )
+    yield RemovalStep(partial(_plan_slot, shard), partial(_remove_slot, shard))
+    yield RemovalStep(partial(_plan_publication, shard), partial(_remove_publication, shard))
 
 
 def _unless_skipped(
@@ -208,51 +202,41 @@ def _unless_skipped(
     return RemovalStep(plan, step.remove)
 
 
-def _plan_connector(pipeline: Pipeline) -> Removal:
-    definition = pipeline.definition
-    name = definition.connect.connector
-    config = pipeline.client.config(name)
-    keep = ""
-    if config is not None and config.get("slot.name") != definition.postgres.slot:
-        keep = f"it reads slot {config.get('slot.name')}, not {definition.postgres.slot}"
-    return removal_of(debezium_connector.KIND, name, config is not None, keep)
+def _plan_connector(shard: Pipeline) -> Removal:
+    config, keep = shard.client.config(shard.connector), ""
+    if config is not None and config.get("slot.name") != shard.slot:
+        keep = f"it reads slot {config.get('slot.name')}, not {shard.slot}"
+    return removal_of(debezium_connector.KIND, shard.connector, config is not None, keep)
 
 
-def _remove_connector(pipeline: Pipeline) -> None:
-    client = pipeline.client
-    name = pipeline.connector
-    client.stop(name)
-    client.reset_offsets(name)  # a new connector of the same name would resume from the stored offset
-    client.delete(name)
+def _remove_connector(shard: Pipeline) -> None:
+    shard.client.stop(shard.connector)
+    shard.client.reset_offsets(shard.connector)  # a new connector of that name would resume from it
+    shard.client.delete(shard.connector)
 
 
-def _plan_slot(conn: Connection, definition: Definition) -> Removal:
-    name = definition.postgres.slot
-    live = catalog.read_slot(conn, name)
-    keep = ""
-    if live is not None and (live.plugin, live.database) != (
-        PLUGIN,
-        definition.postgres.database,
-    ):
+def _plan_slot(shard: Pipeline) -> Removal:
+    live, keep = catalog.read_slot(shard.conn, shard.slot), ""
+    if live is not None and (live.plugin, live.database) != (PLUGIN, shard.definition.postgres.database):
         keep = f"it is for {live.plugin or live.kind} in database {live.database}"
-    return removal_of(slots.KIND, name, live is not None, keep)
+    return removal_of(slots.KIND, shard.slot, live is not None, keep)
 
 
-def _remove_slot(conn: Connection, definition: Definition) -> None:
-    publisher.store_connector(conn, definition, "the connector is being destroyed")
-    slots.drop(conn, definition.postgres.slot)
+def _remove_slot(shard: Pipeline) -> None:
+    publisher.store_connector(shard.conn, shard.definition, "the connector is being destroyed")
+    slots.drop(shard.conn, shard.slot)
 
 
-def _plan_publication(conn: Connection, definition: Definition) -> Removal:
-    live = catalog.read_publication(conn, definition.postgres.publication)
-    others = "" if live is None else publications.other_tables(live, definition)
-    keep = f"it publishes {others} too" if others else ""
-    return removal_of(publications.KIND, definition.postgres.publication, live is not None, keep)
+def _plan_publication(shard: Pipeline) -> Removal:
+    name = shard.definition.postgres.publication
+    live = catalog.read_publication(shard.conn, name)
+    others = "" if live is None else publications.other_tables(live, shard.definition)
+    return removal_of(publications.KIND, name, live is not None, others and f"it publishes {others} too")
 
 
-def _remove_publication(conn: Connection, definition: Definition) -> None:
-    name = sql.Identifier(definition.postgres.publication)
-    conn.execute(sql.SQL(statements.get("drop_publication")).format(publication=name))
+def _remove_publication(shard: Pipeline) -> None:
+    name = sql.Identifier(shard.definition.postgres.publication)
+    shard.conn.execute(statements.compose("drop_publication", publication=name))
 
 
 def _plan_heartbeat(conn: Connection, definition: Definition) -> Removal:
@@ -286,19 +270,11 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
 
     The transaction is rolled back if other objects depend on the role.
     """
-    names = {
-        "role": sql.Identifier(definition.postgres.connector.user),
-        "database": sql.Identifier(definition.postgres.database),
-        "schema": sql.Identifier(definition.outbox.table.schema),
-        "table": tables.identifier(definition.outbox.table),
-    }
-    table = tables.read(conn, definition.outbox.table)
+    names = roles.grant_places(definition, definition.postgres.connector.user)
+    on_table = ("revoke_select", "revoke_usage") if tables.read(conn, definition.outbox.table) else ()
     with conn.transaction():
-        if table is not None:
-            conn.execute(sql.SQL(statements.get("revoke_select")).format(**names))
-            conn.execute(sql.SQL(statements.get("revoke_usage")).format(**names))
-        conn.execute(sql.SQL(statements.get("revoke_connect")).format(**names))
-        conn.execute(sql.SQL(statements.get("drop_role")).format(**names))
+        for statement in (*on_table, "revoke_connect", "drop_role"):
+            conn.execute(statements.compose(statement, **names))
 
 
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
@@ -327,9 +303,9 @@ def _remove_table(conn: Connection, definition: Definition, name: TableName) -> 
     table, names = tables.identifier(name), relay_names(definition)
 
     def drop() -> None:
-        conn.execute(sql.SQL(statements.get("drop_outbox")).format(table=table))
+        conn.execute(statements.compose("drop_outbox", table=table))
         if name == definition.outbox.table:
             notify = names.qualified(names.notify)
-            conn.execute(sql.SQL(statements.get("relay_drop_notify")).format(notify=notify))
+            conn.execute(statements.compose("relay_drop_notify", notify=notify))
 
     table_locks.run(conn, [table], drop)

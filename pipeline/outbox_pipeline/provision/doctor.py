@@ -177,7 +177,7 @@ def _of_tables(definition: Definition) -> Iterator[Finding]:
     config, name = definition.connect.config, definition.connect.connector
     with ConnectClient(definition.connect) as client:
         of_config = checks.check(config, debezium=client.debezium_version(), own_format=True)
-        yield from (one for one in of_config if one.code not in table_capture.REPLACES)
+        yield from (one for one in of_config if one.code != "heartbeat_query_unused")  # see table_capture
         yield from _status_findings(client.status(name))
         with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
             yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))

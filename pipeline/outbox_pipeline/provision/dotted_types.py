@@ -44,7 +44,7 @@ def with_check(
     if allowed is not None and set(declared) <= set(allowed):
         return planned
     table = tables.identifier(outbox.table)
-    query = sql.SQL(statements.get("read_first_aggregate_types")).format(table=table)
+    query = statements.compose("read_first_aggregate_types", table=table)
     written = [name for (name,) in conn.execute(query)] if live else []
     spellings: dict[str, str] = {}
     for name in (*(allowed or ()), *written, *kafka.aggregates):
@@ -87,7 +87,8 @@ def _needs_check(definition: Definition) -> bool:
 
 
 def _statement(table: sql.Identifier, dotted: list[str]) -> sql.Composed:
-    return sql.SQL(statements.get("add_dotted_types_check")).format(
+    return statements.compose(
+        "add_dotted_types_check",
         table=table,
         check=sql.Identifier(CHECK),
         dotted=_array(dotted),

@@ -19,6 +19,7 @@ from outbox_connectors.connector.profile import HEARTBEAT_TOPIC_RETENTION_MS
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.errors import AccessDenied, Failed
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
@@ -38,7 +39,6 @@ _CONNECT_TOPIC: Final = re.compile(r"connect.*(config|offset|status)", re.IGNORE
 _KAFKA_TOPICS: Final = ("__consumer_offsets", "__transaction_state")
 _SOURCE: Final = "Kafka docs, replication"
 _ADD_REPLICAS: Final = "add replicas with kafka-reassign-partitions.sh"
-_NAMES_SHOWN: Final = 3
 
 
 def specs(definition: Definition) -> tuple[TopicSpec, ...]:
@@ -276,7 +276,4 @@ def _insync_findings(states: Sequence[TopicState]) -> Iterator[Finding]:
 
 
 def _listed(states: Sequence[TopicState]) -> str:
-    more = len(states) - _NAMES_SHOWN
-    return ", ".join(topic.name for topic in states[:_NAMES_SHOWN]) + (
-        f" and {more} more" if more > 0 else ""
-    )
+    return some_of([topic.name for topic in states])

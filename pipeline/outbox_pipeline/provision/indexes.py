@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from typing import Final, LiteralString
 
 from psycopg import sql
-from psycopg.rows import class_row
 
 from outbox_connectors.definition import Outbox, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, auxiliary_tables
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, text_of
+from outbox_pipeline.servers.postgres import read_rows
 
 KIND = "index"
 
@@ -50,9 +50,7 @@ def read(conn: Connection, table: TableName, name: str) -> list[IndexPart]:
         "index": sql.Identifier(table.schema, name).as_string(None),
         "suffix": name.removeprefix(table.name),
     }
-    with conn.cursor(row_factory=class_row(IndexPart)) as cursor:
-        found = cursor.execute(statements.get("read_index_parts"), values).fetchall()
-    return found or [of_new_table(table, name)]
+    return read_rows(conn, IndexPart, "read_index_parts", **values) or [of_new_table(table, name)]
 
 
 def of_new_table(table: TableName, name: str) -> IndexPart:
@@ -108,7 +106,7 @@ def _statement(
     name: LiteralString, part: IndexPart, key: sql.Composable, **places: sql.Composable
 ) -> sql.Composed:
     own = {"index": sql.Identifier(part.index), "table": sql.Identifier(part.schema, part.name)}
-    return sql.SQL(statements.get(name)).format(key=key, **own | places)
+    return statements.compose(name, key=key, **own | places)
 
 
 @dataclass(frozen=True, slots=True)

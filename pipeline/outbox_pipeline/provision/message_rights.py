@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from psycopg import sql
-from psycopg.rows import class_row
 
 from outbox_connectors.checks import Finding, Severity
 from outbox_connectors.definition import Definition
@@ -20,6 +19,7 @@ from outbox_connectors.findings import FindingKind, NextStep
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, catalog
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, on_one_line, text_of
+from outbox_pipeline.servers.postgres import read_rows
 
 KIND = "function"
 NAME = "pg_logical_emit_message"
@@ -32,22 +32,15 @@ AFFECTED = (
 
 @dataclass(frozen=True, slots=True)
 class LiveMessageRights:
-    """Describes who may currently execute the PostgreSQL function `pg_logical_emit_message`.
-
-    `public` is True if PUBLIC has the EXECUTE privilege. `ours` is True if the connected role may
-    revoke that privilege.
-    """
+    """The EXECUTE privilege on `pg_logical_emit_message`."""
 
     public: bool
-    ours: bool
+    ours: bool  # the connected role may revoke it
 
 
 def read(conn: Connection) -> LiveMessageRights:
     """Read the EXECUTE privileges on `pg_logical_emit_message`. One query, no lock."""
-    with conn.cursor(row_factory=class_row(LiveMessageRights)) as cursor:
-        found = cursor.execute(statements.get("read_message_rights")).fetchone()
-    assert found is not None  # aggregates without GROUP BY
-    return found
+    return read_rows(conn, LiveMessageRights, "read_message_rights")[0]
 
 
 def plan(conn: Connection, definition: Definition) -> ObjectPlan:

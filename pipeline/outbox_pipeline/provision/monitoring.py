@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from typing import Final, LiteralString
 
 from psycopg import sql
-from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
@@ -19,6 +18,7 @@ from outbox_pipeline.provision import roles
 from outbox_pipeline.servers import Connection, auxiliary_tables, catalog, expired_records
 from outbox_pipeline.servers.catalog import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
+from outbox_pipeline.servers.postgres import read_rows
 
 COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
 # The tables beside the outbox, by suffix.
@@ -46,12 +46,7 @@ def read(conn: Connection, definition: Definition, role: str) -> LiveWatcher:
     outbox = definition.outbox.table
     names = [outbox.name, *_tables(definition, (*_READ, *_WRITTEN))]
     values = {"role": role, "schema": outbox.schema, "outbox": outbox.name, "tables": names}
-    with conn.cursor(row_factory=class_row(LiveWatcher)) as cursor:
-        found = cursor.execute(
-            statements.get("monitoring_read_role"), values | {"comment": COMMENT}
-        ).fetchone()
-    assert found is not None  # the statement does not depend on the role
-    return found
+    return read_rows(conn, LiveWatcher, "monitoring_read_role", comment=COMMENT, **values)[0]
 
 
 def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan:
@@ -68,9 +63,9 @@ def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan
     shown = text_of(found)
     stored = roles.read_verifier(conn, name) if live.created and rights.superuser else None
     if password and (found or (stored is not None and roles.scram_matches(password, stored) is not True)):
-        verifier = roles.scram_verifier(password)
-        found.append(sql.SQL(statements.get("alter_role_password")).format(role=role, verifier=verifier))
-        shown += f"\n-- {role.as_string(None)} gets a new password, sent as a SCRAM-SHA-256 verifier"
+        statement, note = roles.new_password(role, password)
+        found.append(statement)
+        shown += note
     if not found:
         return ObjectPlan(roles.KIND, name, State.PRESENT)
     changes = (FieldChange("password", "another" if stored else "none", "watch.role_password"),)
@@ -138,5 +133,5 @@ def drop_role(conn: Connection, definition: Definition, name: str) -> None:
     objects.append(sql.SQL("DATABASE {}").format(sql.Identifier(definition.postgres.database)))
     with conn.transaction():
         for one in objects:
-            conn.execute(sql.SQL(statements.get("monitoring_revoke")).format(object=one, role=role))
-        conn.execute(sql.SQL(statements.get("drop_role")).format(role=role))
+            conn.execute(statements.compose("monitoring_revoke", object=one, role=role))
+        conn.execute(statements.compose("drop_role", role=role))

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime
-from pathlib import Path
-from typing import Any, Final
-from uuid import UUID
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Final
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import AclOperation, ConfigResource, ResourceType
@@ -21,7 +19,9 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import AccessDenied, OutboxError, Refused, Unreachable
-from outbox_pipeline.servers import Connection, catalog, topic_reader
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.provision.tables import identifier
+from outbox_pipeline.servers import Connection, catalog, outbox_shape, topic_reader, wide_publications
 from outbox_pipeline.servers.kafka import Administrator, administrator
 from outbox_pipeline.servers.offset_reader import OffsetReader
 from outbox_pipeline.servers.outbox_shape import OutboxShape
@@ -34,19 +34,38 @@ SMALLEST_ROW_BYTES: Final = 100  # of an outbox table: tuple header, id, key, ty
 LOCK: Final = "UPDATE, DELETE, TRUNCATE"  # a role with any one of them can lock a table against writers
 
 
-def require(checks: Iterable[Callable[[], None]]) -> None:
-    """Run all checks and, if any fail, raise the first error with the other failures added to its message."""
+def before_cutover(
+    pipeline: Pipeline,
+    rights: Mapping[str, Sequence[str]],
+    *,
+    new_tables: Sequence[str] = (),
+    creates_topics: bool = False,
+) -> None:
+    """Check what a recovery or a switch needs, and raise the first error with the others in its message.
+
+    `rights` is as for `table_rights`. `new_tables` are the suffixes of tables that the command may create.
+    """
+    conn, definition, outbox = pipeline.conn, pipeline.definition, pipeline.definition.outbox
+
+    def topics() -> None:
+        types = aggregate_types(conn, outbox_shape.read(conn, outbox), identifier(outbox.table))
+        event_topics(definition, types, creates=creates_topics)
+
     found: list[OutboxError] = []
-    for check in checks:
+    for check in (
+        partial(slot_rights, conn, definition),
+        partial(table_rights, conn, outbox.table.schema, rights),
+        partial(wide_publications.refuse_new_tables, conn, outbox.table, *new_tables),
+        topics,
+        partial(room_for_ids, conn, definition),
+    ):
         try:
             check()
         except OutboxError as error:
             found.append(error)
     if found:
-        first, others = (
-            found[0],
-            "; ".join(f"{e.where}: {e.problem}" if e.where else e.problem for e in found[1:]),
-        )
+        first, *rest = found
+        others = "; ".join(f"{one.where}: {one.problem}" if one.where else one.problem for one in rest)
         problem = first.problem + (f" (also {others})" if others else "")
         raise type(first)(problem, where=first.where, remedy=first.remedy) from first
 
@@ -89,29 +108,11 @@ def table_rights(conn: Connection, schema: str, wanted: Mapping[str, Sequence[st
 
 
 def aggregate_types(
-    conn: Connection,
-    shape: OutboxShape,
-    table: sql.Identifier,
-    *,
-    ids: Sequence[UUID] | Sequence[int] | Sequence[str] | None = None,
-    since: datetime | None = None,
-    until: datetime | None = None,
-    aggregate_type: str | None = None,
-    aggregate_id: str | None = None,
+    conn: Connection, shape: OutboxShape, table: sql.Identifier, **selection: object
 ) -> set[str]:
-    """Return the distinct aggregate types of the rows that match the filters. Reads the table once.
-
-    A command that is about to publish these rows uses the result to check its access to their topics.
-    """
-    query = shape.statement("preflight_read_types", table=table)
-    values: dict[str, Any] = {
-        "ids": ids,
-        "since": since,
-        "until": until,
-        "aggregate_type": aggregate_type,
-        "aggregate_id": aggregate_id,
-    }
-    return {row[0] for row in conn.execute(query, values)}
+    """Return the aggregate types of the rows that match the fields of a replay's selection, by one scan."""
+    values = dict.fromkeys(("ids", "since", "until", "aggregate_type", "aggregate_id")) | selection
+    return {row[0] for row in conn.execute(shape.statement("preflight_read_types", table=table), values)}
 
 
 # -- Kafka ---------------------------------------------------------------------------------------------
@@ -197,14 +198,12 @@ def _creates_topics(admin: Administrator) -> bool:
 # -- the disk --------------------------------------------------------------------------------------------
 
 
-def room_for_ids(
-    conn: Connection, definition: Definition, *, folder: str = "", free_bytes: int | None = None
-) -> None:
+def room_for_ids(conn: Connection, definition: Definition, *, free_bytes: int | None = None) -> None:
     """Raise Refused if there is too little disk space to compare the outbox with its Kafka topics.
 
     The comparison writes the id of every outbox row and every Kafka record to temporary files.
     """
-    place = Path(folder or tempfile.gettempdir())
+    place = tempfile.gettempdir()
     admin = administrator(definition.kafka)
     table = definition.outbox.table
     name = {"name": sql.Identifier(table.schema, table.name).as_string(conn)}
@@ -215,7 +214,7 @@ def room_for_ids(
     if needed > free:
         raise Refused(
             f"the ids of rows and records may take {needed:,} bytes, but only {free:,} are free",
-            where=str(place),
+            where=place,
             remedy="free disk space, or set TMPDIR to a folder with more space",
         )
 

@@ -15,7 +15,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_pipeline import sql as statements
-from outbox_pipeline.provision.tables import identifier
+from outbox_pipeline.provision.tables import Change, identifier, plan_changes
 from outbox_pipeline.servers import lsn, shard_layout
 from outbox_pipeline.servers.catalog import Publication, Rights, Slot
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
@@ -60,22 +60,13 @@ def plan(
             f"ALTER PUBLICATION {quoted(name)} ADD TABLE {member(definition).as_string(None)}; COMMIT",
             changes=[filtered],
         )
-    safe = list(_safe_changes(live, definition))
+    planned = plan_changes(KIND, name, live, rights, list(_safe_changes(live, definition)))
+    if planned.state is State.BLOCKED:
+        return planned
     warnings = tuple(surplus(live, definition)) if definition.ownership.our_connector else ()
-    if not safe:
-        return ObjectPlan(KIND, name, State.PRESENT, warnings=warnings)
-    changes, found = zip(*safe, strict=True)
-    if not live.ours:
-        return blocked(
-            KIND,
-            name,
-            f"belongs to {live.owner}, so {rights.role} cannot change it",
-            f"GRANT {quoted(live.owner)} TO {quoted(rights.role)}, or run as {live.owner}",
-            changes=changes,
-        )
-    planned = ObjectPlan(KIND, name, State.DIFFERENT, changes=changes, statement=text_of(found), sql=found)
-    late = _missed_rows_warnings(planned, definition, rights.server_major, slot, now)
-    return replace(planned, warnings=(*warnings, *late))
+    if planned.sql:
+        warnings += tuple(_missed_rows_warnings(planned, definition, rights.server_major, slot, now))
+    return replace(planned, warnings=warnings)
 
 
 def contains(live: Publication, definition: Definition) -> bool:
@@ -119,12 +110,8 @@ def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> O
             f"only the owner of {definition.outbox.table} may publish it, and {rights.role} does not own it",
             f"ALTER TABLE {_table(definition)} OWNER TO {quoted(rights.role)}",
         )
-    text = "create_publication"
-    if needs_root(definition):
-        text = "create_publication_via_root"
-    found = (
-        sql.SQL(statements.get(text)).format(publication=sql.Identifier(name), table=member(definition)),
-    )
+    text = "create_publication_via_root" if needs_root(definition) else "create_publication"
+    found = (statements.compose(text, publication=sql.Identifier(name), table=member(definition)),)
     return ObjectPlan(KIND, name, State.MISSING, statement=text_of(found), sql=found)
 
 
@@ -179,27 +166,23 @@ def _filter_on_outbox(live: Publication, definition: Definition) -> FieldChange 
     return None
 
 
-def _safe_changes(live: Publication, definition: Definition) -> Iterator[tuple[FieldChange, sql.Composed]]:
+def _safe_changes(live: Publication, definition: Definition) -> Iterator[Change]:
     publication = sql.Identifier(definition.postgres.publication)
     if not contains(live, definition):
         yield (
             FieldChange("tables", other_tables(live, definition) or "none", str(definition.outbox.table)),
-            sql.SQL(statements.get("add_table_to_publication")).format(
-                publication=publication, table=member(definition)
-            ),
+            statements.compose("add_table_to_publication", publication=publication, table=member(definition)),
         )
     if "insert" not in live.operations:
         operations = ", ".join(("insert", *live.operations))
         yield (
             FieldChange("publish", ", ".join(live.operations) or "nothing", operations),
-            sql.SQL(statements.get("publish_operations")).format(
-                publication=publication, operations=sql.Literal(operations)
-            ),
+            statements.compose("publish_operations", publication=publication, operations=operations),
         )
     if definition.outbox.partition is Partitioning.DAILY and not live.via_root:
         yield (
             FieldChange("publish_via_partition_root", "false", "true"),
-            sql.SQL(statements.get("publish_via_root")).format(publication=publication),
+            statements.compose("publish_via_root", publication=publication),
         )
 
 

@@ -12,15 +12,13 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from psycopg.rows import class_row
-
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
-from outbox_pipeline import sql as statements
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import read_rows
 
 SOURCE = "docs/how-to/secure.md, The connector's role"
-SHOWN_NAMES = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,12 +121,10 @@ def read(conn: Connection, definition: Definition) -> RoleReach | None:
     table = definition.outbox.table
     values = {"role": definition.postgres.connector.user, "schema": table.schema, "table": table.name}
     values["heartbeat"] = definition.heartbeat_table.name
-    with conn.cursor(row_factory=class_row(RoleReach)) as cursor:
-        reach = cursor.execute(statements.get("read_role_reach"), values).fetchone()
+    reach = next(iter(read_rows(conn, RoleReach, "read_role_reach", **values)), None)
     if reach is None or not reach.hba_readable:
         return reach
-    with conn.cursor(row_factory=class_row(HbaRule)) as rules:
-        return replace(reach, rules=rules.execute(statements.get("read_hba_rules")).fetchall())
+    return replace(reach, rules=read_rows(conn, HbaRule, "read_hba_rules"))
 
 
 def findings(reach: RoleReach | None, definition: Definition) -> Iterator[Finding]:
@@ -180,7 +176,7 @@ def _other_databases(reach: RoleReach, role: str, database: str) -> Iterator[Fin
             f"revoke it from PUBLIC and {role}"
         )
     if names:
-        cause = f"{role} may connect to other databases and decode their changes: {_some(names)}{note}"
+        cause = f"{role} may connect to other databases and decode their changes: {some_of(names, 5)}{note}"
         yield _exposes("role_other_databases", cause, step)
 
 
@@ -190,7 +186,7 @@ def _other_rights(reach: RoleReach, role: str) -> Iterator[Finding]:
         "rights on": reach.tables,
         "CREATE on": reach.creates_in,
     }
-    if rights := [f"{kind} {_some(names)}" for kind, names in kinds.items() if names]:
+    if rights := [f"{kind} {some_of(names, 5)}" for kind, names in kinds.items() if names]:
         yield _exposes(
             "role_other_rights",
             f"besides SELECT on the outbox, {role} has {'; '.join(rights)}",
@@ -205,11 +201,6 @@ def _hba_step(role: str, database: str) -> str:
         f"admits the role to {database} from the Connect workers, followed by "
         f'`host all,replication "{role}" all reject`'
     )
-
-
-def _some(names: Sequence[str]) -> str:
-    more = len(names) - SHOWN_NAMES
-    return ", ".join(names[:SHOWN_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
 def _exposes(code: str, cause: str, next_step: str) -> Finding:

@@ -12,19 +12,18 @@ import hmac
 import secrets
 import stringprep
 import unicodedata
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from psycopg import sql
-from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
-from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.servers import Connection, catalog
 from outbox_pipeline.servers.catalog import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, quoted, text_of
+from outbox_pipeline.servers.postgres import read_rows
 
 KIND = "role"
 GRANTS = "grants"
@@ -58,7 +57,6 @@ class LiveRole:
     rds_replication: bool
     ours: bool
     expired: bool | None
-    password_matches: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,8 +77,7 @@ class LiveGrants:
 
 def read_role(conn: Connection, name: str) -> LiveRole | None:
     """Read a role's attributes; None if it does not exist. One query."""
-    with conn.cursor(row_factory=class_row(LiveRole)) as cursor:
-        return cursor.execute(statements.get("read_role"), {"name": name}).fetchone()
+    return next(iter(read_rows(conn, LiveRole, "read_role", name=name)), None)
 
 
 def read_verifier(conn: Connection, name: str) -> str | None:
@@ -95,9 +92,8 @@ def read_verifier(conn: Connection, name: str) -> str | None:
 def read_grants(conn: Connection, role: str, definition: Definition) -> LiveGrants | None:
     """Read the privileges of a role on the outbox; None if the role does not exist. One query."""
     table = definition.outbox.table
-    values = {"role": role, "schema": table.schema, "table": table.name}
-    with conn.cursor(row_factory=class_row(LiveGrants)) as cursor:
-        return cursor.execute(statements.get("read_grants"), values).fetchone()
+    found = read_rows(conn, LiveGrants, "read_grants", role=role, schema=table.schema, table=table.name)
+    return found[0] if found else None
 
 
 def read_and_plan_role(conn: Connection, definition: Definition) -> ObjectPlan:
@@ -128,13 +124,13 @@ def plan_role(
         have = [name for name, on in (("LOGIN", live.login), ("REPLICATION", live.replication)) if on]
         changes.append(FieldChange("attributes", " ".join(have) or "none", "LOGIN REPLICATION"))
         text = "grant_rds_replication" if rights.on_rds and live.login else "alter_role_login"
-        found.append(sql.SQL(statements.get(text)).format(role=role))
+        found.append(statements.compose(text, role=role))
     shown = text_of(found)
     if stored is not None and login.role_password and scram_matches(login.role_password, stored) is not True:
         changes.append(FieldChange("password", "another" if stored else "none", "role_password"))
-        verifier = sql.Literal(scram_verifier(login.role_password))
-        found.append(sql.SQL(statements.get("alter_role_password")).format(role=role, verifier=verifier))
-        shown += f"\n-- {role.as_string(None)} gets a new password, sent as a SCRAM-SHA-256 verifier"
+        statement, note = new_password(role, login.role_password)
+        found.append(statement)
+        shown += note
     warnings = tuple(_warnings(live, login.user))
     if not found:
         return ObjectPlan(KIND, login.user, State.PRESENT, warnings=warnings)
@@ -157,10 +153,15 @@ def plan_role(
     )
 
 
+def new_password(role: sql.Identifier, password: Secret) -> tuple[sql.Composed, str]:
+    """Return the statement that sets a role's password, and the line that a plan shows in its place."""
+    statement = statements.compose("alter_role_password", role=role, verifier=scram_verifier(password))
+    return statement, f"\n-- {role.as_string(None)} gets a new password, sent as a SCRAM-SHA-256 verifier"
+
+
 def _plan_missing_role(definition: Definition, rights: Rights) -> ObjectPlan:
     login = definition.postgres.connector
     role = sql.Identifier(login.user)
-    shown = text_of([sql.SQL(statements.get("create_role_without_password")).format(role=role)])
     if not login.role_password:
         return blocked(
             KIND,
@@ -180,15 +181,11 @@ def _plan_missing_role(definition: Definition, rights: Rights) -> ObjectPlan:
                 else ""
             ),
         )
-    verifier = sql.Literal(scram_verifier(login.role_password))
-    if rights.on_rds:
-        create = sql.SQL(statements.get("create_role_on_rds")).format(role=role, verifier=verifier)
-        grant = sql.SQL(statements.get("grant_rds_replication")).format(role=role)
-        shown = text_of(
-            [sql.SQL(statements.get("create_role_on_rds_without_password")).format(role=role), grant]
-        )
-        return ObjectPlan(KIND, login.user, State.MISSING, statement=shown, sql=(create, grant))
-    found = (sql.SQL(statements.get("create_role")).format(role=role, verifier=verifier),)
+    create = "create_role_on_rds" if rights.on_rds else "create_role"
+    public = "create_role_on_rds_without_password" if rights.on_rds else "create_role_without_password"
+    grants = [statements.compose("grant_rds_replication", role=role)] if rights.on_rds else []
+    shown = text_of([statements.compose(public, role=role), *grants])
+    found = (statements.compose(create, role=role, verifier=scram_verifier(login.role_password)), *grants)
     return ObjectPlan(KIND, login.user, State.MISSING, statement=shown, sql=found)
 
 
@@ -225,17 +222,18 @@ def plan_writer_grants(writer: str, conn: Connection, definition: Definition) ->
     return _plan_grants(conn, definition, writer, live, "INSERT")
 
 
+def grant_places(definition: Definition, role: str) -> dict[str, object]:
+    """Return the placeholders of the statements that grant or revoke a role's access to the outbox."""
+    names = {"role": role, "database": definition.postgres.database, "schema": definition.outbox.table.schema}
+    return {place: sql.Identifier(name) for place, name in names.items()} | {"table": definition.outbox.table}
+
+
 def _plan_grants(
     conn: Connection, definition: Definition, role: str, live: LiveGrants | None, privilege: str
 ) -> ObjectPlan:
     table, database = definition.outbox.table, definition.postgres.database
     rights = catalog.read_rights(conn, table.schema)
-    names = {
-        "role": sql.Identifier(role),
-        "database": sql.Identifier(database),
-        "schema": sql.Identifier(table.schema),
-        "table": identifier(table),
-    }
+    names = grant_places(definition, role)
     on_table = {"SELECT": "grant_select", "INSERT": "grant_insert"}[privilege]
     wanted = (
         (f"CONNECT on {database}", "connect", "grant_connect", "owns_database"),
@@ -243,7 +241,7 @@ def _plan_grants(
         (f"{privilege} on {table}", privilege.lower(), on_table, "owns_table"),
     )
     missing = [
-        (field, sql.SQL(statements.get(name)).format(**names), owner)
+        (field, statements.compose(name, **names), owner)
         for field, right, name, owner in wanted
         if live is None or getattr(live, right) is not True
     ]
@@ -267,19 +265,19 @@ def _plan_grants(
     return ObjectPlan(GRANTS, role, State.MISSING, changes=changes, statement=text_of(found), sql=found)
 
 
-def scram_verifier(
-    password: Secret,
-    *,
-    iterations: int = SCRAM_ITERATIONS,
-    salt: Callable[[int], bytes] = secrets.token_bytes,
-) -> str:
+def scram_verifier(password: Secret, *, iterations: int = SCRAM_ITERATIONS, salt: bytes | None = None) -> str:
     """Compute the verifier that PostgreSQL stores for a password.
 
     A password in `CREATE ROLE … PASSWORD '…'` appears in server logs and in `pg_stat_statements`; a verifier
     does not reveal it. Format: `SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>`
     (RFC 5803, RFC 7677; PostgreSQL docs, "Password Authentication").
     """
-    return _verifier(password, iterations, salt(SALT_BYTES))
+    salt = secrets.token_bytes(SALT_BYTES) if salt is None else salt
+    salted = hashlib.pbkdf2_hmac("sha256", saslprep(password.value).encode(), salt, iterations)
+    stored_key = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
+    server_key = hmac.digest(salted, b"Server Key", "sha256")
+    parts = (base64.b64encode(raw).decode("ascii") for raw in (salt, stored_key, server_key))
+    return "SCRAM-SHA-256${}:{}${}:{}".format(iterations, *parts)
 
 
 def scram_matches(password: Secret, stored: str) -> bool | None:
@@ -289,22 +287,12 @@ def scram_matches(password: Secret, stored: str) -> bool | None:
         iterations, salt = parameters.split(":")
         if scheme != "SCRAM-SHA-256":
             return None
-        expected = _verifier(password, int(iterations), base64.b64decode(salt, validate=True))
+        expected = scram_verifier(
+            password, iterations=int(iterations), salt=base64.b64decode(salt, validate=True)
+        )
     except ValueError:
         return None
     return hmac.compare_digest(expected, stored)
-
-
-def _verifier(password: Secret, iterations: int, salt: bytes) -> str:
-    salted = hashlib.pbkdf2_hmac("sha256", saslprep(password.value).encode(), salt, iterations)
-    client_key = hmac.digest(salted, b"Client Key", "sha256")
-    stored_key = hashlib.sha256(client_key).digest()
-    server_key = hmac.digest(salted, b"Server Key", "sha256")
-    return f"SCRAM-SHA-256${iterations}:{_base64(salt)}${_base64(stored_key)}:{_base64(server_key)}"
-
-
-def _base64(raw: bytes) -> str:
-    return base64.b64encode(raw).decode("ascii")
 
 
 def saslprep(text: str) -> str:

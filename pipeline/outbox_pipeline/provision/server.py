@@ -9,16 +9,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from psycopg.rows import class_row
-
 from outbox_connectors.connector.profile import OLDEST_POSTGRES
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, outbox_shape, shard_layout
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import PLUGIN
-from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.postgres import read_rows, server_major
 
 KIND = "server"
 
@@ -50,10 +47,7 @@ class LiveServer:
 
 def read(conn: Connection) -> LiveServer:
     """Read the PostgreSQL settings that logical decoding depends on, in a single query."""
-    with conn.cursor(row_factory=class_row(LiveServer)) as cursor:
-        found = cursor.execute(statements.get("read_server")).fetchone()
-    assert found is not None
-    return replace(found, major=server_major(conn))
+    return replace(read_rows(conn, LiveServer, "read_server")[0], major=server_major(conn))
 
 
 def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:

@@ -12,11 +12,10 @@ from psycopg import sql
 
 from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers.captured_tables import CapturedTables, SourceTable
 from outbox_pipeline.servers.shell_commands import psql
 
-# Findings about the configuration alone, which `findings` can judge with the catalogs.
-REPLACES: Final = frozenset({"no_heartbeat", "bare_heartbeat", "heartbeat_query", "heartbeat_query_unused"})
 HEARTBEAT: Final = "public.debezium_heartbeat"
 _SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE
 _MOST_TABLES: Final = 20  # in one command
@@ -198,5 +197,4 @@ def _full_identity(tables: Sequence[SourceTable]) -> list[str]:
 
 
 def _names(tables: Sequence[SourceTable]) -> str:
-    more = f" and {len(tables) - 3} more" if len(tables) > 3 else ""
-    return ", ".join(one.name for one in tables[:3]) + more
+    return some_of([one.name for one in tables])

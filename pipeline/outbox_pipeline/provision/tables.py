@@ -20,18 +20,20 @@ from datetime import UTC, date, datetime, time, timedelta
 from typing import Any
 
 from psycopg import sql
-from psycopg.rows import class_row
 
 from outbox_connectors import record
 from outbox_connectors.definition import Definition, Outbox, Partitioning, Payload, TableName
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.catalog import Rights
+from outbox_pipeline.servers.catalog import Publication, Rights
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of
+from outbox_pipeline.servers.postgres import read_rows
 from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.trust import Untrusted
 
+Change = tuple[FieldChange, sql.Composed]  # a difference, and the statement that removes it
 KIND = "table"
 TRIGGER = "keep_copy_rows_apart"
 DAYS_AHEAD = 8  # partitions are created for a week in advance, and for one spare day
@@ -68,9 +70,8 @@ class LiveTable:
 
 def read(conn: Connection, table: TableName) -> LiveTable | None:
     """Read the structure of a table; None if it does not exist. One query on catalogs."""
-    with conn.cursor(row_factory=class_row(LiveTable)) as cursor:
-        query = statements.get("read_outbox_table")
-        return cursor.execute(query, {"schema": table.schema, "name": table.name}).fetchone()
+    found = read_rows(conn, LiveTable, "read_outbox_table", schema=table.schema, name=table.name)
+    return found[0] if found else None
 
 
 def identifier(table: TableName) -> sql.Identifier:
@@ -121,9 +122,7 @@ def days_in_default(conn: Connection, live: LiveTable | None, outbox: Outbox, to
     name = f"{outbox.table.name}_default"
     if live is None or not live.ours or name not in live.partitions:
         return frozenset()
-    query = sql.SQL(statements.get("read_days_in_default_partition")).format(
-        table=sql.Identifier(outbox.table.schema, name)
-    )
+    query = statements.compose("read_days_in_default_partition", table=TableName(outbox.table.schema, name))
     return frozenset(day for (day,) in conn.execute(query, {"first": datetime.combine(today, time(), UTC)}))
 
 
@@ -152,13 +151,10 @@ def plan(
     unsafe = [*_shape(live, outbox), *_columns(live, outbox), *_checks(live, outbox)]
     if unsafe:
         changes, remedies = zip(*unsafe, strict=True)
-        return blocked(
-            KIND,
-            str(outbox.table),
-            f"exists with a different structure: {_listed(changes)}",
-            _remedy(remedies),
-            changes=changes,
-        )
+        listed = some_of([f"{one.field} is {one.have}, expected {one.want}" for one in changes])
+        why = f"exists with a different structure: {listed}"
+        remedy = "; ".join(dict.fromkeys(remedies)) if len(remedies) <= 3 else _OTHER_TABLE
+        return blocked(KIND, str(outbox.table), why, remedy, changes=changes)
     safe = list(_safe_changes(live, outbox, today, taken))
     spare = expected_partitions(outbox, today)[-1]
     if not require_spare and all(change.subject == spare for change, _ in safe):
@@ -168,24 +164,21 @@ def plan(
         f"run apply at least every {DAYS_AHEAD - 1} days"
         for day in sorted(taken)
     )
-    return replace(_plan_changes(live, outbox, rights, safe), warnings=warnings)
+    return replace(plan_changes(KIND, str(outbox.table), live, rights, safe), warnings=warnings)
 
 
-def _plan_changes(
-    live: LiveTable, outbox: Outbox, rights: Rights, safe: Sequence[tuple[FieldChange, sql.Composed]]
+def plan_changes(
+    kind: str, name: str, live: LiveTable | Publication, rights: Rights, safe: Sequence[Change]
 ) -> ObjectPlan:
+    """Plan the changes to an existing object, which only its owner may make."""
     if not safe:
-        return ObjectPlan(KIND, str(outbox.table), State.PRESENT)
+        return ObjectPlan(kind, name, State.PRESENT)
     changes, found = zip(*safe, strict=True)
     if not live.ours:
-        return blocked(
-            KIND,
-            str(outbox.table),
-            f"belongs to {live.owner}, so {rights.role} cannot change it",
-            f"GRANT {quoted(live.owner)} TO {quoted(rights.role)}, or run as {live.owner}",
-            changes=changes,
-        )
-    return _object_plan(outbox, State.DIFFERENT, tuple(found), changes)
+        why = f"belongs to {live.owner}, so {rights.role} cannot change it"
+        remedy = f"GRANT {quoted(live.owner)} TO {quoted(rights.role)}, or run as {live.owner}"
+        return blocked(kind, name, why, remedy, changes=changes)
+    return ObjectPlan(kind, name, State.DIFFERENT, changes, text_of(found), sql=found)
 
 
 def block_untrusted(outbox: Outbox, found: Untrusted) -> ObjectPlan:
@@ -201,7 +194,7 @@ def ddl(outbox: Outbox, today: date | None) -> tuple[sql.Composed, ...]:
     Without `today`, the server chooses the days of the partitions when it runs the statements.
     """
     created = _create(outbox)
-    trigger = sql.SQL(statements.get("create_copy_trigger")).format(table=identifier(outbox.table))
+    trigger = statements.compose("create_copy_trigger", table=outbox.table)
     if outbox.partition is Partitioning.NONE:
         return created, trigger, _autovacuum(outbox.table)
     partitions = [
@@ -215,65 +208,53 @@ def ddl(outbox: Outbox, today: date | None) -> tuple[sql.Composed, ...]:
 def _coming_days(outbox: Outbox) -> sql.Composed:
     name = TableName(outbox.table.schema, f"{outbox.table.name}_<YYYYMMDD>")
     template = text_of([_day_partition(outbox, name.name, "<day>", "<next day>"), _autovacuum(name)])
-    return sql.SQL(statements.get("migration_of_days")).format(days=DAYS_AHEAD, template=template)
+    return statements.compose("migration_of_days", days=DAYS_AHEAD, template=template)
 
 
 def _create(outbox: Outbox) -> sql.Composed:
     daily = outbox.partition is Partitioning.DAILY
     binary = outbox.payload is Payload.BYTEA
-    return sql.SQL(statements.get("create_outbox")).format(
-        table=identifier(outbox.table),
+    return statements.compose(
+        "create_outbox",
+        table=outbox.table,
         primary_key=sql.SQL(", ").join(map(sql.Identifier, _primary_key(outbox))),
         partition_by=sql.SQL("PARTITION BY RANGE (occurred_at)" if daily else ""),
         payload_type=sql.SQL("bytea" if binary else "jsonb"),
         payload_on_the_wire=sql.SQL("payload" if binary else "payload::text"),
-        aggregate_type_pattern=sql.Literal(record.AGGREGATE_TYPE_PATTERN),
-        max_aggregate_type=sql.Literal(record.MAX_AGGREGATE_TYPE),
-        max_aggregate_id=sql.Literal(record.MAX_AGGREGATE_ID),
-        max_event_type=sql.Literal(record.MAX_EVENT_TYPE),
-        max_trace_text=sql.Literal(record.MAX_TRACE_TEXT),
-        max_headers_bytes=sql.Literal(record.MAX_HEADERS_BYTES),
-        max_payload_bytes=sql.Literal(record.MAX_PAYLOAD_BYTES),
+        aggregate_type_pattern=record.AGGREGATE_TYPE_PATTERN,
+        max_aggregate_type=record.MAX_AGGREGATE_TYPE,
+        max_aggregate_id=record.MAX_AGGREGATE_ID,
+        max_event_type=record.MAX_EVENT_TYPE,
+        max_trace_text=record.MAX_TRACE_TEXT,
+        max_headers_bytes=record.MAX_HEADERS_BYTES,
+        max_payload_bytes=record.MAX_PAYLOAD_BYTES,
     )
 
 
 def _autovacuum(table: TableName) -> sql.Composed:
-    return sql.SQL(statements.get("set_outbox_autovacuum")).format(table=identifier(table))
+    return statements.compose("set_outbox_autovacuum", table=table)
 
 
 def _plan_missing(outbox: Outbox, rights: Rights, today: date) -> ObjectPlan:
-    schema, role = quoted(outbox.table.schema), quoted(rights.role)
+    name, schema, role = str(outbox.table), outbox.table.schema, quoted(rights.role)
     if not rights.schema_exists and not rights.create_in_database:
-        return blocked(
-            KIND,
-            str(outbox.table),
-            f"{rights.role} may not create schema {outbox.table.schema}",
-            f"CREATE SCHEMA {schema} AUTHORIZATION {role}",
-        )
+        why = f"{rights.role} may not create schema {schema}"
+        return blocked(KIND, name, why, f"CREATE SCHEMA {quoted(schema)} AUTHORIZATION {role}")
     if rights.schema_exists and not rights.create_in_schema:
-        return blocked(
-            KIND,
-            str(outbox.table),
-            f"{rights.role} may not create tables in schema {outbox.table.schema}",
-            f"GRANT CREATE ON SCHEMA {schema} TO {role}",
-        )
-    create_schema = sql.SQL(statements.get("create_schema")).format(
-        schema=sql.Identifier(outbox.table.schema)
-    )
-    before = () if rights.schema_exists else (create_schema,)
-    return _object_plan(outbox, State.MISSING, (*before, *ddl(outbox, today)), ())
-
-
-def _object_plan(
-    outbox: Outbox, state: State, found: tuple[sql.Composed, ...], changes: tuple[FieldChange, ...]
-) -> ObjectPlan:
-    return ObjectPlan(KIND, str(outbox.table), state, changes=changes, statement=text_of(found), sql=found)
+        why = f"{rights.role} may not create tables in schema {schema}"
+        return blocked(KIND, name, why, f"GRANT CREATE ON SCHEMA {quoted(schema)} TO {role}")
+    found = ddl(outbox, today)
+    if not rights.schema_exists:
+        found = (statements.compose("create_schema", schema=sql.Identifier(schema)), *found)
+    return ObjectPlan(KIND, name, State.MISSING, statement=text_of(found), sql=found)
 
 
 def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> ObjectPlan:
     """Plan the changes to an outbox table that the application created itself."""
     if live is not None:
-        return _plan_changes(live, outbox, rights, [*_trigger(live, outbox), *_requested(live, outbox)])
+        return plan_changes(
+            KIND, str(outbox.table), live, rights, [*_trigger(live, outbox), *_requested(live, outbox)]
+        )
     why = "does not exist, and apply does not create the table if outbox.columns is set"
     return blocked(KIND, str(outbox.table), why, "correct outbox.table, or leave out outbox.columns")
 
@@ -302,49 +283,33 @@ def _shape(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]
 
 
 def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:
-    found = {column["name"]: column for column in live.columns}
-    table = _name(outbox)
+    found, table = {column["name"]: column for column in live.columns}, _name(outbox)
+
+    def differs(name: str, have: str, want: str, remedy: str) -> tuple[FieldChange, str]:
+        return FieldChange(f"column {name}", have, want), f"ALTER TABLE {table} ALTER COLUMN {remedy}"
+
     for name, sql_type, nullable in _wanted_columns(outbox):
         column = found.pop(name, None)
         if column is None:
             if not nullable or name == "payload":
-                yield (
-                    _missing_column(name, sql_type),
-                    f"ALTER TABLE {table} ADD COLUMN {name} …",
-                )
+                yield _missing_column(name, sql_type), f"ALTER TABLE {table} ADD COLUMN {name} …"
             continue
         if column["type"] != sql_type:
-            yield (
-                FieldChange(f"column {name}", column["type"], sql_type),
-                f"ALTER TABLE {table} ALTER COLUMN {name} TYPE {sql_type}",
-            )
+            yield differs(name, column["type"], sql_type, f"{name} TYPE {sql_type}")
         if nullable and column["not_null"]:
-            yield (
-                FieldChange(f"column {name}", "NOT NULL", "nullable"),
-                f"ALTER TABLE {table} ALTER COLUMN {name} DROP NOT NULL",
-            )
+            yield differs(name, "NOT NULL", "nullable", f"{name} DROP NOT NULL")
         if not nullable and not column["not_null"]:
-            yield (
-                FieldChange(f"column {name}", "nullable", "NOT NULL"),
-                f"ALTER TABLE {table} ALTER COLUMN {name} SET NOT NULL",
-            )
+            yield differs(name, "nullable", "NOT NULL", f"{name} SET NOT NULL")
         if nullable and column["default"] is not None:
             # Debezium emits the default instead of NULL (measured on 3.7.0.Final).
-            yield (
-                FieldChange(f"column {name}", f"DEFAULT {column['default']}", "no default"),
-                f"ALTER TABLE {table} ALTER COLUMN {name} DROP DEFAULT",
-            )
+            yield differs(name, f"DEFAULT {column['default']}", "no default", f"{name} DROP DEFAULT")
         if name == "position" and not column["identity"]:
-            yield (
-                FieldChange("column position", "no identity", "GENERATED ALWAYS AS IDENTITY"),
-                f"ALTER TABLE {table} ALTER COLUMN position ADD GENERATED ALWAYS AS IDENTITY",
-            )
+            identity = "GENERATED ALWAYS AS IDENTITY"
+            yield differs(name, "no identity", identity, f"{name} ADD {identity}")
     for name, column in found.items():
         if column["not_null"] and column["default"] is None and not column["identity"]:
-            yield (
-                FieldChange(f"column {name}", "NOT NULL without default", "absent or nullable"),
-                f"ALTER TABLE {table} ALTER COLUMN {quoted(name)} DROP NOT NULL",
-            )
+            remedy = f"{quoted(name)} DROP NOT NULL"
+            yield differs(name, "NOT NULL without default", "absent or nullable", remedy)
 
 
 def _checks(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:
@@ -364,9 +329,7 @@ def _checks(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]
 # -- changes that apply makes ------------------------------------------------------------------------
 
 
-def _safe_changes(
-    live: LiveTable, outbox: Outbox, today: date, taken: frozenset[str]
-) -> Iterator[tuple[FieldChange, sql.Composed]]:
+def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset[str]) -> Iterator[Change]:
     yield from _missing_columns(live, outbox)
     yield from _trigger(live, outbox)
     if outbox.partition is Partitioning.NONE:
@@ -383,18 +346,19 @@ def _safe_changes(
         yield from _options(partition["options"], TableName(outbox.table.schema, name))
 
 
-def _requested(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, sql.Composed]]:
+def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
     """Yield (change, SQL statement) for each optional addition that the outbox table still lacks."""
-    table = identifier(outbox.table)
+    table = outbox.table
     if outbox.add_position and all(column["name"] != "position" for column in live.columns):
         yield (
             _missing_column("position", "bigint"),
-            sql.SQL(statements.get("add_position")).format(table=table),
+            statements.compose("add_position", table=table),
         )
     for check, statement, name, limit in _ADDED_CHECKS if outbox.add_constraints else ():
         if check not in live.checks:
             binary = name == "payload" and outbox.payload is Payload.BYTEA
-            added = sql.SQL(statements.get(statement)).format(
+            added = statements.compose(
+                statement,
                 table=table,
                 check=sql.Identifier(check),
                 column=sql.Identifier(outbox.column(name)),
@@ -405,17 +369,18 @@ def _requested(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, s
             yield FieldChange(f"check {check}", "missing", "NOT VALID"), added
 
 
-def _missing_columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, sql.Composed]]:
+def _missing_columns(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
     found = {column["name"] for column in live.columns}
     for name, sql_type, nullable in _wanted_columns(outbox):
         if name not in found and nullable and name != "payload":
             text = name != "headers"
-            statement = sql.SQL(statements.get("add_outbox_column")).format(
-                table=identifier(outbox.table),
+            statement = statements.compose(
+                "add_outbox_column",
+                table=outbox.table,
                 column=sql.Identifier(name),
                 type=sql.SQL("text") if text else sql.SQL("jsonb"),
                 check=sql.Identifier(f"{name}_fits_a_header" if text else "headers_fit_a_header"),
-                limit=sql.Literal(record.MAX_TRACE_TEXT if text else record.MAX_HEADERS_BYTES),
+                limit=record.MAX_TRACE_TEXT if text else record.MAX_HEADERS_BYTES,
             )
             yield _missing_column(name, sql_type), statement
 
@@ -424,28 +389,24 @@ def _missing_column(name: str, sql_type: str) -> FieldChange:
     return FieldChange(f"column {name}", "missing", sql_type, ChangeKind.MISSING_COLUMN, name)
 
 
-def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, sql.Composed]]:
+def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
     if any(live.row_triggers.values()):
         return
-    table = identifier(outbox.table)
+    table = outbox.table
     if TRIGGER in live.row_triggers:
-        statement = sql.SQL(statements.get("enable_row_trigger")).format(
-            table=table, trigger=sql.Identifier(TRIGGER)
-        )
+        statement = statements.compose("enable_row_trigger", table=table, trigger=sql.Identifier(TRIGGER))
         yield FieldChange(f"trigger {TRIGGER}", "disabled", "enabled"), statement
         return
-    statement = sql.SQL(statements.get("create_copy_trigger")).format(table=table)
+    statement = statements.compose("create_copy_trigger", table=table)
     yield FieldChange(f"trigger {TRIGGER}", "missing", "BEFORE INSERT FOR EACH ROW"), statement
 
 
-def _options(options: Sequence[str], table: TableName) -> Iterator[tuple[FieldChange, sql.Composed]]:
+def _options(options: Sequence[str], table: TableName) -> Iterator[Change]:
     have = dict(option.split("=", 1) for option in options)
     want = expected_options()
     # A different value is assumed to be deliberate.
     if missing := ", ".join(f"{name} = {value}" for name, value in want.items() if name not in have):
-        statement = sql.SQL(statements.get("set_table_parameters")).format(
-            table=identifier(table), parameters=sql.SQL(missing)
-        )
+        statement = statements.compose("set_table_parameters", table=table, parameters=sql.SQL(missing))
         yield FieldChange(f"parameters of {table.name}", "not set", missing), statement
 
 
@@ -483,19 +444,18 @@ def _partition(outbox: Outbox, name: str) -> sql.Composed:
     partition = sql.Identifier(outbox.table.schema, name)
     suffix = name.removeprefix(f"{outbox.table.name}_")
     if suffix == "default":
-        return sql.SQL(statements.get("create_outbox_default_partition")).format(
-            partition=partition, table=identifier(outbox.table)
-        )
+        return statements.compose("create_outbox_default_partition", partition=partition, table=outbox.table)
     day = date.fromisoformat(suffix)
     return _day_partition(outbox, name, str(day), str(day + timedelta(days=1)))
 
 
 def _day_partition(outbox: Outbox, name: str, day: str, next_day: str) -> sql.Composed:
-    return sql.SQL(statements.get("create_outbox_partition")).format(
+    return statements.compose(
+        "create_outbox_partition",
         partition=sql.Identifier(outbox.table.schema, name),
-        table=identifier(outbox.table),
-        first=sql.Literal(f"{day} 00:00:00+00"),
-        behind=sql.Literal(f"{next_day} 00:00:00+00"),
+        table=outbox.table,
+        first=f"{day} 00:00:00+00",
+        behind=f"{next_day} 00:00:00+00",
     )
 
 
@@ -506,12 +466,3 @@ def _normalized(check: str) -> str:
 
 def _name(outbox: Outbox) -> str:
     return identifier(outbox.table).as_string(None)
-
-
-def _listed(changes: Sequence[FieldChange]) -> str:
-    shown = ", ".join(f"{change.field} is {change.have}, expected {change.want}" for change in changes[:3])
-    return shown + (f" and {len(changes) - 3} more" if len(changes) > 3 else "")
-
-
-def _remedy(remedies: Sequence[str]) -> str:
-    return "; ".join(dict.fromkeys(remedies)) if len(remedies) <= 3 else _OTHER_TABLE

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Final, LiteralString
+from typing import Final, LiteralString, TypeVar
 
 import psycopg
 from psycopg import conninfo as libpq
+from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, OutboxError, Refused, Unreachable
@@ -18,6 +19,7 @@ from outbox_pipeline.servers import Connection, time_limits, trust
 
 # SQLSTATEs of a session terminated by a shutdown, administrator or time-out (PostgreSQL docs, appendix A).
 _SESSION_ENDED: Final = frozenset({"25P03", "25P04", "57P01", "57P02", "57P03", "57P05"})
+Row = TypeVar("Row")
 
 
 def connect(
@@ -149,6 +151,12 @@ def _set(conn: Connection, statement: LiteralString) -> None:
 def server_major(conn: Connection) -> int:
     """Return the server's major version, without a query."""
     return conn.info.server_version // 10000
+
+
+def read_rows(conn: Connection, kind: type[Row], statement: str, **values: object) -> list[Row]:
+    """Run the variant of a statement that suits the server, and make a `kind` of each row by column names."""
+    with conn.cursor(row_factory=class_row(kind)) as cursor:
+        return cursor.execute(statements.get(statement, server_major(conn)), values or None).fetchall()
 
 
 def is_lost(error: psycopg.Error) -> bool:

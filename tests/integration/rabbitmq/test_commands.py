@@ -20,8 +20,7 @@ from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, QUEUE, ToRabbitMQ, proce
 from fixtures.stack import Stack
 from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import outbox
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline import handle, outbox
 from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.relay.worker_session import RelaySession
@@ -261,7 +260,7 @@ def test_the_guide_bills_a_repeated_event_once_and_audit_proves_it(
 def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> None:
     definition, relay_once = to_rabbitmq.definition, ("relay", "--until-empty")
     with to_rabbitmq.connect() as conn:
-        auxiliary.add_gaps(Pipeline(conn, definition))  # as `apply` does for a connector
+        auxiliary.add_gaps(handle.Pipeline(conn, definition))  # as `apply` does for a connector
         assert to_rabbitmq.run("send", "order", "1", "Placed", "{}").code == ExitCode.OK
         conn.execute("DROP TABLE IF EXISTS public.outbox_publisher")
         publisher.create_table(conn, definition)

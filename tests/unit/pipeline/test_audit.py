@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from pathlib import Path
 
 import pytest
 
@@ -11,7 +10,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli import output
 from outbox_pipeline.cli.audit import audit_lines
 from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.operations.spool import Spool, temporary_spool
+from outbox_pipeline.operations.spool import temporary_spool
 from outbox_pipeline.servers.gap_table import Gap, described
 
 
@@ -19,10 +18,10 @@ def ids(*numbers: int) -> list[bytes]:
     return [number.to_bytes(16, "big") for number in numbers]
 
 
-def test_every_id_comes_back_and_equal_ids_meet_in_one_bucket(tmp_path: Path) -> None:
+def test_every_id_comes_back_and_equal_ids_meet_in_one_bucket() -> None:
     rng = random.Random(7)
     some = [rng.randbytes(16) for _ in range(60_000)]
-    with Spool(tmp_path / "a") as first, Spool(tmp_path / "b") as second:
+    with temporary_spool() as first, temporary_spool() as second:
         first.add(some)
         second.add(reversed(some))
         assert first.count == len(some)

@@ -20,7 +20,7 @@ PENCIL = (
 
 
 def test_the_example_of_rfc_7677() -> None:
-    assert roles.scram_verifier(Secret("pencil"), salt=lambda _: SALT) == PENCIL
+    assert roles.scram_verifier(Secret("pencil"), salt=SALT) == PENCIL
 
 
 def test_the_server_signature_of_rfc_7677_follows_from_the_server_key() -> None:

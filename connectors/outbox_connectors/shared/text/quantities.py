@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -61,3 +62,9 @@ def size(text: str) -> int:
         return int(float(part[1]) * unit)
     except OverflowError:
         raise ValueError(f"too large: {text!r}") from None
+
+
+def some_of(names: Sequence[str], shown: int = 3) -> str:
+    """List the first names, and count the others: `a, b, c and 4 more`."""
+    more = len(names) - shown
+    return ", ".join(names[:shown]) + (f" and {more} more" if more > 0 else "")
