@@ -70,7 +70,6 @@ class AuditReport:
         return ExitCode.WARNING if self.unknown or self.gaps else ExitCode.OK
 
     def document(self) -> dict[str, Any]:
-        """Return the JSON of `outboxctl audit --json`."""
         return {
             "written": self.written,
             "delivered": self.delivered,
@@ -223,7 +222,6 @@ class _Records:
             self.topics = frozenset(existing) - internal_topics(definition)
 
     def note(self, matched: list[Message], others: list[Message]) -> None:
-        """Take the records of the compared rows, and the other records that have an id."""
         by_id = [(message, self._packed(message)) for message in others]
         if by_id and self.rows_kept:  # a row may be outside the range, or written since the comparison began
             known = self._with_rows(others)
@@ -233,7 +231,6 @@ class _Records:
             self.expected.add([*by_id, *((message, self._packed(message)) for message in matched)])
 
     def count(self, report: AuditReport) -> None:
-        """Add the records without a row to the report."""
         distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())
         report.duplicated += self.rowless.count - distinct
         if self.rows_kept:
@@ -263,7 +260,6 @@ def _await_applied(
     expected: ExpectedEvents,
     seconds: float,
 ) -> None:
-    """Poll the inbox and update the report, until every expected event is applied or the time is up."""
     deadline = time.monotonic() + seconds
     while True:
         with temporary_spool() as stored:

@@ -82,7 +82,6 @@ def audit_confirms(
 
 
 def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[bytes]:
-    """Count the rows of `written` into the report, and return the first of those that are still waiting."""
     listed: list[bytes] = []
     for rows, left in zip(map(set, written.buckets()), map(set, waiting.buckets()), strict=True):
         report.written += len(rows)
@@ -95,12 +94,7 @@ def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[
 def _applied(
     inbox: InboxTable, written: Spool, waiting: Spool, handled: Spool
 ) -> Iterator[tuple[set[bytes], set[bytes]]]:
-    """Yield pairs of sets: the delivered ids that are in the inbox, and those that are not.
-
-    An id counts as delivered if it is in `written` (all rows) but not in `waiting` (unpublished rows). Only
-    ids in `handled` (events of the types that the consumer handles) are checked. Each pair covers a fraction
-    of the ids, to limit memory use.
-    """
+    """Yield pairs of sets: the delivered ids that are in the inbox, and those that are not."""
     with temporary_spool() as stored:
         spool.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
         buckets = (map(set, spool.buckets()) for spool in (written, waiting, handled, stored))

@@ -115,9 +115,6 @@ def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | N
 
     A stopped or paused connector resumes from its stored offset. If `outdated` returns True for that
     offset, the connector resumes from the position of its replication slot instead.
-
-    If any connector is missing or is neither stopped nor paused, `provision.apply` is run to create or
-    repair it. Errors from provisioning and from the delivery test propagate.
     """
     resumed = [resume(shard, outdated) for shard in pipeline.shards]
     if not all(resumed):

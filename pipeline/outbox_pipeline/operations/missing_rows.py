@@ -146,7 +146,6 @@ class WriteOff:
     gaps: tuple[Gap, ...]
 
     def document(self) -> dict[str, Any]:
-        """Return the result as a JSON document."""
         return {"events": self.events, "ids": list(self.ids), "gaps": [gap.document() for gap in self.gaps]}
 
 

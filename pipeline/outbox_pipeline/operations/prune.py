@@ -54,7 +54,6 @@ class PruneResult:
     stopped: str = ""  # why pruning stopped early, if it did
 
     def document(self) -> dict[str, Any]:
-        """Return the result as a JSON document."""
         return asdict(self)
 
 
@@ -133,14 +132,9 @@ class _Run:
 
     @property
     def occurred_at(self) -> sql.Composable:
-        """The SQL expression for the time of an event."""
         return self.shape.places()["occurred_at"]
 
     def has_old(self, table: str, moment: sql.Composable) -> bool:
-        """Return whether a table has rows that are old enough to be removed.
-
-        `moment` is the SQL expression for the row's timestamp, which is compared with `self.before`.
-        """
         identifiers = {"table": self.names.qualified(table), "moment": moment}
         query = statements.compose("prune_has_old_rows", **identifiers)
         row = self.pipeline.conn.execute(query, {"before": self.before}).fetchone()
@@ -190,10 +184,7 @@ def _prune_outbox(run: _Run) -> None:
 
 
 def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, int]]:
-    """Return (name, upper bound, size in bytes) for each partition of a table.
-
-    For an unpartitioned table, the only entry is (table, None, 0).
-    """
+    """Return (name, upper bound, size in bytes) for each partition of a table."""
     place = {"table": run.names.qualified(table).as_string(run.pipeline.conn)}
     return run.pipeline.conn.execute(statements.get("prune_read_partitions"), place).fetchall() or [
         (table, None, 0)
@@ -252,8 +243,7 @@ def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
 def _check_snapshots(run: _Run) -> None:
     """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows.
 
-    Raises Refused if this run has not removed anything yet. Otherwise it stores the reason for stopping in
-    the run's result, `run.done.stopped`.
+    Raises Refused if this run has not removed anything yet.
     """
     here = (
         one

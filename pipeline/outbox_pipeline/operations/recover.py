@@ -85,13 +85,11 @@ class RecoveryPlan:
 
     @property
     def title(self) -> str:
-        """Summarize the state in a few words."""
         if self.broken:
             return "broken"
         return "events may be missing" if self.code == EVENTS_MISSING else "not broken"
 
     def document(self) -> dict[str, Any]:
-        """Return the plan as a JSON document."""
         return {"code": self.code, "cause": self.cause, "broken": self.broken, "steps": list(self.steps)}
 
 
@@ -109,11 +107,9 @@ class RecoveryResult:
 
     @property
     def exit_code(self) -> ExitCode:
-        """Return the exit code of the audit."""
         return self.report.exit_code
 
     def document(self) -> dict[str, Any]:
-        """Return the result as a JSON document."""
         return {
             **self.plan.document(),
             "published": self.published,
@@ -230,7 +226,6 @@ def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> b
 
 
 def _preflight(pipeline: Pipeline, *, broken: bool) -> None:
-    """Check the prerequisites of a recovery before anything is changed. Raises Refused."""
     conn, definition = pipeline.conn, pipeline.definition
     outbox = definition.outbox.table
     wanted = {

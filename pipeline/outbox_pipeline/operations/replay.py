@@ -173,7 +173,6 @@ def replace_expired(
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if a replay would write records in a different format than the connector does."""
     if publisher.read_current(conn, definition) is not Publisher.CDC:
         registration.refuse_other_form(definition, None)
         return
@@ -232,8 +231,6 @@ def _fail(event_id: str, cause: str) -> None:
 
 
 class _RowProducer:
-    """Publishes rows in order, and singles out those that can never be published."""
-
     def __init__(self, rows: RowFormat, undeliverable: Undeliverable) -> None:
         self._rows, self._undeliverable = rows, undeliverable
         self._topics = TopicNames(administrator(rows.definition.kafka))

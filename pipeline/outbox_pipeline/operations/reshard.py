@@ -80,7 +80,6 @@ class ReshardPlan:
 
     @property
     def writers_wait(self) -> str:
-        """A message for the user that explains how long writes to the outbox will be blocked."""
         if not self.cuts_over:
             return "writers do not wait"
         oldest = (
@@ -93,7 +92,6 @@ class ReshardPlan:
         )
 
     def steps(self) -> Iterator[str]:
-        """Yield a description of each remaining step."""
         if self.abandoned:
             yield f"remove the objects that an earlier reshard prepared for {_connectors(self.abandoned)}"
         if self.cuts_over:
@@ -105,7 +103,6 @@ class ReshardPlan:
         yield f"start {_connectors(self.wanted.shards)} if necessary, and wait for a canary through each"
 
     def document(self) -> dict[str, Any]:
-        """Return the plan as a JSON document."""
         return {
             "from": (self.retired[0] if self.retired else self.live).postgres.shards,
             "to": self.wanted.postgres.shards,
@@ -162,7 +159,6 @@ def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
 
 
 def _check_old(live: Pipeline) -> None:
-    """Raise Refused unless the existing shards are healthy and resharding can remove them."""
     lost = auxiliary.missing_events(live)
     for shard in live.shards:
         found, name = recover.diagnose(shard), shard.definition.postgres.publication
@@ -278,11 +274,7 @@ def cut_over(live: Pipeline, wanted: Definition) -> float:
 
 
 def _drain(shard: Pipeline, since: datetime | None) -> None:
-    """Deliver the remaining rows of an old shard to Kafka, and stop the shard's connector.
-
-    If the connector cannot deliver them, for example because its slot is lost, this function publishes the
-    missing rows from the outbox table, except those older than `since`.
-    """
+    """Deliver the remaining rows of an old shard to Kafka, and stop the shard's connector."""
     client, name, found = shard.client, shard.connector, recover.diagnose(shard)
     if found.broken:
         shard.say(found.cause)

@@ -56,7 +56,6 @@ class Spool:
                 self._flush(number, buffer)
 
     def put(self, bucket: int, packed: bytes) -> None:
-        """Append `packed`, a concatenation of 16-byte ids, to the given bucket."""
         self.count += len(packed) // ID_BYTES
         buffer = self._buffers[bucket]
         buffer += packed
@@ -72,8 +71,6 @@ class Spool:
         """Yield the stored entries as one list per bucket.
 
         Each list is in insertion order. You can still add entries after reading.
-
-        `width` is the size of one entry in bytes.
         """
         for number, file in enumerate(self._files):
             data = (file.read_bytes() if file.exists() else b"") + self._buffers[number]
@@ -96,10 +93,7 @@ class ExpectedEvents:
     pairs: Spool  # an id in the inbox, followed by the id in the outbox
 
     def add(self, records: Sequence[tuple[Message, bytes]]) -> None:
-        """Add events that the audit should find in the consumer's inbox.
-
-        A record is left out if the consumer does not subscribe to it.
-        """
+        """Add events that the audit should find in the consumer's inbox."""
         pairs = [stored + one for message, one in records for stored in self.inbox_ids(message, one)]
         self.pairs.add(pairs)
         self.ids.add(pair[ID_BYTES:] for pair in pairs)

@@ -305,9 +305,8 @@ def _lost_slots(pipeline: Pipeline) -> list[str]:
 def _keep_connector(pipeline: Pipeline) -> SwitchResult:
     """Handle `outboxctl switch --to cdc` for an outbox that the connector already publishes.
 
-    Resumes the connector if it is stopped, then verifies delivery. Raises Refused if the connector is
-    stopped and has no stored offset. That state means that an earlier `switch --to relay` was
-    interrupted.
+    Raises Refused if the connector is stopped and has no stored offset. That state means that an earlier
+    `switch --to relay` was interrupted.
     """
     client = pipeline.client
     names = (shard.connector for shard in pipeline.shards)

@@ -71,7 +71,6 @@ class UpgradeConnector:
     undelivered: int | None
 
     def command(self, words: str) -> str:
-        """Return the command line `outboxctl connectors <words> <connector name>`."""
         return f"outboxctl connectors {words} {shell_word(self.name)}"
 
 
@@ -204,17 +203,14 @@ class UpgradeReport:
 
     @property
     def phase(self) -> str:
-        """`before` if the server has not been upgraded yet, otherwise `after`."""
         return "before" if self.major < self.target else "after"
 
     @property
     def severity(self) -> Severity:
-        """The severity of the worst finding."""
         return checks.worst(list(self.findings))
 
     @property
     def next_step(self) -> str:
-        """The instruction that is shown to the user after the findings."""
         if self.severity is Severity.CRITICAL:
             return "take the steps above in order, then run this check again"
         if self.phase == "before":
@@ -224,7 +220,6 @@ class UpgradeReport:
         return "run outboxctl apply and outboxctl doctor, then start the writers and outboxctl watch"
 
     def document(self) -> dict[str, Any]:
-        """Return the report as a JSON document."""
         return {
             "major": self.major,
             "target": self.target,
@@ -239,8 +234,7 @@ def check(pipeline: Pipeline, target: int) -> UpgradeReport:
     """Report the remaining steps for an upgrade to PostgreSQL major version `target`. Changes nothing.
 
     Before the upgrade, counts undelivered events by peeking at the slot of each stopped connector. Raises
-    Refused if the server is a standby or if the procedure does not support this pipeline. Can also raise
-    UsageError, Failed or Unreachable.
+    Refused if the server is a standby or if the procedure does not support this pipeline.
     """
     definition = pipeline.definition
     relayed = publisher.read_current(pipeline.conn, definition) is Publisher.RELAY

@@ -25,10 +25,7 @@ def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
 
 
 def describe(conn: Connection, table: TableName, config: Mapping[str, str]) -> CapturedTable | None:
-    """Return a table's columns, trigger and partitioning details, or None if the table does not exist.
-
-    The result also tells whether the publication in `config` has `publish_via_partition_root` set.
-    """
+    """Return a table's columns, trigger and partitioning details, or None if the table does not exist."""
     live = tables.read(conn, table)
     if live is None:
         return None

@@ -104,10 +104,7 @@ def halted(planned: ObjectPlan) -> bool:
 
 
 def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
-    """Return whether objects of type `kind` are managed by a Kubernetes operator.
-
-    The result is always False for objects other than connectors.
-    """
+    """Return whether objects of type `kind` are managed by a Kubernetes operator."""
     return kind == KIND and definition.connect.managed_by is ManagedBy.OPERATOR
 
 
@@ -140,10 +137,7 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
 
 
 def compare_registered(pipeline: Pipeline) -> ObjectPlan:
-    """Check that the connector still has the configuration that `register` just set, and return its plan.
-
-    Raises Failed if another client has deleted or reconfigured the connector in the meantime.
-    """
+    """Check that the connector still has the configuration that `register` just set, and return its plan."""
     wanted = wanted_config(pipeline)
     return plan(refuse_undone(pipeline, wanted), None, wanted, pipeline.connector)
 
@@ -151,8 +145,8 @@ def compare_registered(pipeline: Pipeline) -> ObjectPlan:
 def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
     """Mark the plan as blocked if it would change what a working connector reads or writes.
 
-    `keys` names the properties that would cause such a change, if any. `outboxctl apply` refuses a blocked
-    plan, which protects connectors that were not created from this definition.
+    `outboxctl apply` refuses a blocked plan, which protects connectors that were not created from this
+    definition.
     """
     if not keys:
         return planned
@@ -234,10 +228,7 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
 
 
 def wanted_config(pipeline: Pipeline) -> dict[str, str]:
-    """Render the connector configuration for the Debezium version installed on the worker.
-
-    Raises Failed if Debezium is not installed.
-    """
+    """Render the connector configuration for the Debezium version installed on the worker."""
     return render(
         pipeline.definition,
         debezium=require_debezium(pipeline.client),

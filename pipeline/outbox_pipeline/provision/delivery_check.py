@@ -32,8 +32,7 @@ POLL_SECONDS = 0.5
 class DeliveryCheck:
     """The timings of a successful delivery check.
 
-    `steady_seconds` is how long the check waited for the connector's task to run stably. `canary_seconds` is
-    how long a canary took from PostgreSQL to Kafka, or None if none was sent.
+    `steady_seconds` is how long the check waited for the connector's task to run stably.
     """
 
     steady_seconds: float

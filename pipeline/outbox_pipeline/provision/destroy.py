@@ -101,9 +101,9 @@ def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
 def destroy(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple[Removal, ...]:
     """Remove the pipeline, keeping the table and the topics unless `data` is set.
 
-    Objects in the systems listed in `skip` are also kept. The function holds the pipeline's lock, runs all
-    checks before removing anything, and is safe to rerun after an interruption. Raises Refused if privileges
-    are missing, and Failed at the first object that cannot be removed.
+    The function holds the pipeline's lock, runs all checks before removing anything, and is safe to rerun
+    after an interruption. Raises Refused if privileges are missing, and Failed at the first object that
+    cannot be removed.
     """
     with pipeline.locked():
         check(pipeline, plan(pipeline, data=data, skip=skip))
@@ -188,8 +188,6 @@ def _capture_steps(shard: Pipeline, skip: Collection[str]) -> Iterator[RemovalSt
 def _unless_skipped(
     step: RemovalStep, skip: Collection[str], system: str, kind: str, name: str
 ) -> RemovalStep:
-    """Wrap a removal step so that its object is kept if `system` is in `skip`."""
-
     def plan() -> Removal:
         if system in skip:
             return Removal(kind, name, "keep", f"--skip {system}")
@@ -278,7 +276,6 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
 
 
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
-    """Yield a step for the outbox, and one for each table that a command has created beside it."""
     outbox = definition.outbox.table
     keep = "" if data else HOLDS_EVENTS
     if not definition.ownership.our_table and tables.read(conn, outbox) is not None:

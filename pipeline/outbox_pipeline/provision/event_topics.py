@@ -63,11 +63,6 @@ def heartbeat_topics(definition: Definition) -> Iterator[str]:
 def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = False) -> ObjectPlan:
     """Compare a topic with its specification and return the plan for it. Pure.
 
-    The plan is blocked, so that `apply` refuses it, in two cases:
-
-    - Partitions must be added and `add_partitions` is not set. Adding them moves keys to other partitions.
-    - Changing a setting could make Kafka delete or refuse events.
-
     Extra partitions and a different replication factor are left unchanged.
     """
     if live is None:
@@ -195,9 +190,8 @@ class ClusterTopics:
 def read_cluster(definition: Definition) -> ClusterTopics:
     """Return the broker count and the state of the topics that the pipeline depends on.
 
-    The topics come in three groups: the pipeline's own, Connect's internal topics and Kafka's internal
-    topics. A group is empty if the Kafka user may not describe it. All groups are empty if there is only one
-    broker, because nothing can be replicated then. Raises Unreachable.
+    A group is empty if the Kafka user may not describe it. All groups are empty if there is only one broker,
+    because nothing can be replicated then. Raises Unreachable.
     """
     admin = administrator(definition.kafka)
     brokers = len(admin.wait(admin.client.describe_cluster(), time_limits.KAFKA_ADMIN).nodes)
@@ -234,8 +228,8 @@ def _described(definition: Definition, names: Sequence[str]) -> tuple[TopicState
 def replica_findings(cluster: ClusterTopics) -> Iterator[Finding]:
     """Yield warnings about topics that cannot tolerate the failure of one broker.
 
-    A topic is reported if it has only one replica, or if writes succeed only while all its replicas
-    are in sync. Performs no I/O.
+    A topic is reported if it has only one replica, or if writes succeed only while all its replicas are in
+    sync.
     """
     for code, states, content, setting in (
         ("topic_one_replica", cluster.of_pipeline, "events", "replication_factor in the definition"),

@@ -120,11 +120,9 @@ class WantedIndex:
 
     @property
     def name(self) -> str:
-        """The index's name, without the schema."""
         return f"{self.table.name}_{self.suffix}"
 
     def plan(self, parts: list[IndexPart]) -> ObjectPlan:
-        """Plan the index from what `read` has found. Pure."""
         return plan(parts, sql.Identifier(self.column), brin=self.brin)
 
     def on_new_table(self) -> tuple[sql.Composed, ...]:

@@ -205,8 +205,7 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[ObjectPlan, ...]:
     """Plan the steps for one remote system, either Kafka or Kafka Connect.
 
-    After the first Unreachable error, no more requests are sent. That object and all remaining ones are
-    reported as not readable.
+    After the first Unreachable error, no more requests are sent.
     """
     found: list[ObjectPlan] = []
     silent: Unreachable | None = None

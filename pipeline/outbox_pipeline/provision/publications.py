@@ -37,9 +37,6 @@ def plan(
     """Plan the changes that make the PostgreSQL publication match the definition. Performs no I/O.
 
     Pass `owns_table=True` if the current role owns the outbox table or is about to create the table.
-
-    If the publication needs repair and the replication slot already exists, the plan warns that rows
-    written before the repair will not be delivered.
     """
     name = definition.postgres.publication
     if live is None:

@@ -35,7 +35,6 @@ class HbaRule:
 
     @property
     def from_anywhere(self) -> bool:
-        """Whether the line matches all IPv4 addresses or all IPv6 addresses."""
         return self.address == "all" or self.netmask in ("0.0.0.0", "::")
 
 
@@ -128,10 +127,7 @@ def read(conn: Connection, definition: Definition) -> RoleReach | None:
 
 
 def findings(reach: RoleReach | None, definition: Definition) -> Iterator[Finding]:
-    """Yield warnings if the connector's database role has more access than it needs.
-
-    Performs no I/O.
-    """
+    """Yield warnings if the connector's database role has more access than it needs."""
     if reach is None:
         return
     login = definition.postgres.connector

@@ -35,7 +35,6 @@ class LiveServer:
     major: int = 0
 
     def text(self, setting: str) -> str | None:
-        """Return a setting's value as a string without its unit, or None if the setting is absent."""
         found = self.settings.get(setting)
         return None if found is None else str(found["value"])
 
@@ -51,10 +50,7 @@ def read(conn: Connection) -> LiveServer:
 
 
 def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
-    """Check that the server supports logical decoding and has room for new slots and WAL senders.
-
-    Performs no I/O.
-    """
+    """Check that the server supports logical decoding and has room for new slots and WAL senders."""
     name = f"PostgreSQL {live.major}"
     wrong = list(_wrong_settings(live, new_slots, new_senders))
     if not wrong:
@@ -126,10 +122,7 @@ def _wrong_settings(live: LiveServer, new_slots: int, new_senders: int) -> Itera
 
 
 def findings(live: LiveServer) -> Iterator[Finding]:
-    """Report PostgreSQL settings that work now but could stop the pipeline or the server later.
-
-    Performs no I/O.
-    """
+    """Report PostgreSQL settings that work now but could stop the pipeline or the server later."""
     if live.number("max_slot_wal_keep_size") == -1:
         yield _warning(
             "wal_unbounded",
@@ -214,10 +207,7 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
 
 
 def other_layout(conn: Connection, definition: Definition) -> ObjectPlan | None:
-    """Check that the shards in PostgreSQL match the definition, and return None if they do.
-
-    If they differ, return a plan that has the state BLOCKED and explains the difference.
-    """
+    """Check that the shards in PostgreSQL match the definition, and return None if they do."""
     found = shard_layout.judge(shard_layout.read(conn, definition), definition.postgres.shards)
     if found is None:
         return None
@@ -228,11 +218,7 @@ def other_layout(conn: Connection, definition: Definition) -> ObjectPlan | None:
 
 
 def plan_shards(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Check whether the outbox can be split into shards. The plan is blocked unless both of these hold:
-
-    - The PostgreSQL server supports row filters in publications.
-    - The aggregate id column is NOT NULL and has type text or varchar.
-    """
+    """Check whether the outbox can be split into shards."""
     name, major, table = definition.pipeline, server_major(conn), definition.outbox.table
     if major < shard_layout.OLDEST_POSTGRES:
         oldest = shard_layout.OLDEST_POSTGRES

@@ -1,14 +1,7 @@
 """Generate the outbox table's DDL, compare it with the existing table, and plan safe changes.
 
-A change is safe if it does not affect applications that write to the table:
-
-- adding a nullable column;
-- adding the outbox's row trigger;
-- setting storage parameters;
-- adding a partition.
-
-If any other change is needed, the plan marks the table as blocked and shows the SQL statement to
-run by hand.
+A change is safe if it does not affect applications that write to the table. If any other change is needed,
+the plan marks the table as blocked and shows the SQL statement to run by hand.
 """
 
 from __future__ import annotations
@@ -250,7 +243,6 @@ def _plan_missing(outbox: Outbox, rights: Rights, today: date) -> ObjectPlan:
 
 
 def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> ObjectPlan:
-    """Plan the changes to an outbox table that the application created itself."""
     if live is not None:
         return plan_changes(
             KIND, str(outbox.table), live, rights, [*_trigger(live, outbox), *_requested(live, outbox)]
@@ -347,7 +339,6 @@ def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset
 
 
 def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
-    """Yield (change, SQL statement) for each optional addition that the outbox table still lacks."""
     table = outbox.table
     if outbox.add_position and all(column["name"] != "position" for column in live.columns):
         yield (
