@@ -32,7 +32,12 @@ from outbox_connectors.shared.clients.record_headers import (
 )
 from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.servers import time_limits, topics
-from outbox_pipeline.servers.kafka import administrator, client_settings, log, new_client, unreachable
+from outbox_pipeline.servers.kafka import (
+    TO_THE_END,
+    administrator,
+    groupless_consumer,
+    unreachable,
+)
 from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
 from outbox_pipeline.servers.outbox_shape import (
     HeaderNames,
@@ -173,24 +178,14 @@ class KafkaClients:
                 raise unreachable(self.servers, [error])
 
     def _new_consumer(self) -> Consumer:
-        settings: dict[str, Any] = {
-            "log_level": 2,
-            "enable.metrics.push": False,
-            **client_settings(self._kafka),
-            "group.id": "outboxctl-reconciliation",
-            "allow.auto.create.topics": False,
-            "enable.auto.commit": False,
-            "enable.auto.offset.store": False,
-            "enable.partition.eof": True,
-            "isolation.level": "read_committed",
+        settings = {
+            **TO_THE_END,
             "auto.offset.reset": "error",
             "fetch.wait.max.ms": 20,
-            "fetch.queue.backoff.ms": 10,
             "queued.max.messages.kbytes": 16_384,
             "queued.min.messages": 20_000,
-            "error_cb": self._reasons.append,
         }
-        return new_client(lambda options: Consumer(options, logger=log), settings)
+        return groupless_consumer(self._kafka, "outboxctl-reconciliation", settings, self._reasons)
 
 
 class _Reading:

@@ -17,6 +17,7 @@ from concurrent import futures
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
@@ -41,6 +42,14 @@ log.addHandler(logging.NullHandler())
 # from its controller, briefly reports no controller. A client that connects at that time asks again only at
 # its next metadata refresh, by default five minutes later (librdkafka 2.16, Kafka 4.3).
 DEFAULT_SETTINGS: Final = {"log_level": 2, "topic.metadata.refresh.interval.ms": 1000}
+
+# For `groupless_consumer`: read the committed records of a partition, and report its end.
+TO_THE_END: Final[Mapping[str, Any]] = {
+    "enable.partition.eof": True,
+    "isolation.level": "read_committed",
+    "auto.offset.reset": "earliest",
+    "fetch.wait.max.ms": 10,
+}
 
 # Only a changed configuration fixes these errors, so waiting for the time-out is pointless.
 PERMANENT_ERRORS = frozenset({KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._RESOLVE})
@@ -95,24 +104,19 @@ class Administrator:
         """
         deadline = self.clock() + timeout_seconds
         while not future.done():
-            futures.wait(
-                [future], timeout=0.05
-            )  # unlike poll(0.05), it returns as soon as the answer arrives
+            futures.wait([future], timeout=0.05)  # unlike poll(0.05), it returns as soon as it is done
             self.client.poll(0)  # runs the error callback
             if any(reason.code() in PERMANENT_ERRORS for reason in self.reasons) or self.clock() > deadline:
-                raise self._unreachable()
+                raise unreachable(self.servers, self.reasons)
         try:
             return future.result()
         except KafkaException as error:
             code = error.args[0].code()
             if code in UNREACHABLE_ERRORS:
-                raise self._unreachable() from error
+                raise unreachable(self.servers, self.reasons) from error
             if code in AUTHORIZATION_ERRORS:
                 raise missing_acl(operation, resource, self.servers) from error
             raise
-
-    def _unreachable(self) -> Unreachable:
-        return unreachable(self.servers, self.reasons)
 
 
 def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
@@ -153,6 +157,34 @@ def new_client(kind: Callable[[dict[str, Any]], Result], settings: Mapping[str, 
         return kind(dict(settings))
     except REFUSED_SETTINGS as error:
         raise refused_settings(error) from error
+
+
+def groupless_consumer(
+    kafka: Kafka, group: str, settings: Mapping[str, Any], reasons: list[KafkaError] | None = None
+) -> Consumer:
+    """Create a consumer that never joins `group`, commits nothing and creates no topic.
+
+    `settings` override kafka.client. Connection errors are appended to `reasons`. Raises as `new_client`.
+    """
+    options = {
+        "log_level": 2,
+        "enable.metrics.push": False,  # client telemetry (KIP-714) costs 430 kB per client, measured
+        **client_settings(kafka),
+        "group.id": group,
+        "allow.auto.create.topics": False,
+        "enable.auto.commit": False,
+        "enable.auto.offset.store": False,
+        "fetch.queue.backoff.ms": 10,
+        **settings,
+    }
+    if reasons is not None:
+        options["error_cb"] = reasons.append
+    return new_client(partial(Consumer, logger=log), options)
+
+
+def place(kafka: Kafka) -> str:
+    """Name the cluster in an error message."""
+    return f"Kafka at {kafka.client.get('bootstrap.servers', '')}"
 
 
 def client_settings(kafka: Kafka) -> dict[str, Any]:
@@ -227,13 +259,8 @@ def administrator(kafka: Kafka, *, clock: Callable[[], float] = time.monotonic) 
     Raises DefinitionError for a property that librdkafka refuses.
     """
     reasons: list[KafkaError] = []
-    servers = kafka.client.get("bootstrap.servers", "")
-    try:
-        options: dict[str, Any] = {**DEFAULT_SETTINGS, **client_settings(kafka), "error_cb": reasons.append}
-        client = AdminClient(options, logger=log)
-    except REFUSED_SETTINGS as error:
-        raise refused_settings(error) from error
-    return Administrator(servers=f"Kafka at {servers}", client=client, clock=clock, reasons=reasons)
+    options = {**DEFAULT_SETTINGS, **client_settings(kafka), "error_cb": reasons.append}
+    return Administrator(place(kafka), new_client(partial(AdminClient, logger=log), options), clock, reasons)
 
 
 class PerCluster(Generic[Shared]):

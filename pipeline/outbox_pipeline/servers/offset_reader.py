@@ -18,22 +18,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Kafka
 from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
     AUTHORIZATION_ERRORS,
-    REFUSED_SETTINGS,
     UNREACHABLE_ERRORS,
-    client_settings,
+    groupless_consumer,
     is_forbidden,
-    log,
+    place,
     readable_topics,
-    refused_settings,
     unreachable,
 )
 
@@ -74,23 +72,11 @@ class OffsetReader:
     ) -> None:
         """Create the client; it connects at its first request. Raises DefinitionError for a bad property."""
         self._clock, self._sleep = clock, sleep
-        self._servers = f"Kafka at {kafka.client.get('bootstrap.servers', '')}"
+        self._servers = place(kafka)
         self._reasons: list[KafkaError] = []
-        settings: dict[str, Any] = {
-            "log_level": 2,
-            "enable.metrics.push": False,  # client telemetry (KIP-714) costs 430 kB per client, measured
-            **client_settings(kafka),
-            "group.id": group,
-            "allow.auto.create.topics": False,
-            "enable.auto.commit": False,
-            # Return the end of the log, not of the last finished transaction, without waiting for one.
-            "isolation.level": "read_uncommitted",
-            "error_cb": self._reasons.append,
-        }
-        try:
-            self._consumer = Consumer(settings, logger=log)
-        except REFUSED_SETTINGS as error:
-            raise refused_settings(error) from error
+        # Return the end of the log, not of the last finished transaction, without waiting for one.
+        settings = {"isolation.level": "read_uncommitted"}
+        self._consumer = groupless_consumer(kafka, group, settings, self._reasons)
 
     def forget_reasons(self) -> None:
         """Discard recorded connection errors so they are not reported as the cause of a later failure."""

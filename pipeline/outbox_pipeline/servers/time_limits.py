@@ -21,7 +21,6 @@ KAFKA_LOGIN: Final = 1.5  # before a new reader checks for a rejected login; oth
 KAFKA_OFFSETS: Final = 5.0  # for offsets of a group or of partitions; the watch reads them at each sample
 KAFKA_NEW_LEADER: Final = 2.0  # until a new topic, or a topic whose broker has stopped, has a leader
 READER_METADATA: Final = 10.0  # for topic metadata in interactive commands
-ID_READER_METADATA: Final = 30.0  # for topic metadata when reading the event ids of all topics
 ID_READER_SILENCE: Final = 60.0  # reading fails after this time without a record or the end of a partition
 TOPIC_KNOWN: Final = 60.0  # how long a topic's existence is cached
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import re
 import time
 import uuid
@@ -39,24 +38,20 @@ from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
     PERMANENT_ERRORS,
-    REFUSED_SETTINGS,
+    TO_THE_END,
     await_login,
-    client_settings,
-    new_client,
+    groupless_consumer,
+    place,
     readable_topics,
-    refused_settings,
     unreachable,
 )
 from outbox_pipeline.servers.offset_reader import OffsetReader, Partition
-from outbox_pipeline.servers.unread_records import reader_settings
 
 BATCH = 1000
 READ_SECONDS = 0.2
 REFRESH_SECONDS = 2.0
 UNREADABLE = "headers unreadable: a name is not UTF-8"
 
-log = logging.getLogger(__name__)
-log.addHandler(logging.NullHandler())
 GROUP: Final = "outboxctl-trace"  # never joined
 _BATCH: Final = 1000
 _POLL_SECONDS: Final = 0.05
@@ -185,24 +180,12 @@ class Reader:
     """A Kafka consumer that joins no consumer group. Use it as a context manager, or call `close`."""
 
     def __init__(self, kafka: Kafka) -> None:
-        self.servers = f"Kafka at {kafka.client.get('bootstrap.servers', '')}"
+        self.servers = place(kafka)
         self._named = [spec.name for spec in kafka.aggregates.values()]
         self._reasons: list[KafkaError] = []
         self._next: dict[tuple[str, int], int] = {}  # the next offset to read in each assigned partition
-        settings: dict[str, Any] = {
-            **client_settings(kafka),
-            "group.id": f"outboxctl-{uuid.uuid4()}",
-            "allow.auto.create.topics": False,
-            "enable.auto.commit": False,
-            "enable.auto.offset.store": False,
-            "auto.offset.reset": "earliest",  # if retention removed the offset: the oldest record
-            "fetch.queue.backoff.ms": 10,
-            "error_cb": self._reasons.append,
-        }
-        try:
-            self._consumer = Consumer(settings, logger=log)
-        except REFUSED_SETTINGS as error:
-            raise refused_settings(error) from error
+        settings = {"auto.offset.reset": "earliest"}  # if retention removed the offset: the oldest record
+        self._consumer = groupless_consumer(kafka, f"outboxctl-{uuid.uuid4()}", settings, self._reasons)
 
     def __enter__(self) -> Self:
         return self
@@ -385,6 +368,6 @@ class RecordSearch:
 @contextmanager
 def record_search(kafka: Kafka, seconds: float) -> Iterator[RecordSearch]:
     """Connect for a search that may read for `seconds`. Raises Unreachable."""
-    settings = reader_settings(kafka, GROUP) | {"queued.max.messages.kbytes": 16_384}
-    with closing(new_client(Consumer, settings)) as consumer:
+    settings = {**TO_THE_END, "queued.max.messages.kbytes": 16_384}
+    with closing(groupless_consumer(kafka, GROUP, settings)) as consumer:
         yield RecordSearch(consumer, OffsetReader(kafka, GROUP), seconds)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Final
 
 from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
 from outbox_connectors.definition import Kafka
-from outbox_pipeline.servers.kafka import client_settings, new_client
+from outbox_pipeline.servers.kafka import TO_THE_END, groupless_consumer
 from outbox_pipeline.servers.offset_reader import Partition
 
 COUNTED: Final = 100  # records that are read in a partition; each later offset is taken for a record
@@ -90,7 +90,7 @@ class UnreadRecords:
 
     def _read(self, readings: dict[Partition, _Reading], wanted: set[Partition]) -> None:
         if self._consumer is None:
-            self._consumer = new_client(Consumer, reader_settings(self._kafka, self._client_group) | _SMALL)
+            self._consumer = groupless_consumer(self._kafka, self._client_group, {**TO_THE_END, **_SMALL})
         consumer = self._consumer
         consumer.incremental_assign([TopicPartition(*one, readings[one].position) for one in wanted])
         deadline = time.monotonic() + READ_SECONDS
@@ -110,21 +110,3 @@ class UnreadRecords:
                     consumer.incremental_unassign([TopicPartition(*one)])
         finally:
             consumer.incremental_unassign([TopicPartition(*one) for one in wanted])
-
-
-def reader_settings(kafka: Kafka, group: str) -> dict[str, Any]:
-    """Return the settings of a client that reads committed records up to the end, and commits nothing."""
-    return {
-        "log_level": 2,
-        "enable.metrics.push": False,
-        **client_settings(kafka),
-        "group.id": group,
-        "allow.auto.create.topics": False,
-        "enable.auto.commit": False,
-        "enable.auto.offset.store": False,
-        "enable.partition.eof": True,
-        "isolation.level": "read_committed",
-        "auto.offset.reset": "earliest",
-        "fetch.wait.max.ms": 10,
-        "fetch.queue.backoff.ms": 10,
-    }
