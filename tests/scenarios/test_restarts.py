@@ -13,7 +13,7 @@ from typing import IO
 import pytest
 
 from fixtures.pipeline_under_watch import Scene
-from outbox_pipeline.connect import failed_tasks
+from outbox_pipeline.connect import control
 from outbox_pipeline.servers import gap_table
 from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.watch.actions.restarts import ATTEMPTS, FailedTaskRestarts
@@ -64,8 +64,8 @@ def test_a_task_that_fails_for_ever_is_given_up_and_left_to_a_person(scene: Scen
     def restart() -> bool:
         # With this clock an attempt can be due while the task is still starting from the last one.
         until(lambda: (found := scene.client.status(name)) and found.failed, "a failure", pause_seconds=0.2)
-        return failed_tasks.restart_failed(
-            scene.client, name, lambda database: scene.connect(), diverged=lambda conn: ()
+        return control.restart_failed(
+            control.Target(scene.client, name, lambda: scene.definition.postgres.admin)
         )
 
     restarts = FailedTaskRestarts(name, restart, said.append, lambda: time.monotonic() * 40)

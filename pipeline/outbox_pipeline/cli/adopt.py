@@ -27,7 +27,7 @@ from outbox_pipeline.operations.adopt.description import (
 )
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers import postgres
 
 _URL_OR_TABLE = "give --url, or --table if no connector reads the outbox"
 _FILE = click.Path(path_type=Path, dir_okay=False)
@@ -168,7 +168,9 @@ def _of_connector(
             remedy="docs/how-to/move-to-pgoutput.md moves it over without losing an event; status, watch, "
             "doctor, slots and audit work as it is",
         )
-    with _session(connector.config["database.dbname"], os.environ.get(ADMIN_VARIABLE, "")) as conn:
+    with postgres.admin_session(
+        Secret(os.environ.get(ADMIN_VARIABLE, "")), connector.config["database.dbname"]
+    ) as conn:
         found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
         described = describe(found, choices, {**os.environ, **access.secrets})
         with ConnectClient(described.definition.connect) as as_described:
@@ -180,7 +182,7 @@ def _of_table(
 ) -> tuple[Description, AdoptionReport]:
     schema, _, name = table.rpartition(".")
     given = {field: column for field, _, column in (entry.partition("=") for entry in columns)}
-    with _session(None, os.environ.get(ADMIN_VARIABLE, "")) as conn:
+    with postgres.admin_session(Secret(os.environ.get(ADMIN_VARIABLE, "")), None) as conn:
         described = polled_table.describe(
             conn, TableName(schema or "public", name), given, topic, choices, {**os.environ, **access.secrets}
         )
@@ -207,12 +209,6 @@ def _connector(
     if stored is None:
         raise client.absent(names[0])
     return survey.existing_connector(names[0], stored, resolved)
-
-
-def _session(database: str | None, admin: str) -> Connection:
-    conn = postgres.connect(Secret(admin), application_name="outboxctl", dbname=database)
-    postgres.administer(conn)
-    return conn
 
 
 def _lines(result: AdoptionReport) -> Lines:

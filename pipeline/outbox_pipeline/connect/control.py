@@ -26,12 +26,11 @@ class Target:
     name: str
     admin: Callable[[], Secret]  # finds the libpq conninfo; empty: libpq's own PG* environment
     definition: Definition | None = None
+    application: str = "outboxctl connectors"
 
     def database(self, name: str) -> psycopg.Connection[Any]:
         """Connect to the connector's database."""
-        conn = postgres.connect(self.admin(), application_name="outboxctl connectors", dbname=name or None)
-        postgres.administer(conn)
-        return conn
+        return postgres.admin_session(self.admin(), name, self.application)
 
     def status(self) -> ConnectorStatus:
         """Fetch the connector's status from Kafka Connect. Raises Failed if there is no such connector."""
@@ -48,7 +47,10 @@ class Target:
         """
         with self.database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()
-            if self.definition is not None and config.get("slot.name") == self.definition.postgres.slot:
+            if (
+                self.definition is not None
+                and config.get("slot.name", "debezium") == self.definition.postgres.slot
+            ):
                 known = gap_table.diverged_offsets(conn, self.definition)
             return offsets.read(conn, config, lambda: self.client.offsets(self.name), diverged=known)
 
@@ -92,6 +94,17 @@ def restart(
     if not dry_run:
         target.client.restart(target.name, only_failed=only_failed)
         registration.await_restart(target.client, target.name)
+    return True
+
+
+def restart_failed(target: Target, *, dry_run: bool = False) -> bool:
+    """Restart the failed tasks with the checks of `restart`, but do not wait. False if none has failed."""
+    status = target.client.status(target.name)
+    if status is None or not status.failed or status.state == "STOPPED":
+        return False
+    _check_start(target, "restart")
+    if not dry_run:
+        target.client.restart(target.name, only_failed=True)
     return True
 
 

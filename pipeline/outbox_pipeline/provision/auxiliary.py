@@ -227,7 +227,7 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
         with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():
             for statement in planned.sql:
                 conn.execute(statement)
-        trust.refuse_first(trust.find_untrusted_of_outbox(conn, outbox.table, outbox.owner))
+        trust.refuse_untrusted(conn, outbox)
 
 
 def missing_events(pipeline: Pipeline) -> str:

@@ -153,7 +153,7 @@ class ExpiryMemory:
             self._timed = "occurred_at" in outbox_shape.read(self._conn, outbox).columns
         name = {"table": table_of(outbox.table).as_string(None)}
         if not self._trusted and self._conn.execute(statements.get("expired_find"), name).rowcount:
-            trust.refuse_first(trust.find_untrusted_of_outbox(self._conn, outbox.table, outbox.owner))
+            trust.refuse_untrusted(self._conn, outbox)
             self._trusted = True
         return self._conn
 

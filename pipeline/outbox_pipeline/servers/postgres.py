@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
-from typing import Final, LiteralString, TypeVar
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final, TypeVar
 
 import psycopg
 from psycopg import conninfo as libpq
@@ -53,13 +54,14 @@ def connect(
     if replication:
         settings["replication"] = "database"
     conn = _open(settings)
-    if pooler:
-        conn.prepare_threshold = None
-    elif not replication:
-        _refuse_pooler(conn, settings)
-    conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
-    if not replication and not (conn.info.parameter_status("DateStyle") or "").startswith("ISO"):
-        _set(conn, "set_iso_dates")
+    with _closed_on_failure(conn):
+        if pooler:
+            conn.prepare_threshold = None
+        elif not replication:
+            _refuse_pooler(conn, settings)
+        conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
+        if not replication and not (conn.info.parameter_status("DateStyle") or "").startswith("ISO"):
+            conn.execute(statements.get("set_iso_dates"))
     return conn
 
 
@@ -77,14 +79,17 @@ def as_admin(definition: Definition, application_name: str, *, only_look: bool =
     Pass `only_look=True` to skip that check if you only read catalogs, or if you run the check yourself
     with the `trust` module.
     """
-    conn = connect(
-        definition.postgres.admin,
-        application_name=application_name,
-        dbname=definition.postgres.database,
-    )
-    administer(conn)
+    conn = admin_session(definition.postgres.admin, definition.postgres.database, application_name)
     if not only_look:
-        _refuse_untrusted(conn, definition)
+        with _closed_on_failure(conn):
+            trust.refuse_untrusted(conn, definition.outbox)
+    return conn
+
+
+def admin_session(conninfo: Secret, database: str | None, application_name: str = "outboxctl") -> Connection:
+    """Open a session as `connect` does, and `administer` it. Without `database`, libpq chooses one."""
+    conn = connect(conninfo, application_name=application_name, dbname=database or None)
+    administer(conn)
     return conn
 
 
@@ -94,20 +99,8 @@ def administer(conn: Connection) -> None:
     Sets `search_path` so that only built-in functions and operators are found, and turns off
     `idle_session_timeout`.
     """
-    _set(conn, "set_admin_session")
-
-
-def _refuse_untrusted(conn: Connection, definition: Definition) -> None:
-    try:
-        trust.refuse_first(
-            trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner)
-        )
-    except psycopg.Error as error:
-        conn.close()
-        raise failure(error) from error
-    except OutboxError:
-        conn.close()
-        raise
+    with _closed_on_failure(conn):
+        conn.execute(statements.get("set_admin_session"))
 
 
 def _open(settings: Mapping[str, str]) -> Connection:
@@ -123,16 +116,7 @@ def _open(settings: Mapping[str, str]) -> Connection:
 
 
 def _refuse_pooler(conn: Connection, settings: Mapping[str, str]) -> None:
-    try:
-        shared = shares_sessions(conn, lambda: _open(settings))
-    except psycopg.Error as error:
-        conn.close()
-        raise failure(error) from error
-    except OutboxError:
-        conn.close()
-        raise
-    if shared:
-        conn.close()
+    if shares_sessions(conn, lambda: _open(settings)):
         raise Refused(
             "a connection pooler gives the server session to other clients between transactions",
             where=_place(settings, os.environ),
@@ -140,12 +124,15 @@ def _refuse_pooler(conn: Connection, settings: Mapping[str, str]) -> None:
         )
 
 
-def _set(conn: Connection, statement: LiteralString) -> None:
+@contextmanager
+def _closed_on_failure(conn: Connection) -> Iterator[None]:
     try:
-        conn.execute(statements.get(statement))
-    except psycopg.Error as error:
+        yield
+    except (psycopg.Error, OutboxError) as error:
         conn.close()
-        raise failure(error) from error
+        if isinstance(error, psycopg.Error):
+            raise failure(error) from error
+        raise
 
 
 def server_major(conn: Connection) -> int:

@@ -115,7 +115,7 @@ def write(conn: Connection, definition: Definition, new: Publisher, why: str) ->
     """
     create_table(conn, definition)
     # Another role may have created it since this session began.
-    trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner))
+    trust.refuse_untrusted(conn, definition.outbox)
     _run(conn, definition, "publisher_write", publisher=new, why=why, slot=definition.whole.postgres.slot)
 
 

@@ -18,7 +18,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import class_row
 
-from outbox_connectors.definition import TableName
+from outbox_connectors.definition import Outbox, TableName
 from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.auxiliary_tables import SUFFIXES
@@ -77,3 +77,8 @@ def refuse_first(found: Sequence[Untrusted]) -> None:
     """Raise Refused if `found` lists any untrusted database objects. The error names the first one."""
     if found:
         raise Refused(found[0].why, where=found[0].object, remedy=found[0].remedy)
+
+
+def refuse_untrusted(conn: psycopg.Connection[Any], outbox: Outbox) -> None:
+    """Raise Refused if `find_untrusted_of_outbox` finds anything."""
+    refuse_first(find_untrusted_of_outbox(conn, outbox.table, outbox.owner))

@@ -25,7 +25,7 @@ from outbox_pipeline.operations.adopt import survey
 from outbox_pipeline.operations.adopt.access import ServerAccess, access_from
 from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE, AdoptionChoices, describe
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import Connection, Say, catalog, postgres, time_limits
+from outbox_pipeline.servers import Say, catalog, postgres, time_limits
 from outbox_pipeline.servers.shell_commands import POSSIBLE
 
 # A query of the outbox can run code of the table's owner, whom nobody has declared to be trusted here.
@@ -140,7 +140,7 @@ class Observer:
         connector = survey.existing_connector(name, stored, {})
         with (
             ConnectClient(access.connect, timeout=time_limits.SAMPLE_ANSWER) as client,
-            _session(admin, connector.config["database.dbname"]) as conn,
+            postgres.admin_session(Secret(admin), connector.config["database.dbname"]) as conn,
         ):
             found = survey.read(conn, client, connector)
         if self.command in _READ_ROWS:
@@ -151,7 +151,7 @@ class Observer:
     def _of_tables(self, access: ServerAccess, connector: ExistingConnector, admin: str) -> Definition:
         view = connector.view
         slot = view.get("slot.name")
-        database = view.get("database.dbname") or _database_of(admin, slot)
+        database = view.get("database.dbname") or _locate(admin, slot)[1]
         base = _bare(connector.name, admin, slot, database)
         login = replace(base.postgres.connector, user=view.get("database.user"))
         topic = f"{view.get('topic.prefix')}.{survey.ANY_TOPIC}"
@@ -169,9 +169,7 @@ class Observer:
         if self.command not in POSSIBLE[Capture.UNKNOWN]:
             raise UsageError(f"{self.command} needs more than --slot", remedy="give --connector and --url")
         admin = self.environ.get(ADMIN_VARIABLE, "")
-        with _session(admin, None) as conn:
-            live, server = catalog.read_slot(conn, slot), f"{conn.info.host}:{conn.info.port}"
-            database = (live and live.database) or conn.info.dbname
+        server, database = _locate(admin, slot)
         return replace(
             _bare(slot, admin, slot, database), source=f"/{server}/{slot}", selected_by=("--slot", slot)
         )
@@ -188,7 +186,7 @@ class Observer:
         view, why = connector.view, "only Kafka Connect can resolve its login"
         for place, login in enumerate(_own_logins(connector, urlsplit(access.connect.url).hostname or "")):
             try:
-                with _session(login, view.get("database.dbname") or None) as conn:
+                with postgres.admin_session(Secret(login), view.get("database.dbname")) as conn:
                     if place == 0 or catalog.read_slot(conn, view.get("slot.name")):
                         self.say(f"{connector.name}: using the connector's own login, at {conn.info.host}")
                         return login
@@ -234,16 +232,11 @@ def _own_logins(connector: ExistingConnector, connect_host: str) -> Iterator[str
             yield make_conninfo("", host=host, **login, sslmode=view.get("database.sslmode") or "prefer")
 
 
-def _session(admin: str, database: str | None) -> Connection:
-    conn = postgres.connect(Secret(admin), application_name="outboxctl", dbname=database)
-    postgres.administer(conn)
-    return conn
-
-
-def _database_of(admin: str, slot: str) -> str:
-    with _session(admin, None) as conn:
+def _locate(admin: str, slot: str) -> tuple[str, str]:
+    """Return the slot's server and database; the session's database if the slot has none."""
+    with postgres.admin_session(Secret(admin), None) as conn:
         live = catalog.read_slot(conn, slot)
-        return (live and live.database) or conn.info.dbname
+        return f"{conn.info.host}:{conn.info.port}", (live and live.database) or conn.info.dbname
 
 
 def _bare(name: str, admin: str, slot: str, database: str) -> Definition:

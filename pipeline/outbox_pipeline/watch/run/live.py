@@ -19,11 +19,11 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.service.http_port import listen_address
-from outbox_pipeline.connect import failed_tasks
+from outbox_pipeline.connect import control
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.heartbeats import HeartbeatCheck
 from outbox_pipeline.errors import OutboxError, Refused, Unreachable
-from outbox_pipeline.servers import gap_table, postgres, publisher
+from outbox_pipeline.servers import postgres, publisher
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.watch.actions import scheduled
 from outbox_pipeline.watch.actions import ticker as heartbeat
@@ -157,22 +157,11 @@ class _WatchedShard:
             raise Unreachable(str(error)) from error
 
     def _restart(self) -> bool:
-        def database(name: str) -> psycopg.Connection[TupleRow]:
-            conn = postgres.connect(
-                self._definition.postgres.admin, application_name=APPLICATION_NAME, dbname=name
-            )
-            postgres.administer(conn)
-            return conn
-
-        connect = self._definition.connect
-        with ConnectClient(connect) as client:
-            return failed_tasks.restart_failed(
-                client,
-                connect.connector,
-                database,
-                diverged=partial(gap_table.diverged_offsets, definition=self._definition),
-                dry_run=self._options.restart_dry_run,
-            )
+        definition = self._definition
+        name, admin = definition.connect.connector, definition.postgres.admin
+        with ConnectClient(definition.connect) as client:
+            target = control.Target(client, name, lambda: admin, definition, APPLICATION_NAME)
+            return control.restart_failed(target, dry_run=self._options.restart_dry_run)
 
     def save(self) -> None:
         if self._history_file is not None:
