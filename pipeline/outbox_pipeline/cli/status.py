@@ -29,7 +29,7 @@ from outbox_pipeline.watch.output.text_width import wrapped
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.points import point_of
-from outbox_pipeline.watch.rules.formatting import duration, number, size, span
+from outbox_pipeline.watch.rules.formatting import duration, size, span
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.run.one_shot import FIRST_SECONDS, look
 from outbox_pipeline.watch.run.turns import Turns
@@ -273,6 +273,6 @@ def _cells(row: dict[str, Any], slot: Slot, nearest: SecondsLeft | None) -> list
         held,
         (slot.wal_status or "never used") + reason,
         size(row["retained_bytes"]) if row["retained_bytes"] is not None else "-",
-        number(max(ages)) if ages else "-",
+        f"{max(ages):,}" if ages else "-",
         span(nearest.earliest, nearest.expected) if nearest else "-",
     ]

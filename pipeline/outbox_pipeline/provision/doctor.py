@@ -49,7 +49,6 @@ from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.shell_commands import CommandTarget
 
-LONG_TRANSACTION_SECONDS = 600.0
 # Kinds of objects for which any difference can lose rows or stop the pipeline.
 _VITAL = frozenset({server.KIND, publications.KIND, slots.KIND, debezium_connector.KIND})
 _PLAN_SOURCE = "outboxctl plan"
@@ -191,9 +190,8 @@ def _of_slot(definition: Definition) -> Iterator[Finding]:
     with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
         yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
         if (slot := catalog.read_slot(conn, name)) is None or slot.lost:
-            yield Finding(
-                PositionCode.SLOT_LOST, Severity.CRITICAL, f"slot {name} is missing or lost", RECOVERY
-            )
+            code = PositionCode.SLOT_LOST if slot else PositionCode.SLOT_MISSING
+            yield Finding(code, Severity.CRITICAL, f"slot {name} is missing or lost", RECOVERY)
 
 
 def _report(definition: Definition, found: list[Finding], unseen: list[str]) -> Report:
@@ -245,7 +243,7 @@ def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding
     if live is None or live.lost:
         return  # the plan reports it
     name, source = definition.postgres.slot, "PostgreSQL docs, pg_replication_slots"
-    if live.wal_status == "unreserved":
+    if live.in_rescue_window:
         cause = f"slot {name} is about to be lost: the next checkpoint may remove WAL it needs"
         yield Finding("rescue_window", Severity.CRITICAL, cause, NextStep("start the connector now"), source)
     elif live.wal_status == "extended":
@@ -253,7 +251,7 @@ def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding
         yield Finding(
             "slot_extended", Severity.WARNING, cause, NextStep("find out why the connector lags"), source
         )
-    if not live.active:
+    if live.unread:
         cause = f"no client reads slot {name}, and the server keeps WAL for it"
         yield Finding(
             "connector_down",
@@ -284,9 +282,7 @@ def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Fi
 
 
 def _transaction_findings(conn: Connection) -> Iterator[Finding]:
-    old = [
-        writer for writer in catalog.read_writers(conn) if (writer.seconds or 0) > LONG_TRANSACTION_SECONDS
-    ]
+    old = [writer for writer in catalog.read_writers(conn) if (writer.seconds or 0) > catalog.PINNED_SECONDS]
     if old:
         cause = f"{old[0]} has an open write transaction: the slot keeps all WAL since it began"
         remedy = "have its application, or its transaction manager, commit it or roll it back"
@@ -374,4 +370,7 @@ def _status_findings(status: ConnectorStatus | None) -> Iterator[Finding]:
     if status is not None and explanation:
         cause = f"connector {status.name}: {explanation}"
         step = NextStep("see the cause and its repair", ("outboxctl status",))
-        yield Finding("connector-state", Severity.CRITICAL, cause, step, "Kafka Connect")
+        halted = "connector_stopped" if status.state in debezium_connector.HALTED else "connector_down"
+        yield Finding(
+            "task_failed" if status.failed else halted, Severity.CRITICAL, cause, step, "Kafka Connect"
+        )

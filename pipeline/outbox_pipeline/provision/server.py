@@ -12,7 +12,7 @@ from typing import Any
 from outbox_connectors.connector.profile import OLDEST_POSTGRES
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.servers import Connection, outbox_shape, shard_layout
+from outbox_pipeline.servers import Connection, catalog, outbox_shape, shard_layout
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.postgres import read_rows, server_major
@@ -28,11 +28,10 @@ class LiveServer:
 
     in_recovery: bool
     settings: Mapping[str, Mapping[str, Any]]
-    slots: int
     senders: int
-    active_physical_slots: Sequence[str]
     managed_by: str = ""  # the managed service, if one was detected; these forbid ALTER SYSTEM
     major: int = 0
+    slots: Sequence[catalog.Slot] = ()
 
     def text(self, setting: str) -> str | None:
         found = self.settings.get(setting)
@@ -45,8 +44,9 @@ class LiveServer:
 
 
 def read(conn: Connection) -> LiveServer:
-    """Read the PostgreSQL settings that logical decoding depends on, in a single query."""
-    return replace(read_rows(conn, LiveServer, "read_server")[0], major=server_major(conn))
+    """Read the PostgreSQL settings that logical decoding depends on."""
+    slots = tuple(catalog.read_slots(conn).values())
+    return replace(read_rows(conn, LiveServer, "read_server")[0], major=server_major(conn), slots=slots)
 
 
 def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
@@ -163,7 +163,7 @@ def findings(live: LiveServer) -> Iterator[Finding]:
 
 def _standbys(live: LiveServer) -> Iterator[Finding]:
     named = [name.strip(' "') for name in (live.text("synchronized_standby_slots") or "").split(",")]
-    missing = [name for name in named if name and name not in live.active_physical_slots]
+    missing = catalog.absent_standbys(named, live.slots)
     if missing:
         yield Finding(
             "failover_not_ready",
@@ -176,9 +176,9 @@ def _standbys(live: LiveServer) -> Iterator[Finding]:
 
 
 def _nearly_full_limits(live: LiveServer) -> Iterator[Finding]:
-    for setting, used in (("max_replication_slots", live.slots), ("max_wal_senders", live.senders)):
+    for setting, used in (("max_replication_slots", len(live.slots)), ("max_wal_senders", live.senders)):
         limit = live.number(setting)
-        if limit is not None and limit - used < 2:
+        if limit is not None and catalog.nearly_full(used, limit):
             yield _warning(
                 "slots_nearly_full" if "slots" in setting else "no_spare_senders",
                 f"{setting} is {limit}, with {used} in use: new replication clients might be refused",
@@ -192,7 +192,7 @@ def _warning(code: str, cause: str, remedy: str) -> Finding:
 
 def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[tuple[FieldChange, str]]:
     for setting, used, needed in (
-        ("max_replication_slots", live.slots, new_slots),
+        ("max_replication_slots", len(live.slots), new_slots),
         ("max_wal_senders", live.senders, new_senders),
     ):
         limit = live.number(setting)

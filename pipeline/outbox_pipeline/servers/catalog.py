@@ -5,7 +5,7 @@ The watch embeds the same statements in its sample. WAL positions are integers, 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -18,6 +18,7 @@ from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import server_major
 
 DEBEZIUM = "Debezium"  # application_name of its sessions: "Debezium Streaming" and the like
+PINNED_SECONDS = 300.0  # a transaction that keeps WAL for longer is reported
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +95,16 @@ class Slot:
         """
         return self.wal_status == "lost" or self.invalidation_reason is not None
 
+    @property
+    def in_rescue_window(self) -> bool:
+        """Whether the next checkpoint may invalidate the slot."""
+        return self.wal_status == "unreserved" and not self.lost
+
+    @property
+    def unread(self) -> bool:
+        """Whether the slot keeps WAL while nobody reads it."""
+        return not self.active and not self.lost
+
 
 @dataclass(frozen=True, slots=True)
 class OpenTransaction:
@@ -151,6 +162,17 @@ class Publication:
     covers_heartbeat: bool
     row_filter: bool  # PostgreSQL 15: rows may be left out
     column_list: bool  # PostgreSQL 15: some columns are left out
+
+
+def nearly_full(used: int, limit: int) -> bool:
+    """Return whether slots or WAL senders run out. With a small limit the share says little."""
+    return used > 0.8 * limit or used >= limit - 1
+
+
+def absent_standbys(awaited: Iterable[str], slots: Iterable[Slot]) -> list[str]:
+    """Return the names in synchronized_standby_slots that are no physical slot in use."""
+    attached = {slot.name for slot in slots if slot.kind == "physical" and slot.active}
+    return [name for name in awaited if name and name not in attached]
 
 
 def slot_of(row: Mapping[str, Any]) -> Slot:

@@ -12,7 +12,7 @@ WHERE l.locktype = 'advisory'
     AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(%(key)s, 0)
 
 -- name: read_server
--- Read the settings that logical decoding needs, and how many slots and WAL senders are in use.
+-- Read the settings that logical decoding needs, and how many WAL senders are in use.
 SELECT
     pg_is_in_recovery() AS in_recovery,
     (
@@ -24,13 +24,7 @@ SELECT
             'idle_replication_slot_timeout', 'synchronized_standby_slots', 'wal_keep_size'
         )
     ) AS settings,
-    (SELECT count(*) FROM pg_replication_slots) AS slots,
     (SELECT count(*) FROM pg_stat_replication) AS senders,
-    (
-        SELECT coalesce(jsonb_agg(slot_name ORDER BY slot_name), '[]')
-        FROM pg_replication_slots
-        WHERE slot_type = 'physical' AND active
-    ) AS active_physical_slots,
     (
         SELECT CASE
             WHEN bool_or(rolname = 'rds_superuser') THEN 'Amazon RDS'

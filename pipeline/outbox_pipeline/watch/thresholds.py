@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from outbox_connectors.definition import WatchSection
+from outbox_pipeline.servers.catalog import PINNED_SECONDS
 
 MIB = 1024 * 1024
 
@@ -25,7 +26,7 @@ class Thresholds:
     frozen: float = 30.0
     # An idle server writes this much WAL by itself; a slot that is no further behind has caught up.
     quiet_bytes: int = 16 * MIB
-    pinned: float = 300.0
+    pinned: float = PINNED_SECONDS
     pinned_bytes: int = 64 * MIB
     idle: float = 300.0
     # With an older proof of delivery the verdict is `unproven`.
@@ -38,7 +39,6 @@ class Thresholds:
     vacuum_recent: float = 600.0
     vacuum_holder: float = 60.0
     unexplained_bytes: int = 1024 * MIB
-    slots_share: float = 0.8
     group_lag: int = 1000
     group_lag_seconds: float = 300.0
     group_stopped: float = 120.0

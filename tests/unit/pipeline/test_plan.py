@@ -84,7 +84,7 @@ def live_server(**settings: str) -> LiveServer:
         "idle_in_transaction_session_timeout": "600000",
     }
     values = {name: {"value": value, "unit": ""} for name, value in {**sound, **settings}.items()}
-    return LiveServer(False, values, 1, 1, ["standby"], major=18)
+    return LiveServer(False, values, 1, major=18, slots=[replace(SLOT, name="standby", kind="physical")])
 
 
 def test_a_sound_server_has_nothing_to_say() -> None:

@@ -346,7 +346,7 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
 )
 def connector_down(facts: Facts) -> Diagnosis | None:
     slot, connect = facts.slot, facts.connect
-    if slot is None or slot.active or slot.lost or facts.is_copy or snapshot_session(facts):
+    if slot is None or not slot.unread or facts.is_copy or snapshot_session(facts):
         return None
     down = down_seconds(facts)
     why, step = _why_down(connect, facts.names.connector)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from outbox_connectors.findings import NextStep, Severity
+from outbox_pipeline.servers import catalog
 from outbox_pipeline.servers.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.estimates.facts import Facts
@@ -287,8 +288,7 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
     if postgres is None:
         return None
     used, limit = len(postgres.slots), postgres.server.settings.max_replication_slots
-    # If max_replication_slots is small the share says little, so a single free slot is always reported.
-    if limit == 0 or (used / limit <= facts.thresholds.slots_share and used < limit - 1) or used < 2:
+    if used < 2 or not catalog.nearly_full(used, limit):
         return None
     idle = [slot.name for slot in postgres.slots if not slot.active and slot.name != facts.names.slot]
     example = f"; unused: {', '.join(sorted(idle)[:5])}" if idle else ""
@@ -318,9 +318,7 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
         return _standby(facts, slot)
     if postgres.server.major < 17 or slot is None or slot.lost:
         return None
-    present = {s.name: s for s in postgres.slots}
-    wanted = postgres.server.settings.synchronized_standby_slots
-    absent = [name for name in wanted if name not in present or not present[name].active]
+    absent = catalog.absent_standbys(postgres.server.settings.synchronized_standby_slots, postgres.slots)
     if slot.failover and absent:
         return Diagnosis(
             f"synchronized_standby_slots lists {', '.join(absent)}, which no standby uses: all failover "

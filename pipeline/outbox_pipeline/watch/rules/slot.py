@@ -122,7 +122,7 @@ def slot_foreign(facts: Facts) -> Diagnosis | None:
 )
 def rescue_window(facts: Facts) -> Diagnosis | None:
     slot, postgres = facts.slot, facts.postgres
-    if slot is None or postgres is None or slot.lost or slot.wal_status != "unreserved":
+    if slot is None or postgres is None or not slot.in_rescue_window:
         return None
     if postgres.server.in_recovery:
         return None
