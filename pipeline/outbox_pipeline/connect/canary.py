@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 import psycopg
@@ -56,7 +56,6 @@ def send_and_wait(
     *,
     timeout_seconds: float,
     diverged: Collection[int] = (),
-    clock: Callable[[], float] = time.monotonic,
 ) -> CanaryArrival:
     """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.heartbeat_topic`.
 
@@ -77,11 +76,11 @@ def send_and_wait(
     _refuse_harmful(conn, definition, diverged)
     with Reader(definition.kafka) as reader:
         found = reader.follow(pattern, from_end=True)
-        began = clock()
+        began = time.monotonic()
         sent = _send(conn, definition)
-        while clock() - began < timeout_seconds:
+        while time.monotonic() - began < timeout_seconds:
             if any(sent.is_in(arrived.value) for arrived in reader.read(READ_SECONDS)):
-                return CanaryArrival(clock() - began, lsn.text(sent.position))
+                return CanaryArrival(time.monotonic() - began, lsn.text(sent.position))
             found = found or reader.follow(pattern)
     path = read_path(conn, definition, diverged, topic_exists=bool(found))
     problem, remedy = explain_failure(path, definition, sent.position)

@@ -10,7 +10,7 @@ indefinitely. The connector then delivers no more events, although its state is 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
@@ -66,10 +66,8 @@ class HeartbeatCheck:
         self,
         definition: Definition,
         client: ConnectClient | None = None,
-        *,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._definition, self._clock = definition, clock
+        self._definition = definition
         self._owns_client = client is None
         self._client = client or ConnectClient(
             definition.connect,
@@ -117,7 +115,7 @@ class HeartbeatCheck:
             self._seen = True
         except OutboxError as error:
             self._unseen = str(error)
-        if self._topic_exists and self._clock() - self._topic_seen_at < time_limits.TOPIC_KNOWN:
+        if self._topic_exists and time.monotonic() - self._topic_seen_at < time_limits.TOPIC_KNOWN:
             return
         name = self._definition.heartbeat_topic
         try:
@@ -126,7 +124,7 @@ class HeartbeatCheck:
             )
         except OutboxError:
             return
-        self._topic_exists, self._topic_seen_at = found[name] is not None, self._clock()
+        self._topic_exists, self._topic_seen_at = found[name] is not None, time.monotonic()
 
 
 def why_not(definition: Definition, *, client: ConnectClient | None = None, only_ours: bool = False) -> str:

@@ -398,8 +398,7 @@ def _safe(positions: Positions) -> str:
 
 
 def _have(positions: Positions) -> str | None:
-    offset = positions.offset
-    return lsn.text(offset.resume_at) if offset is not None and offset.resume_at is not None else None
+    return lsn.shown(positions.offset.resume_at if positions.offset else None)
 
 
 def _effect_text(effect: ResumeEffect | None) -> str:

@@ -11,7 +11,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -309,23 +309,20 @@ def watch_start(
     client: ConnectClient,
     name: str,
     seconds: float,
-    *,
-    sleep: Callable[[float], None] = time.sleep,
-    clock: Callable[[], float] = time.monotonic,
 ) -> ConnectorStatus:
     """Watch a starting connector for `seconds` and return its last status. Returns early if it fails.
 
     A connector with a wrong configuration often reports RUNNING at first. Most mistakes that pass Connect's
     validation make the task fail within 0.3 to 12 s (measured on Debezium 3.7.0.Final).
     """
-    deadline = clock() + seconds
+    deadline = time.monotonic() + seconds
     while True:
         status = client.status(name)
         if status is None:
             raise Failed(f"connector {name} disappeared", where=client.where)
-        if status.failed or status.state in ("STOPPED", "PAUSED") or clock() >= deadline:
+        if status.failed or status.state in ("STOPPED", "PAUSED") or time.monotonic() >= deadline:
             return status
-        sleep(POLL_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
 def explain(status: ConnectorStatus) -> str:

@@ -157,7 +157,7 @@ def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[Re
         yield RemovalStep(partial(_plan_role, conn, definition), partial(_remove_role, conn, definition))
     elif found := slots.find_any(conn, definition):
         problem = "a connector reads this outbox, so nothing was removed"
-        raise Refused(problem, where=f"slot {found[0]}", remedy="run destroy with its definition file")
+        raise Refused(problem, where=f"slot {found.name}", remedy="run destroy with its definition file")
     for name in definition.watch.roles:
         yield RemovalStep(
             partial(_plan_watcher, conn, definition, name),

@@ -5,14 +5,14 @@ Unlike `plan`, `doctor` also reports risks in a pipeline that matches its defini
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any
 
 from outbox_connectors import checks
 from outbox_connectors.checks import Finding, Severity, value_rules
-from outbox_connectors.connector.profile import Version, known_losses, protected_overrides
+from outbox_connectors.connector.profile import known_losses, protected_overrides
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
@@ -36,7 +36,6 @@ from outbox_pipeline.servers import (
     Connection,
     captured_tables,
     catalog,
-    gap_table,
     postgres,
     publisher,
     shard_layout,
@@ -124,11 +123,11 @@ def examine(pipeline: Pipeline) -> Report:
     connect_answers = not any(
         planned.unseen for planned in plan.objects if planned.kind == debezium_connector.KIND
     )
-    for shard in definition.shards:
-        found += _heartbeat_findings(conn, client if connect_answers else None, shard)
+    for shard in pipeline.shards:
+        found += _heartbeat_findings(conn, client if connect_answers else None, shard.definition)
         if connect_answers:
             try:
-                found += _connector_findings(conn, client, shard)
+                found += _connector_findings(shard)
             except OutboxError as error:
                 unseen.append(str(error))
     return _report(definition, found, unseen)
@@ -141,7 +140,7 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
     found = [finding for planned in plan.objects for finding in _plan_findings(planned)]
     found += (*_transport_findings(conn, definition), *destination.risks())
     if slot := slots.find_any(conn, definition):
-        cause = f"slot {slot[0]} exists: a connector publishes this outbox, so the relay does not start"
+        cause = f"slot {slot.name} exists: a connector publishes this outbox, so the relay does not start"
         step = NextStep(publisher.with_kafka(definition, "run outboxctl switch --to relay"))
         found.append(Finding("two_publishers", Severity.CRITICAL, cause, step))
     unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
@@ -319,25 +318,13 @@ def _heartbeat_findings(
     )
 
 
-def _positions(
-    conn: Connection,
-    client: ConnectClient,
-    definition: Definition,
-    config: Mapping[str, str],
-) -> offsets.Positions:
-    return offsets.read(
-        conn,
-        config,
-        lambda: client.offsets(definition.connect.connector),
-        diverged=gap_table.diverged_offsets(conn, definition),
-    )
-
-
-def _connector_findings(conn: Connection, client: ConnectClient, definition: Definition) -> Iterator[Finding]:
+def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
+    conn, client, definition = shard.conn, shard.client, shard.definition
     name, major, version = definition.connect.connector, server_major(conn), client.debezium_version()
     yield from checks.releases(debezium=version, postgres_major=major)
     if version is not None:
-        yield from _definition_findings(definition, version, major)
+        yield from protected_overrides(definition, debezium=version, postgres_major=major)
+        yield from known_losses(definition, debezium=version)
     config = client.config(name)
     if config is None:
         return
@@ -348,21 +335,10 @@ def _connector_findings(conn: Connection, client: ConnectClient, definition: Def
         table=captured_table.read(conn, config),
         own_format=not definition.ownership.all_ours,
     )
-    for verdict in offsets.verdicts(_positions(conn, client, definition, config)):
+    for verdict in offsets.verdicts(shard.positions(config)):
         if verdict.severity is not Severity.OK:
-            yield Finding(
-                verdict.code,
-                verdict.severity,
-                definition.about(verdict.cause),
-                verdict.next_step,
-                "offset against slot",
-            )
+            yield replace(verdict, cause=definition.about(verdict.cause), source="offset against slot")
     yield from _status_findings(client.status(name))
-
-
-def _definition_findings(definition: Definition, version: Version, major: int) -> Iterator[Finding]:
-    yield from protected_overrides(definition, debezium=version, postgres_major=major)
-    yield from known_losses(definition, debezium=version)
 
 
 def _status_findings(status: ConnectorStatus | None) -> Iterator[Finding]:

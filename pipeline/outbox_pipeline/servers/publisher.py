@@ -142,17 +142,16 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
     A relay must not run in that case, because the connector has published or will publish the same rows.
     """
     _table_exists(conn, definition)  # refuses tables of an earlier version
-    found = slots.find_any(conn, definition)
-    if found is None:
+    slot = slots.find_any(conn, definition)
+    if slot is None:
         return
-    name, slot = found
-    store_connector(conn, definition, slot_seen(name))
+    store_connector(conn, definition, slot_seen(slot.name))
     state = (
         "is running" if slot.active else "has a slot, so a relay would publish the same rows as the connector"
     )
     raise Refused(
         f"the connector of pipeline {definition.pipeline} {state}",
-        where=f"slot {name}",
+        where=f"slot {slot.name}",
         remedy=with_kafka(definition, "run outboxctl switch --to relay"),
     )
 
@@ -175,7 +174,7 @@ def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> 
     If the database still names the relay as the publisher in that case, the entry is corrected.
     """
     if found := slots.find_any(conn, definition):
-        store_connector(conn, definition, slot_seen(found[0]))
+        store_connector(conn, definition, slot_seen(found.name))
     if read_stored(conn, definition) is not Publisher.RELAY:
         return
     raise Refused(

@@ -7,7 +7,6 @@ the publication existed, and PostgreSQL 18 silently skips the rows in that WAL (
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from contextlib import suppress
 
 import psycopg
@@ -35,15 +34,15 @@ POLL_SECONDS = 0.2
 TICKER_APPLICATION = "outboxctl watch"  # application_name of the sessions that send ticks
 
 
-def find_any(conn: Connection, definition: Definition) -> tuple[str, Slot] | None:
-    """Return the name and state of the pipeline's first existing slot, or None if it has no slot.
+def find_any(conn: Connection, definition: Definition) -> Slot | None:
+    """Return the pipeline's first existing slot, or None if it has no slot.
 
     Slots are found even if the number of shards on the server differs from the definition.
     """
     live = (one.definition(definition) for one in shard_layout.read(conn, definition).shards)
     for name in dict.fromkeys(shard.postgres.slot for shard in (*live, definition.whole)):
         if slot := read_slot(conn, name):
-            return name, slot
+            return slot
     return None
 
 
@@ -158,32 +157,26 @@ def _order_values(publication: str, slot: str) -> dict[str, str]:
     return {"slot": slot, "publication": publication, "comment": comment}
 
 
-def drop(
-    conn: Connection,
-    name: str,
-    *,
-    clock: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], None] = time.sleep,
-) -> None:
+def drop(conn: Connection, name: str) -> None:
     """Drop a slot if it exists, waiting for any reader to release it first.
 
     A connector task holds its slot for a short time after being stopped. Raises Failed if the slot is still
     in use after time_limits.SLOT_RELEASE.
     """
-    deadline = clock() + time_limits.SLOT_RELEASE
+    deadline = time.monotonic() + time_limits.SLOT_RELEASE
     statement = sql.SQL(statements.get("drop_slot")).format(slot=sql.Literal(name))
     while (live := read_slot(conn, name)) is not None:
         with suppress(psycopg.errors.ObjectInUse):
             conn.execute(statement)
             return
-        if clock() >= deadline:
+        if time.monotonic() >= deadline:
             reader = (live.sender and live.sender.user) or "an unknown role"
             raise Failed(
                 f"is still in use by {reader} (pid {live.active_pid})",
                 where=f"slot {name}",
                 remedy="stop that consumer, then run this again",
             )
-        sleep(POLL_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
 def set_failover(definition: Definition) -> None:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from types import TracebackType
 from typing import Any, Final, Self
 
 from confluent_kafka import (
@@ -190,9 +189,7 @@ class Reader:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -207,7 +204,7 @@ class Reader:
         does not answer or rejects the client.
         """
         fresh = sorted(self._partitions(pattern) - self._next.keys())
-        starts = {at: self._end(*at) if from_end else OFFSET_BEGINNING for at in fresh}
+        starts = {at: self._watermarks(*at)[1] if from_end else OFFSET_BEGINNING for at in fresh}
         if fresh:
             self._consumer.incremental_assign([TopicPartition(*at, start) for at, start in starts.items()])
             self._next |= {at: max(start, 0) for at, start in starts.items()}
@@ -270,9 +267,6 @@ class Reader:
             for partition in partitions
         }
 
-    def _end(self, topic: str, partition: int) -> int:
-        return self._watermarks(topic, partition)[1]
-
     def _watermarks(self, topic: str, partition: int) -> tuple[int, int]:
         try:
             return watermarks(self._consumer, topic, partition, time_limits.READER_METADATA)
@@ -297,16 +291,15 @@ def arrivals(
     *,
     limit: int | None = None,
     timeout_seconds: float | None = None,
-    clock: Callable[[], float] = time.monotonic,
 ) -> Iterator[Arrival]:
     """Yield records as they arrive, stopping after `limit` records or `timeout_seconds`.
 
     New topics are discovered within REFRESH_SECONDS and read from the beginning. Keeps waiting if a broker is
     unavailable, but raises Unreachable if it rejects the client.
     """
-    began = looked = clock()
+    began = looked = time.monotonic()
     left = limit
-    while timeout_seconds is None or clock() - began < timeout_seconds:
+    while timeout_seconds is None or time.monotonic() - began < timeout_seconds:
         for arrived in reader.read(READ_SECONDS):
             if left is not None and left <= 0:
                 return
@@ -314,10 +307,10 @@ def arrivals(
             left = None if left is None else left - 1
         if left is not None and left <= 0:
             return
-        if clock() - looked >= REFRESH_SECONDS:
+        if time.monotonic() - looked >= REFRESH_SECONDS:
             with contextlib.suppress(Unreachable):
                 reader.follow(pattern)
-            looked = clock()
+            looked = time.monotonic()
 
 
 class RecordSearch:

@@ -32,6 +32,7 @@ from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import Administrator, administrator
 
 POLL_SECONDS = 0.05
+SECONDS = time_limits.KAFKA_ADMIN
 
 _REMEDIES = {
     KafkaError.INVALID_REPLICATION_FACTOR: "lower replication_factor to the number of running brokers",
@@ -94,14 +95,7 @@ def inspect(
     }
 
 
-def create(
-    kafka: Kafka,
-    specs: Sequence[TopicSpec],
-    *,
-    timeout_seconds: float = time_limits.KAFKA_ADMIN,
-    clock: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], None] = time.sleep,
-) -> tuple[str, ...]:
+def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
     """Create topics, wait until they are writable, and return the names of the newly created ones.
 
     A topic that already exists, or that another client creates concurrently, is left unchanged. Raises Failed
@@ -109,15 +103,15 @@ def create(
     """
     if not specs:
         return ()
-    admin = administrator(kafka, clock=clock)
+    admin = administrator(kafka)
     wanted = [
         NewTopic(s.name, s.partitions, replication_factor=s.replication_factor, config=dict(s.config))
         for s in specs
     ]
     created = []
-    for name, future in admin.client.create_topics(wanted, request_timeout=timeout_seconds).items():
+    for name, future in admin.client.create_topics(wanted, request_timeout=SECONDS).items():
         try:
-            admin.wait(future, timeout_seconds, "CREATE", f"topic {name}")
+            admin.wait(future, SECONDS, "CREATE", f"topic {name}")
             created.append(name)
         except KafkaException as error:
             if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
@@ -126,20 +120,11 @@ def create(
         admin,
         [spec.name for spec in specs],
         lambda state: state is not None and all(p.leader is not None for p in state.partitions),
-        timeout_seconds,
-        sleep,
     )
     return tuple(created)
 
 
-def add_partitions(
-    kafka: Kafka,
-    counts: Mapping[str, int],
-    *,
-    timeout_seconds: float = time_limits.KAFKA_ADMIN,
-    clock: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], None] = time.sleep,
-) -> None:
+def add_partitions(kafka: Kafka, counts: Mapping[str, int]) -> None:
     """Grow each topic to the partition count in `counts`, and wait until the new partitions are visible.
 
     The caller must have warned the user that this can reorder an aggregate's events. Raises Failed if a topic
@@ -147,11 +132,11 @@ def add_partitions(
     """
     if not counts:
         return
-    admin = administrator(kafka, clock=clock)
+    admin = administrator(kafka)
     wanted = [NewPartitions(name, total) for name, total in counts.items()]
-    for name, future in admin.client.create_partitions(wanted, request_timeout=timeout_seconds).items():
+    for name, future in admin.client.create_partitions(wanted, request_timeout=SECONDS).items():
         try:
-            admin.wait(future, timeout_seconds, "ALTER", f"topic {name}")
+            admin.wait(future, SECONDS, "ALTER", f"topic {name}")
         except KafkaException as error:
             raise _failed(
                 error, f"topic {name} cannot be expanded to {counts[name]} partitions", admin.servers
@@ -160,19 +145,10 @@ def add_partitions(
         admin,
         list(counts),
         lambda state: state is not None and len(state.partitions) >= counts[state.name],
-        timeout_seconds,
-        sleep,
     )
 
 
-def alter_config(
-    kafka: Kafka,
-    changes: Mapping[str, Mapping[str, str | None]],
-    *,
-    timeout_seconds: float = time_limits.KAFKA_ADMIN,
-    clock: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], None] = time.sleep,
-) -> None:
+def alter_config(kafka: Kafka, changes: Mapping[str, Mapping[str, str | None]]) -> None:
     """Set the given topic properties, and wait until the broker reports the new values.
 
     A value of None resets a property to the broker's default. Other properties are left unchanged. Raises
@@ -180,21 +156,21 @@ def alter_config(
     """
     if not any(changes.values()):
         return
-    admin = administrator(kafka, clock=clock)
+    admin = administrator(kafka)
     resources = [_altered(name, properties) for name, properties in changes.items() if properties]
-    answers = admin.client.incremental_alter_configs(resources, request_timeout=timeout_seconds)
+    answers = admin.client.incremental_alter_configs(resources, request_timeout=SECONDS)
     for resource, future in answers.items():
         try:
-            admin.wait(future, timeout_seconds, "ALTER_CONFIGS", f"topic {resource.name}")
+            admin.wait(future, SECONDS, "ALTER_CONFIGS", f"topic {resource.name}")
         except KafkaException as error:
             raise _failed(error, f"topic {resource.name} cannot be changed", admin.servers) from error
-    deadline = clock() + timeout_seconds
-    while not _shows(configs(admin, list(changes), timeout_seconds), changes):
-        if clock() > deadline:
+    deadline = admin.clock() + SECONDS
+    while not _shows(configs(admin, list(changes), SECONDS), changes):
+        if admin.clock() > deadline:
             raise Failed(
                 "the broker accepted the new topic properties but does not report them", where=admin.servers
             )
-        sleep(POLL_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
 def _altered(name: str, properties: Mapping[str, str | None]) -> ConfigResource:
@@ -292,26 +268,23 @@ def _await(
     admin: Administrator,
     names: Sequence[str],
     ready: Callable[[TopicDescription | None], bool],
-    timeout_seconds: float,
-    sleep: Callable[[float], None],
 ) -> None:
     """Poll until `ready` returns True for every topic, or raise Failed on time-out.
 
     Polling is needed because the controller acknowledges a change before it has reached all brokers.
     """
-    deadline = admin.clock() + timeout_seconds
+    deadline = admin.clock() + SECONDS
     while True:
-        pending = [n for n, state in describe(admin, names, timeout_seconds).items() if not ready(state)]
+        pending = [n for n, state in describe(admin, names, SECONDS).items() if not ready(state)]
         if not pending:
             return
         if admin.clock() > deadline:
             raise Failed(
-                f"topic {pending[0]} was accepted by the controller but is not ready after "
-                f"{timeout_seconds:.0f} s",
+                f"topic {pending[0]} was accepted by the controller but is not ready after {SECONDS:.0f} s",
                 where=admin.servers,
                 remedy="check that every broker is running",
             )
-        sleep(POLL_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
 def _failed(error: KafkaException, what: str, where: str) -> Failed:

@@ -22,6 +22,7 @@ from outbox_pipeline.servers import slots
 from outbox_pipeline.servers.catalog import Publication, Rights, Slot
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, Plan, State, blocked, text_of
 from outbox_pipeline.servers.topics import TopicState
+from outbox_pipeline.watch.rules import declared
 from support.watch_samples import PUBLICATION, SENDER, SLOT
 
 NOW = datetime(2026, 11, 29, 12, tzinfo=UTC)
@@ -109,6 +110,15 @@ def test_a_server_that_cannot_decode_is_blocked(live: LiveServer, field: str) ->
     assert found.state is State.BLOCKED
     assert [change.field for change in found.changes] == [field]
     assert found.remedy
+
+
+def test_doctor_names_a_fault_of_the_server_as_the_watch_does() -> None:
+    live = live_server(
+        max_slot_wal_keep_size="-1", max_replication_slots="2", synchronized_standby_slots="gone"
+    )
+    codes = {found.code for found in server.findings(live)}
+    assert codes == {"wal_unbounded", "slots_nearly_full", "failover_not_ready"}
+    assert codes <= set(declared())
 
 
 def test_no_room_is_needed_for_what_is_there_already() -> None:
