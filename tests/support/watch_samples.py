@@ -8,7 +8,7 @@ from typing import Any
 
 from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Sender, Slot
-from outbox_pipeline.watch.assessment.assess import assess
+from outbox_pipeline.watch.assessment.assess import Assessor
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
@@ -258,7 +258,7 @@ def history_of(samples: Iterable[Sample]) -> History:
 def verdict(*samples: Sample, thresholds: Thresholds | None = None) -> Verdict:
     """Assess the last sample with the others as its past."""
     *past, present = samples
-    return assess(history_of(past), present, thresholds or Thresholds())
+    return Assessor(thresholds or Thresholds(), history_of(past)).step(present).verdict
 
 
 CONNECT_GONE = Unseen("connect", "http://connect:8083: connection refused", "check connect.url")

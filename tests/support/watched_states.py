@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from outbox_pipeline.watch.assessment.assess import Assessment
-from outbox_pipeline.watch.assessment.long_running import WatchState
+from outbox_pipeline.watch.assessment.assess import Assessment, Assessor
+from outbox_pipeline.watch.assessment.long_running import AssessmentLog
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import HEALTHY, MIB, NAMES, down, later, with_connect, with_outbox, with_slot
 
 
-def watched(samples: Sequence[Sample]) -> WatchState:
+def watching(take: Callable[[], Sample], clock: Callable[[], float] = time.monotonic) -> AssessmentLog:
+    """A watch whose every step assesses the sample that `take` gives."""
+    assessor = Assessor(Thresholds(), extends_trend=True)
+    return AssessmentLog(lambda: assessor.step(take()), clock)
+
+
+def watched(samples: Sequence[Sample]) -> AssessmentLog:
     """A watch that has taken these samples."""
-    state = WatchState(iter(samples).__next__, Thresholds())
+    state = watching(iter(samples).__next__)
     for _ in samples:
         state.step()
     return state

@@ -2,33 +2,42 @@
 
 from __future__ import annotations
 
-import signal
-import threading
+import os
 import time
-from concurrent.futures import FIRST_COMPLETED, wait
-from contextlib import closing
-from dataclasses import asdict
+from collections.abc import Callable
+from concurrent.futures import wait
+from contextlib import nullcontext
+from dataclasses import asdict, replace
+from datetime import timedelta
 from functools import partial
-from types import FrameType
-from typing import NoReturn
 
 import click
-import psycopg
-from psycopg.rows import TupleRow
+from rich.console import Console
+from rich.live import Live
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import Failed, Refused, UsageError
+from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.shared.service import background_thread
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_connectors.shared.service.http_port import listen_address
+from outbox_connectors.shared.service.signals import Stopping
+from outbox_connectors.shared.service.standard_output import reader_gone
+from outbox_connectors.shared.text import quantities
+from outbox_connectors.shared.text.escaping import excerpt
+from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import NOTHING, Result
 from outbox_pipeline.cli.secret_options import notify_option
-from outbox_pipeline.connect import heartbeats
-from outbox_pipeline.connect.heartbeats import HeartbeatCheck
-from outbox_pipeline.servers import lsn, postgres
-from outbox_pipeline.watch.actions import ticker as heartbeat
+from outbox_pipeline.operations.maintenance import maintain
+from outbox_pipeline.watch.actions import ticker
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment.long_running import VerdictChange
+from outbox_pipeline.watch.output import document, view
+from outbox_pipeline.watch.output.notify import check_webhook
+from outbox_pipeline.watch.past import history
+from outbox_pipeline.watch.run.combined import CombinedWatch
+from outbox_pipeline.watch.run.live import RunningWatch, WatchOptions
 
-STOP_SECONDS = 2.0  # how long to wait for the tickers to close their sessions
+STATUS_LINE_SECONDS = 60.0  # interval between status log lines while the verdict is unchanged
 
 
 @click.command()
@@ -129,25 +138,24 @@ def watch(
     """
     observe = _observes(invocation, observe, writes=bool(maintenance or restart_failed or tick_only))
     _check_options(observe, restart_failed=restart_failed, dry_run=dry_run, tick_only=tick_only, once=once)
-    if not tick_only:
-        from outbox_pipeline.cli import live  # imports rich and the HTTP server
-
-        return live.run(
-            invocation,
-            interval_seconds=interval,
-            serve=serve,
-            on_change=on_change,
-            notify_url=notify,
-            repeat=repeat,
-            tick=not no_tick,
-            observe=observe,
-            maintenance=maintenance,
-            maintenance_every=maintenance_every,
-            keep_history=not no_history,
-            restart_failed=restart_failed,
-            dry_run=dry_run,
-        )
-    return _tick_only(invocation, once, observe)
+    options = WatchOptions(interval, store=not observe, only_ours=observe is None)
+    if tick_only:
+        return _tick_only(invocation, replace(options, sample=False), once)
+    if serve:
+        listen_address(serve, "--serve")
+    options = replace(
+        options,
+        serve=serve,
+        on_change=on_change,
+        notify_url=check_webhook(notify) if notify else "",
+        repeat_seconds=_seconds(repeat, "--repeat"),
+        tick=not (no_tick or observe),
+        maintenance_seconds=_seconds(maintenance_every, "--maintenance-every") if maintenance_every else 0.0,
+        restart_failed=restart_failed,
+        restart_dry_run=dry_run,
+    )
+    maintenance = maintenance if maintenance_every and not observe else False
+    return _watch(invocation, options, maintenance, keep_history=not no_history)
 
 
 def _observes(invocation: Invocation, given: bool | None, *, writes: bool) -> bool | None:
@@ -169,7 +177,7 @@ def _check_options(
         raise UsageError("--restart-failed cannot be used with --observe or --tick-only")
 
 
-def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> Result:
+def _tick_only(invocation: Invocation, options: WatchOptions, once: bool) -> Result:
     invocation.refuse_for_several({"--tick-only": True})
     definition = invocation.definition()
     invocation.require("--tick-only")
@@ -179,82 +187,122 @@ def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> Resu
             where=definition.source,
             remedy="set watch.ticker: 10s and run apply, or do not run watch --tick-only",
         )
-    shards = [(shard, heartbeat.Ticks()) for shard in definition.shards]
     if once:
-        sent = [background_thread.start(partial(_tick_once, *shard, observe)) for shard in shards]
-        for tick in wait(sent).done:  # let every shard finish before raising the error of any one shard
-            tick.result()
+        tick = partial(ticker.once, only_ours=options.only_ours)
+        sent = [background_thread.start(partial(tick, shard)) for shard in definition.shards]
+        wait(sent)  # let every shard finish before raising the error of any one shard
+        ticks = ticker.total([one.result() for one in sent])
     else:
-        _tick_until_stopped(shards, definition.watch.ticker.total_seconds(), observe)
-    counts = [one for _, one in shards]
-    ticks = heartbeat.Ticks(
-        sum(one.sent for one in counts), sum(one.failed for one in counts), counts[-1].last_lsn
-    )
+        watch, seconds = (
+            RunningWatch(definition, options, output.progress),
+            definition.watch.ticker.total_seconds(),
+        )
+        with Stopping(watch.stop):
+            for shard in definition.shards:
+                output.progress(f"ticking every {seconds:g} s for connector {shard.connect.connector}")
+            _run(watch, lambda answer: None)
+        output.progress("stopped")
+        ticks = watch.ticks()
     line = f"ticks sent: {ticks.sent}, failed: {ticks.failed}, last at {ticks.last_lsn or '-'}"
     return Result(asdict(ticks), [line])
 
 
-def _connect(definition: Definition) -> psycopg.Connection[TupleRow]:
-    return postgres.as_admin(definition, heartbeat.APPLICATION_NAME)
-
-
-def _tick_once(definition: Definition, ticks: heartbeat.Ticks, observe: bool | None) -> None:
-    with _connect(definition) as conn:
-        with closing(HeartbeatCheck(definition)) as check:
-            reason = check.why_not(only_ours=observe is None)
-        if reason:
-            raise Refused(f"no tick is sent: {reason}", remedy="see outboxctl plan")
-        try:
-            ticks.last_lsn = lsn.text(heartbeats.write(conn, definition).position)
-        except psycopg.Error as error:
-            raise Failed(
-                f"no tick: {heartbeat.problem_of(error)}",
-                where=f"database {definition.postgres.database}",
-            ) from error
-    ticks.sent = 1
-
-
-def _tick_until_stopped(
-    shards: list[tuple[Definition, heartbeat.Ticks]], interval_seconds: float, observe: bool | None
-) -> None:
-    # Each statement of a tick commits by itself, so a signal that stops the process leaves nothing open.
-    before, stopped = signal.signal(signal.SIGTERM, _interrupt), threading.Event()
-    tickers = []
-    try:
-        for shard in shards:
-            tickers.append(
-                background_thread.start(partial(_tick, *shard, interval_seconds, observe, stopped))
-            )
-        wait(tickers, return_when=FIRST_COMPLETED).done.pop().result()  # a ticker exits only on error
-    except KeyboardInterrupt:
-        output.progress("stopped")
-    finally:
-        stopped.set()
-        wait(tickers, STOP_SECONDS)
-        signal.signal(signal.SIGTERM, before)
-
-
-def _tick(
-    shard: Definition,
-    ticks: heartbeat.Ticks,
-    interval_seconds: float,
-    observe: bool | None,
-    stopped: threading.Event,
-) -> None:
-    output.progress(f"ticking every {interval_seconds:g} s for connector {shard.connect.connector}")
-    with closing(HeartbeatCheck(shard)) as check:
-        heartbeat.run(
-            lambda: _connect(shard),
-            shard,
-            interval_seconds=interval_seconds,
-            stopped=stopped.is_set,
-            sleep=stopped.wait,
-            clock=time.monotonic,
-            report=output.progress,
-            ticks=ticks,
-            why_not=lambda: check.why_not(only_ours=observe is None),
+def _watch(
+    invocation: Invocation, options: WatchOptions, maintenance: bool | None, *, keep_history: bool
+) -> Result:
+    def options_for(definition: Definition) -> WatchOptions:
+        maintains = definition.ownership.our_connector if maintenance is None else maintenance
+        file = history.file_of(os.environ, definition.pipeline, definition.source)
+        return replace(
+            options,
+            maintain=partial(maintain, definition, lambda progress: None) if maintains else None,
+            history_file=file if keep_history else None,
         )
 
+    if invocation.several:
+        return _watch_several(invocation, options_for, options.serve)
+    definition = invocation.definition()
+    return _watch_one(invocation, definition, options_for(definition))
 
-def _interrupt(number: int, frame: FrameType | None) -> NoReturn:
-    raise KeyboardInterrupt
+
+def _watch_several(
+    invocation: Invocation, options_for: Callable[[Definition], WatchOptions], serve: str
+) -> Result:
+    def new_watch(definition: Definition) -> tuple[RunningWatch, Callable[[Assessment], None]]:
+        prefix, options = f"{definition.pipeline}: ", replace(options_for(definition), serve="")
+        watch = RunningWatch(definition, options, lambda line: output.progress(prefix + line))
+        return watch, _Lines(watch, invocation, prefix).show
+
+    found = several_pipelines.load(invocation)
+    invocation.show(Result(None, (), notes=several_pipelines.error_lines(found.rejected)))
+    if found.definitions:
+        combined = CombinedWatch(found, new_watch, output.progress)
+        with Stopping(combined.stop) as stopping:
+            combined.run(serve)
+        output.progress(f"the watch ended: {stopping.received}")
+    return Result(None, (), several_pipelines.exit_code((), found.rejected))
+
+
+def _watch_one(invocation: Invocation, definition: Definition, options: WatchOptions) -> Result:
+    console = Console()
+    drawn = console.is_terminal and not invocation.json
+    watch = RunningWatch(definition, options, output.progress)
+    live = Live(console=console, auto_refresh=False, screen=False, transient=False) if drawn else None
+    lines = _Lines(watch, invocation)
+
+    def show(answer: Assessment) -> None:
+        if live is not None:
+            live.update(view.screen(answer, watch.state.changes, console.width), refresh=True)
+        else:
+            lines.show(answer)
+
+    with Stopping(watch.stop) as stopping, live or nullcontext():
+        _run(watch, show)
+    output.progress(f"the watch ended: {stopping.received or 'it was stopped'}")
+    return NOTHING
+
+
+def _run(watch: RunningWatch, show: Callable[[Assessment], None]) -> None:
+    watch.run(show)
+    if watch.failure:
+        remedy = "run it again, as a service that restarts automatically"
+        raise Failed(f"the watch ended: {watch.failure}", remedy=remedy)
+
+
+def _seconds(text: str, option: str) -> float:
+    try:
+        found: timedelta = quantities.duration(text)
+    except ValueError as error:
+        raise UsageError(str(error), where=option, remedy="for example 30m or 4h") from error
+    return found.total_seconds()
+
+
+class _Lines:
+    """Prints the pipeline's health as log lines.
+
+    A line is printed whenever the main finding or its severity changes. While nothing changes, a status
+    line is printed every STATUS_LINE_SECONDS.
+    """
+
+    def __init__(self, watch: RunningWatch, invocation: Invocation, prefix: str = "") -> None:
+        self._watch, self._invocation, self._prefix = watch, invocation, prefix
+        self._change_written: VerdictChange | None = None
+        self._reader_gone = False
+        self._written_at = float("-inf")
+
+    def show(self, answer: Assessment) -> None:
+        change = self._watch.state.changes[-1]
+        now = time.monotonic()
+        if change is not self._change_written:
+            self._change_written, self._written_at = change, now
+            self._write(answer, view.log_line(change))
+        elif now - self._written_at >= STATUS_LINE_SECONDS:
+            self._written_at = now
+            self._write(answer, view.status_line(answer))
+
+    def _write(self, answer: Assessment, line: str) -> None:
+        status = document.status(answer.facts, answer.verdict)
+        self._invocation.show(Result(status, [excerpt(self._prefix + line)], streamed=True))
+        if reader_gone() and not self._reader_gone:
+            self._reader_gone = True
+            output.progress("stdout was closed by its reader; the watch continues until SIGTERM or Ctrl-C")

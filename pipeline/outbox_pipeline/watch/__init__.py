@@ -4,8 +4,8 @@
     history   -> Point       measurements from earlier samples, used to compute rates and durations
     facts     -> Facts       differences, rates and ages, computed once
     forecast  -> SecondsLeft when the slot will be invalidated or the disk will be full
-    rules/    -> Finding     one function per fault
-    assess    -> Verdict     the finding that explains the others
+    rules/    -> Finding     one function per fault, with the declaration of its verdict
+    Assessor  -> Verdict     the finding that explains the others; its `step` goes from sample to verdict
 
 The steps from a sample to its verdict use no clock and no I/O, so every verdict has a unit test.
 """

@@ -60,3 +60,9 @@ class Verdict:
     seconds_left: SecondsLeft | None
     catch_up_seconds: float | None
     shards: tuple[Verdict, ...] = ()  # of each shard, if there are several
+
+    @property
+    def all_findings(self) -> tuple[Finding, ...]:
+        """The verdict's own finding, then the others."""
+        own = Finding(self.key, self.severity, self.cause, self.next_step, evidence=self.evidence)
+        return (own, *self.findings)

@@ -6,13 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from outbox_pipeline.watch.assessment.long_running import WatchState
+from outbox_pipeline.watch.assessment.long_running import AssessmentLog
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
-from outbox_pipeline.watch.thresholds import Thresholds
 from page_screenshots.browser import CHROMIUM, BrowserTab, browser_tab
 from support.waiting import until
 from support.watch_samples import HEALTHY, later, with_connect
-from support.watched_states import crowded, stopped_for, watched
+from support.watched_states import crowded, stopped_for, watched, watching
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="install chromium (Debian: chromium)")
 
@@ -39,7 +38,7 @@ def tab() -> Iterator[BrowserTab]:
         yield opened
 
 
-def served(state: WatchState) -> StatusServer:
+def served(state: AssessmentLog) -> StatusServer:
     return StatusServer(StatusPages(state, lambda: state.counts, 1000.0), "127.0.0.1", 0)
 
 
@@ -70,7 +69,7 @@ def test_it_is_drawn_in_light_and_dark(tab: BrowserTab) -> None:
 @pytest.mark.slow
 def test_it_renews_itself_without_a_reload_and_says_when_it_cannot(tab: BrowserTab) -> None:
     samples = iter([HEALTHY, with_connect(later(HEALTHY, 2), state="PAUSED")])
-    state = WatchState(samples.__next__, Thresholds())
+    state = watching(samples.__next__)
     state.step()
     with served(state) as server:
         tab.open(f"{server.url}recent")

@@ -12,11 +12,10 @@ import pytest
 from outbox_connectors.shared.service import http_port
 from outbox_connectors.shared.service.health_port import serving
 from outbox_consumers import Consumer
-from outbox_pipeline.watch.assessment.long_running import WatchState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
-from outbox_pipeline.watch.thresholds import Thresholds
 from support.waiting import PATIENCE_SECONDS, until
 from support.watch_samples import HEALTHY
+from support.watched_states import watching
 
 pytestmark = pytest.mark.parametrize("option", ["--serve", "--listen"])
 
@@ -28,7 +27,7 @@ def listening(option: str, host: str = "127.0.0.1") -> Iterator[tuple[str, int]]
         with serving(app.watched, host, 0) as port:
             yield host, port
         return
-    state = WatchState(lambda: HEALTHY, Thresholds())
+    state = watching(lambda: HEALTHY)
     with StatusServer(StatusPages(state, lambda: state.counts, 10.0), host, 0) as server:
         yield host, int(server.url.strip("/").rpartition(":")[2])
 

@@ -154,7 +154,6 @@ def test_without_the_extra_every_command_loads_and_one_line_names_it(file: str) 
         import sys
         sys.modules["pika"] = None
         from outbox_pipeline import cli
-        from outbox_pipeline.cli import live
         for name in cli.COMMANDS:
             cli.cli.get_command(None, name)
         cli.main()

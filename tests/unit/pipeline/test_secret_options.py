@@ -10,8 +10,9 @@ import pytest
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.cli import live
+from outbox_pipeline.cli import watch as command
 from outbox_pipeline.cli.output import NOTHING, Result
+from outbox_pipeline.watch.run.live import WatchOptions
 from support.secret_files import from_file
 from unit.connectors.definitions import MINIMAL
 
@@ -48,11 +49,11 @@ def test_a_password_is_taken_only_from_a_file(
 def test_a_webhook_with_a_token_is_no_argument(monkeypatch: pytest.MonkeyPatch) -> None:
     urls: list[str] = []
 
-    def watch(_: object, *, notify_url: str, **others: object) -> Result:
-        urls.append(notify_url)
+    def watch(_: object, options: WatchOptions, *more: object, **others: object) -> Result:
+        urls.append(options.notify_url)
         return NOTHING
 
-    monkeypatch.setattr(live, "run", watch)
+    monkeypatch.setattr(command, "_watch", watch)
     assert run("watch", "--notify", WEBHOOK) == ExitCode.USAGE
     run("watch", "--notify", "http://alerts.monitoring.example/hook")
     run("watch", "--notify", from_file(WEBHOOK + "\n"))

@@ -22,11 +22,10 @@ from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.servers.shard_layout import ShardPhase
 from outbox_pipeline.watch.assessment.across_shards import combine
 from outbox_pipeline.watch.assessment.assess import Assessment
-from outbox_pipeline.watch.assessment.long_running import WatchCounts, WatchState
+from outbox_pipeline.watch.assessment.long_running import WatchCounts
 from outbox_pipeline.watch.output import alerting, metrics
 from outbox_pipeline.watch.run.gap_memory import present_gaps
 from outbox_pipeline.watch.sources.sample import Sample
-from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import (
     HEALTHY,
     NAMES,
@@ -39,6 +38,7 @@ from support.watch_samples import (
     with_postgres,
     with_standing,
 )
+from support.watched_states import watching
 
 
 def text(postgres: dict[str, Any], **sections: Any) -> str:
@@ -54,7 +54,7 @@ def sharded(shards: int, **sections: Any) -> Definition:
 
 
 def assessed(*shards: Sample) -> Assessment:
-    return combine([WatchState(iter([sample]).__next__, Thresholds()).step() for sample in shards])
+    return combine([watching(iter([sample]).__next__).step() for sample in shards])
 
 
 def test_one_shard_is_the_pipeline_without_the_key() -> None:

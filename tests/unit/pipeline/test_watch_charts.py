@@ -14,12 +14,13 @@ from rich.console import Console
 
 from outbox_connectors.findings import Severity
 from outbox_pipeline.cli import output, status
-from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment.assess import Assessment, Assessor
 from outbox_pipeline.watch.output import chart_svg, page, stages, view
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
 from outbox_pipeline.watch.past import history, trend
 from outbox_pipeline.watch.past.trend import TrendPoint
 from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft
 from support.watch_samples import (
     CONNECT_GONE,
@@ -139,7 +140,10 @@ def test_the_trend_is_bounded_and_keeps_peaks() -> None:
 
 
 def test_the_trend_survives_a_restart_and_a_file_without_it_is_read(tmp_path: Path) -> None:
-    file, past = tmp_path / "history.json", watched(stopped_for(120)).history
+    assessor = Assessor(Thresholds(), extends_trend=True)
+    for sample in stopped_for(120):
+        assessor.step(sample)
+    file, past = tmp_path / "history.json", assessor.history
     history.save(file, history.remember(past, later(HEALTHY, 130)))
     assert history.load(file).trend == past.trend != ()
     older = json.loads(file.read_text())

@@ -9,7 +9,7 @@ import pytest
 
 from outbox_connectors.findings import Severity
 from outbox_pipeline.servers.catalog import OpenTransaction, Slot
-from outbox_pipeline.watch.assessment.assess import assess
+from outbox_pipeline.watch.assessment.assess import Assessor
 from outbox_pipeline.watch.estimates.pins import standing_limit, usual_step
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.sample import Sample
@@ -60,7 +60,7 @@ def alarm(samples: Iterator[Sample], keys: set[str]) -> tuple[float, Verdict, fl
     """Look on until a critical verdict: when, which, and how much time had been left at the pin."""
     history, at_pin = History(), 0.0
     for sample in samples:
-        answer = assess(history, sample, Thresholds())
+        answer = Assessor(Thresholds(), history).step(sample).verdict
         history = remember(history, sample)
         second = sample.at - HEALTHY.at
         safe = postgres_of(sample).slots[0].safe_wal_bytes or 0
@@ -109,7 +109,7 @@ def test_a_pin_that_is_far_from_the_end_may_be_as_old_as_before() -> None:
     samples = list(zip(range(300), looks(0.01, 10_240 * MIB, WRITER), strict=False))
     history = History()
     for _, sample in samples:
-        answer = assess(history, sample, Thresholds())
+        answer = Assessor(Thresholds(), history).step(sample).verdict
         history = remember(history, sample)
         assert answer.severity is Severity.OK
 
@@ -119,7 +119,7 @@ def test_short_transactions_pin_nothing() -> None:
     history = History()
     for sample in (s for _, s in zip(range(118), looks(2.0, 300 * MIB, None), strict=False)):
         busy = with_postgres(sample, transactions=(replace(WRITER, seconds=2.0),))
-        answer = assess(history, busy, Thresholds())
+        answer = Assessor(Thresholds(), history).step(busy).verdict
         history = remember(history, busy)
         assert answer.severity is Severity.OK, answer.cause
 
@@ -163,7 +163,7 @@ def filling(slot: Slot = OTHER, free: int = 2000 * MIB) -> Verdict:
         moved = with_connect(moved, offset_lsn=WAL + second * MIB)
         slots = (*postgres_of(moved).slots, slot)
         sample = replace(with_postgres(moved, slots=slots), disk_free_bytes=free - second * MIB)
-        answer = assess(history, sample, Thresholds())
+        answer = Assessor(Thresholds(), history).step(sample).verdict
         history = remember(history, sample)
     return answer
 

@@ -19,8 +19,7 @@ from outbox_connectors.shared.service.http_port import listen_address
 from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.watch.actions.latency import LatencyProbe
-from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
-from outbox_pipeline.watch.assessment.long_running import WatchState
+from outbox_pipeline.watch.assessment.assess import Assessment, Assessor, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import document, headlines, page, stages, view
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
@@ -42,7 +41,7 @@ from support.watch_samples import (
     with_settings,
     with_slot,
 )
-from support.watched_states import stopped_for
+from support.watched_states import stopped_for, watching
 
 
 def answer_of(*samples: Sample) -> Assessment:
@@ -218,7 +217,7 @@ def fetch(url: str) -> tuple[int, str]:
 
 def test_the_site_answers_every_path() -> None:
     samples = iter(STEPS)
-    state = WatchState(lambda: next(samples), Thresholds())
+    state = watching(lambda: next(samples))
     with StatusServer(StatusPages(state, lambda: state.counts, 10.0), "127.0.0.1", 0) as server:
         assert fetch(f"{server.url}readyz")[0] == 503
         assert fetch(f"{server.url}status.json")[0] == 503
@@ -234,7 +233,7 @@ def test_the_site_answers_every_path() -> None:
 
 def test_a_stuck_watch_is_not_healthy() -> None:
     now = [0.0]
-    state = WatchState(lambda: HEALTHY, Thresholds(), clock=lambda: now[0])
+    state = watching(lambda: HEALTHY, clock=lambda: now[0])
     state.step()
     site = StatusPages(state, lambda: state.counts, 10.0)
     assert site.reply("/healthz").status == 200
@@ -243,7 +242,7 @@ def test_a_stuck_watch_is_not_healthy() -> None:
 
 
 def test_a_port_that_is_taken_is_one_line() -> None:
-    state = WatchState(lambda: HEALTHY, Thresholds())
+    state = watching(lambda: HEALTHY)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -266,7 +265,7 @@ def test_addresses() -> None:
 def test_a_keeper_counts_changes_and_keeps_few() -> None:
     steps = [with_connect(HEALTHY, state="PAUSED") if n % 2 else HEALTHY for n in range(200)]
     samples = iter([replace(step, at=step.at + n) for n, step in enumerate(steps)])
-    state = WatchState(lambda: next(samples), Thresholds())
+    state = watching(lambda: next(samples))
     for _ in range(200):
         state.step()
     assert state.counts.changes == 200
@@ -281,11 +280,10 @@ def test_each_sample_is_reduced_to_a_point_once(monkeypatch: pytest.MonkeyPatch)
         return point_of(sample)
 
     monkeypatch.setattr(history, "point_of", counted)
-    samples = iter([HEALTHY, later(HEALTHY, 2), later(HEALTHY, 4)])
-    state = WatchState(lambda: next(samples), Thresholds())
-    for _ in range(3):
-        state.step()
-    assert reduced == [point.at for point in state.history.points]
+    assessor = Assessor(Thresholds())
+    for sample in (HEALTHY, later(HEALTHY, 2), later(HEALTHY, 4)):
+        assessor.step(sample)
+    assert reduced == [point.at for point in assessor.history.points]
 
 
 def test_a_tick_that_arrives_is_timed() -> None:

@@ -29,7 +29,7 @@ def repeat(
     *,
     every_seconds: float,
     stopped: Callable[[], bool],
-    wait: Callable[[float], None],
+    wait: Callable[[float], object],
     clock: Callable[[], float],
     report: Callable[[str], None],
     runs: ScheduledRuns,

@@ -10,7 +10,8 @@ offset of type BEGIN, and restarting from that offset loses rows (Debezium dbz#7
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,8 +21,8 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.connect.heartbeats import Heartbeat
-from outbox_pipeline.errors import Unreachable
-from outbox_pipeline.servers import lsn, slots
+from outbox_pipeline.errors import Failed, Refused, Unreachable
+from outbox_pipeline.servers import lsn, postgres, slots
 
 APPLICATION_NAME = slots.TICKER_APPLICATION  # in pg_stat_activity, where others find tickers
 FIRST_PAUSE_SECONDS = 0.5
@@ -35,6 +36,26 @@ class Ticks:
     sent: int = 0
     failed: int = 0
     last_lsn: str = ""
+
+
+def total(shards: Sequence[Ticks]) -> Ticks:
+    """Add up the ticks of a pipeline's shards."""
+    return Ticks(sum(one.sent for one in shards), sum(one.failed for one in shards), shards[-1].last_lsn)
+
+
+def once(shard: Definition, *, only_ours: bool) -> Ticks:
+    """Send one tick. Raises Refused if it could block the connector, and Failed if it cannot be written."""
+    with postgres.as_admin(shard, APPLICATION_NAME) as conn:
+        with closing(heartbeats.HeartbeatCheck(shard)) as check:
+            reason = check.why_not(only_ours=only_ours)
+        if reason:
+            raise Refused(f"no tick is sent: {reason}", remedy="see outboxctl plan")
+        try:
+            return Ticks(sent=1, last_lsn=lsn.text(heartbeats.write(conn, shard).position))
+        except psycopg.Error as error:
+            raise Failed(
+                f"no tick: {problem_of(error)}", where=f"database {shard.postgres.database}"
+            ) from error
 
 
 def pause_after(failures: int, interval_seconds: float) -> float:

@@ -29,9 +29,9 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
     """
     if len(answers) == 1:
         return answers[0]
-    ranked = sorted(answers, key=lambda one: _urgency(_findings(one.verdict)[0]))
+    ranked = sorted(answers, key=lambda one: _urgency(one.verdict.all_findings[0]))
     verdicts = tuple(one.verdict for one in answers)
-    first, *others = (found for one in ranked for found in _findings(one.verdict))
+    first, *others = (found for one in ranked for found in one.verdict.all_findings)
     named = {first.code: _named(first, verdicts)}
     for found in sorted(others, key=_urgency):
         if found.severity is not Severity.OK and found.code not in named:
@@ -52,17 +52,12 @@ def _urgency(found: Finding) -> tuple[int, int]:
     return -rank(found.severity), -1 if kind.setups is Setup.RELAY else kind.precedence  # a relay serves all
 
 
-def _findings(verdict: Verdict) -> tuple[Finding, ...]:
-    own = Finding(verdict.key, verdict.severity, verdict.cause, verdict.next_step, evidence=verdict.evidence)
-    return (own, *verdict.findings)
-
-
 def _named(found: Finding, verdicts: Sequence[Verdict]) -> Finding:
     """Prefix a finding's cause with the numbers of the affected shards, unless all shards are affected."""
     numbers = [
         str(number)
         for number, verdict in enumerate(verdicts, 1)
-        if any(one.code == found.code for one in _findings(verdict))
+        if any(one.code == found.code for one in verdict.all_findings)
     ]
     if len(numbers) == len(verdicts):
         return found

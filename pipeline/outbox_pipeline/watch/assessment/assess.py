@@ -5,20 +5,20 @@ Among findings of equal severity, a cause takes precedence over its effects.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field, replace
 
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
-from outbox_pipeline.watch.past.trend import TrendPoint
+from outbox_pipeline.watch.past.trend import TrendPoint, extended
 from outbox_pipeline.watch.rules import (
     Effect,
     Setup,
     connector,
     declared,
     delivery,
-    groups,
     pins,
     relay,
     rules_in,
@@ -28,17 +28,9 @@ from outbox_pipeline.watch.rules import (
     waiting,
 )
 from outbox_pipeline.watch.rules.formatting import duration, number, size
-from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
+from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Unseen, Verdict, rank
-
-
-def assess(history: History, sample: Sample, thresholds: Thresholds) -> Verdict:
-    """Return the verdict for a new sample, which must not be in `history` yet.
-
-    The same input always gives the same verdict.
-    """
-    return verdict_of(facts_of(remember(history, sample), sample, thresholds))
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +54,30 @@ class Assessment:
         return bool(asked) and len(sample.unseen) == len(asked)
 
 
+@dataclass(slots=True)
+class Assessor:
+    """Assesses the samples of one slot, each in the light of those before it.
+
+    `note_gaps` adds the open gaps to the facts. Apart from what it does, a step uses no clock and no I/O.
+    """
+
+    thresholds: Thresholds
+    history: History = field(default_factory=History)
+    note_gaps: Callable[[Facts], Facts] = lambda facts: facts
+    extends_trend: bool = False
+
+    def step(self, sample: Sample) -> Assessment:
+        """Remember the sample, derive the facts, note the gaps and choose the verdict."""
+        past = remember(self.history, sample)
+        facts = self.note_gaps(facts_of(past, sample, self.thresholds))
+        if self.extends_trend:
+            now, lags = facts.present, {group.group.name: group.lag for group in facts.groups}
+            point = TrendPoint(now.at, facts.retained, now.inserted, now.produced, lags)
+            past = replace(past, trend=extended(past.trend, point))
+        self.history = past
+        return Assessment(facts, verdict_of(facts), past.trend)
+
+
 def _setup_of(facts: Facts) -> Setup:
     if facts.names.capture is not Capture.OUTBOX:
         return Setup.TABLES if facts.names.capture is Capture.TABLES else Setup.UNKNOWN
@@ -81,20 +97,19 @@ def findings_of(facts: Facts) -> list[Finding]:
     return sorted(findings, key=lambda finding: -rank(finding.severity))  # stable: keeps the precedence
 
 
-def comparing(findings: list[Finding]) -> bool:
+def comparing(findings: Iterable[Finding]) -> bool:
     """Return whether none of the findings keeps events from being delivered and compared."""
     return not any(Effect.NO_PROOF in declared()[finding.code].effect for finding in findings)
 
 
 def verdict_of(facts: Facts) -> Verdict:
-    """Return the most severe finding as the pipeline's verdict.
-
-    If findings are equally severe, the earlier rule wins.
-    """
+    """Return the most severe finding as the pipeline's verdict."""
     by_relay, findings = relay.relayed(facts), findings_of(facts)
     findings.append(relay.in_order(facts) if by_relay else _in_order(facts))
     findings = _said_once(_said_once(findings, waiting(facts)), time_left(facts))
     first, *others = (replace(one, next_step=facts.names.target.address(one.next_step)) for one in findings)
+    webhooks = facts.sample.webhooks
+    unseen = (*facts.sample.unseen, *([webhooks] if isinstance(webhooks, Unseen) else []))
     return Verdict(
         key=first.code,
         severity=first.severity,
@@ -102,14 +117,8 @@ def verdict_of(facts: Facts) -> Verdict:
         next_step=first.next_step,
         evidence=first.evidence,
         findings=tuple(finding for finding in others if finding.code not in ("healthy", "idle", "unproven")),
-        unseen=tuple(u for u in facts.sample.unseen if not (by_relay and u.source == "connect"))
-        + _unseen_webhooks(facts),
-        notes=facts.notes
-        + _unseen_holder(facts)
-        + _no_tick(facts)
-        + groups.notes(facts)
-        + facts.destination.notes
-        + _missing_rights(facts.postgres),
+        unseen=tuple(one for one in unseen if not (by_relay and one.source == "connect")),
+        notes=(*facts.notes, *filter(None, _notes(facts))),
         seconds_left=facts.left,
         catch_up_seconds=facts.eta if first.code == "catching_up" else None,
     )
@@ -139,29 +148,19 @@ def _in_order(facts: Facts) -> Finding:
     return delivery.in_order(facts, ", ".join(flow), idle if quiet else "")
 
 
-def _unseen_webhooks(facts: Facts) -> tuple[Unseen, ...]:
-    return (facts.sample.webhooks,) if isinstance(facts.sample.webhooks, Unseen) else ()
-
-
-def _unseen_holder(facts: Facts) -> tuple[str, ...]:
-    note = connector.unknown_holder(facts)
-    return (note,) if note else ()
-
-
-def _no_tick(facts: Facts) -> tuple[str, ...]:
-    if relay.relayed(facts):
-        return ()
-    if facts.sample.foreign and not facts.sample.drift:
-        return (
-            f"{facts.sample.foreign}: this connector gets no ticks, and outboxctl watch only observes it",
+def _notes(facts: Facts) -> Iterator[str]:
+    sample = facts.sample
+    yield connector.unknown_holder(facts)
+    if not relay.relayed(facts):
+        if sample.foreign and not sample.drift:
+            yield f"{sample.foreign}: this connector gets no ticks, and outboxctl watch only observes it"
+        elif sample.no_tick:
+            yield f"no tick is sent: {sample.no_tick}"
+    if sample.expiries.problem:
+        yield f"records that expire unread are not remembered: {sample.expiries.problem}"
+    yield from facts.destination.notes
+    if facts.postgres is not None and not facts.postgres.server.monitor:
+        yield (
+            "without pg_monitor this role cannot see the size of pg_wal, the age of transactions or the "
+            "connector's status updates: GRANT pg_monitor TO this role"
         )
-    return (f"no tick is sent: {facts.sample.no_tick}",) if facts.sample.no_tick else ()
-
-
-def _missing_rights(postgres: PostgresSample | None) -> tuple[str, ...]:
-    if postgres is None or postgres.server.monitor:
-        return ()
-    return (
-        "without pg_monitor this role cannot see the size of pg_wal, the age of transactions or the "
-        "connector's status updates: GRANT pg_monitor TO this role",
-    )

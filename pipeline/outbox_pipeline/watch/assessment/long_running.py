@@ -8,12 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
-from outbox_pipeline.watch.estimates.facts import Facts, facts_of
-from outbox_pipeline.watch.past.history import History, remember
-from outbox_pipeline.watch.past.trend import TrendPoint, extended
-from outbox_pipeline.watch.sources.sample import Sample
-from outbox_pipeline.watch.thresholds import Thresholds
+from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.verdict import Verdict
 
 CHANGES_KEPT = 50
@@ -43,11 +38,6 @@ class WatchCounts:
     maintenance_failures: int = 0
     maintenance_failures_in_a_row: int = 0
     last_maintenance_at: float | None = None  # epoch seconds
-
-
-def _trend_point(facts: Facts) -> TrendPoint:
-    now, lags = facts.present, {group.group.name: group.lag for group in facts.groups}
-    return TrendPoint(now.at, facts.retained, now.inserted, now.produced, lags)
 
 
 class AssessmentLog:
@@ -104,28 +94,3 @@ class AssessmentLog:
         """Return the age of the last assessment in seconds; infinite before the first."""
         with self._lock:
             return self._clock() - self._answered_at
-
-
-class WatchState(AssessmentLog):
-    """Samples one replication slot repeatedly and assesses its health."""
-
-    def __init__(
-        self,
-        take: Callable[[], Sample],
-        thresholds: Thresholds,
-        *,
-        clock: Callable[[], float] = time.monotonic,
-        history: History | None = None,
-        note_gaps: Callable[[Facts], Facts] = lambda facts: facts,
-    ) -> None:
-        super().__init__(self._assess_sample, clock)
-        self._take, self._thresholds, self._note_gaps = take, thresholds, note_gaps
-        self.history = history or History()
-
-    def _assess_sample(self) -> Assessment:
-        sample = self._take()
-        past = remember(self.history, sample)
-        facts = self._note_gaps(facts_of(past, sample, self._thresholds))
-        past = replace(past, trend=extended(past.trend, _trend_point(facts)))
-        self.history = past
-        return Assessment(facts, verdict_of(facts), past.trend)

@@ -65,11 +65,10 @@ def judged(answer: Assessment) -> list[Stage]:
 
     A stage's severity is raised to that of the worst finding about the stage.
     """
-    verdict = answer.verdict
-    findings = [(verdict.key, verdict.severity), *((f.code, f.severity) for f in verdict.findings)]
+    findings = answer.verdict.all_findings
 
     def raised(stage: Stage) -> Stage:
-        about = [severity for key, severity in findings if declared()[key].stage == stage.kind]
+        about = [one.severity for one in findings if declared()[one.code].stage == stage.kind]
         if not about or stage.kind == "group":  # each group already has its own severity
             return stage
         return replace(stage, severity=max(stage.severity or Severity.OK, *about, key=rank))

@@ -52,12 +52,6 @@ def _replay(expired: Expired) -> str:
     return " ".join(map(shell_word, [*words, "--reason", "expired unread"]))
 
 
-def notes(facts: Facts) -> tuple[str, ...]:
-    """Say why expired records are not remembered, if they are not."""
-    problem = facts.sample.expiries.problem
-    return (f"records that expire unread are not remembered: {problem}",) if problem else ()
-
-
 @VerdictKind(
     "group_stopped",
     "group",

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -31,21 +31,21 @@ from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.actions.restarts import FailedTaskRestarts
 from outbox_pipeline.watch.actions.scheduled import ScheduledRuns
 from outbox_pipeline.watch.assessment.across_shards import assess_all
-from outbox_pipeline.watch.assessment.assess import Assessment
-from outbox_pipeline.watch.assessment.long_running import AssessmentLog, WatchCounts, WatchState
+from outbox_pipeline.watch.assessment.assess import Assessment, Assessor
+from outbox_pipeline.watch.assessment.long_running import AssessmentLog, WatchCounts
 from outbox_pipeline.watch.output import document, notify
-from outbox_pipeline.watch.output.notify import Notice, NotificationState
+from outbox_pipeline.watch.output.notify import NotificationState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.run import pacing
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.sources.reconciliation import STEP_SECONDS, ReconciliationSource
-from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
+from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import APPLICATION_NAME, LONGEST_SECONDS, TICKER_NAME, Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
 
 SAVE_SECONDS = 60.0
-WAIT_SECONDS = 0.2
+STOP_SECONDS = 2.0  # how long to wait for a thread to close its sessions
 
 Turn = Callable[[], AbstractContextManager[None]]
 
@@ -60,8 +60,10 @@ class WatchOptions:
     notify_url: str = ""
     repeat_seconds: float = notify.REPEAT_SECONDS
     tick: bool = True
+    sample: bool = True  # False: only tick
     history_file: Path | None = None
-    observe: bool | None = None  # write nothing anywhere; None: only if apply did not create the connector
+    store: bool = True  # False: remember no gap, proof or expiry in the database
+    only_ours: bool = True  # tick and maintain only if apply created the connector
     maintain: Callable[[], object] | None = None  # its result is reported unless it is empty
     maintenance_seconds: float = 6 * 3600.0
     restart_failed: bool = False
@@ -69,11 +71,6 @@ class WatchOptions:
 
 
 class _WatchedShard:
-    """The monitor for one shard of a pipeline.
-
-    It samples the shard's replication slot and connector, restarts failed connector tasks and sends ticks.
-    """
-
     def __init__(
         self,
         definition: Definition,
@@ -86,14 +83,16 @@ class _WatchedShard:
         self._definition, self._options, self._stopped = definition, options, stopped
         self._report: Callable[[str], None] = lambda line: report(definition.about(line))
         self._history_file = history.of_shard(options.history_file, definition.shard)
+        interval = definition.watch.ticker
         self._relayed = False  # written by the thread that samples
+        self.tick_seconds = interval.total_seconds() if options.tick and interval else 0.0  # 0: no ticks
         self.ticks = heartbeat.Ticks()
         self.latency = LatencyProbe(definition.heartbeat_topic)
-        self.sampler = Sampler.of(definition, reconciliation, store=not options.observe)
-        past = history.load(self._history_file) if self._history_file else None
-        memory = GapMemory(definition, store=not options.observe)
+        self.sampler = Sampler.of(definition, reconciliation, store=options.store)
+        past = history.load(self._history_file) if self._history_file else history.History()
+        memory = GapMemory(definition, store=options.store)
         limits = thresholds_of(definition.watch, options.interval_seconds)
-        self.state = WatchState(self._take, limits, history=past, note_gaps=memory.noted)
+        self._assessor = Assessor(limits, past, memory.noted, extends_trend=True)
         self.restarts = FailedTaskRestarts(
             definition.connect.connector,
             self._restart,
@@ -102,58 +101,39 @@ class _WatchedShard:
             dry_run=options.restart_dry_run,
         )
 
-    def _take(self) -> Sample:
-        interval = self._definition.watch.ticker
-        within = 3 * interval.total_seconds() if interval else 0.0
-        sample = self.sampler.take(self.latency.seconds(within) if self.ticks_itself() else None)
-        postgres = sample.postgres
-        self._relayed = (
-            postgres.by_relay(sample.names.slot) if isinstance(postgres, PostgresSample) else self._relayed
-        )
-        if not self._relayed:
-            return sample
-        self.latency.forget()
-        return replace(sample, canary_seconds=None)
+    def step(self) -> Assessment:
+        sample = self.sampler.take(self.latency.seconds(3 * self.tick_seconds) if self.tick_seconds else None)
+        if isinstance(sample.postgres, PostgresSample):
+            self._relayed = sample.postgres.by_relay(sample.names.slot)
+        if self._relayed:
+            self.latency.forget()
+            sample = replace(sample, canary_seconds=None)
+        return self._assessor.step(sample)
 
     def _why_no_tick(self, check: HeartbeatCheck) -> str:
         if self._relayed:
             return "the relay publishes the outbox, and there is no slot to advance"
-        return check.why_not(only_ours=self._options.observe is None)
+        return check.why_not(only_ours=self._options.only_ours)
 
-    def ticks_itself(self) -> bool:
-        wanted = self._options.tick and not self._options.observe
-        return wanted and self._definition.watch.ticker is not None
-
-    def tick(self, interval_seconds: float) -> None:
-        check = HeartbeatCheck(self._definition)
-        try:
-            self._tick_through(check, interval_seconds)
-        finally:
-            check.close()
-
-    def _tick_through(self, check: HeartbeatCheck, interval_seconds: float) -> None:
-        heartbeat.run(
-            self._ticker_session,
-            self._definition,
-            interval_seconds=interval_seconds,
-            stopped=self._stopped.is_set,
-            sleep=self._stopped.wait,
-            clock=time.monotonic,
-            report=self._report,
-            ticks=self.ticks,
-            ticked=self.latency.sent,
-            why_not=lambda: self._why_no_tick(check),
-        )
+    def tick(self) -> None:
+        with closing(HeartbeatCheck(self._definition)) as check:
+            heartbeat.run(
+                self._ticker_session,
+                self._definition,
+                interval_seconds=self.tick_seconds,
+                stopped=self._stopped.is_set,
+                sleep=self._stopped.wait,
+                clock=time.monotonic,
+                report=self._report,
+                ticks=self.ticks,
+                ticked=self.latency.sent,
+                why_not=lambda: self._why_no_tick(check),
+            )
 
     def _ticker_session(self) -> psycopg.Connection[TupleRow]:
-        """Open a database connection for the ticker.
-
-        The ticker retries only after an Unreachable error. A Refused error is therefore re-raised as
-        Unreachable. Refused occurs, for example, if the connection goes through a pooler.
-        """
         try:
             return postgres.as_admin(self._definition, TICKER_NAME)
-        except Refused as error:
+        except Refused as error:  # a pooler, for example; the ticker retries only after Unreachable
             raise Unreachable(str(error)) from error
 
     def _restart(self) -> bool:
@@ -166,7 +146,7 @@ class _WatchedShard:
     def save(self) -> None:
         if self._history_file is not None:
             try:
-                history.save(self._history_file, self.state.history)
+                history.save(self._history_file, self._assessor.history)
             except OSError as error:
                 self._report(f"the history file cannot be written: {error.strerror}")
 
@@ -179,30 +159,31 @@ class RunningWatch:
         self._stopped = threading.Event()
         self._maintenance_runs = ScheduledRuns()
         self._reconciliation = ReconciliationSource(
-            definition, store=not options.observe, seconds=max(STEP_SECONDS, options.interval_seconds)
+            definition, store=options.store, seconds=max(STEP_SECONDS, options.interval_seconds)
         )
         self._shards = [
             _WatchedShard(shard, options, self._reconciliation, self._stopped, report, self._announce)
             for shard in definition.shards
         ]
-        self.state = AssessmentLog(partial(assess_all, [shard.state.step for shard in self._shards]))
+        self.state = AssessmentLog(partial(assess_all, [shard.step for shard in self._shards]))
         stale_seconds = 3 * options.interval_seconds + LONGEST_SECONDS
         self.pages = StatusPages(self.state, self.counts, stale_seconds)
         self._notification = NotificationState()
-        self.url = ""
         self.failure = ""  # the error that stopped the watch, if any
 
     def stop(self) -> None:
         """Ask the watch to stop, without waiting for `run` to return."""
         self._stopped.set()
 
+    def ticks(self) -> heartbeat.Ticks:
+        return heartbeat.total([shard.ticks for shard in self._shards])
+
     def counts(self) -> WatchCounts:
-        """Return the counts of samples, ticks, connector task restarts and maintenance runs."""
         return replace(
             self.state.counts,
             pipeline=self._definition.pipeline,
-            ticks=sum(shard.ticks.sent for shard in self._shards),
-            failed_ticks=sum(shard.ticks.failed for shard in self._shards),
+            ticks=self.ticks().sent,
+            failed_ticks=self.ticks().failed,
             restarts=sum(shard.restarts.done for shard in self._shards),
             refused_restarts=sum(shard.restarts.refused for shard in self._shards),
             maintenance_runs=self._maintenance_runs.done,
@@ -212,47 +193,52 @@ class RunningWatch:
         )
 
     def run(self, show: Callable[[Assessment], None], turn: Turn = nullcontext) -> None:
-        """Check the pipeline's health repeatedly until stopped, and pass each result to `show`.
+        """Watch until stopped, and pass each assessment to `show`. Each sample is taken within a `turn`.
 
-        The caller can use `turn` to limit how many pipelines are checked at the same time.
-
-        Raises Failed if the HTTP port for the status page is in use. Raises Refused if the setting
-        `postgres.admin` points to a connection pooler.
+        A maintenance run that is in progress at the end is interrupted. Raises Failed if the HTTP port is in
+        use, and Refused if `postgres.admin` points to a connection pooler.
         """
+        options = self._options
         with ExitStack() as stack:
             stack.callback(self._reconciliation.close)
             for shard in self._shards:
                 stack.callback(shard.sampler.close)
             self._refuse_pooler()
-            if self._options.serve:
-                server = stack.enter_context(
-                    StatusServer(self.pages, *listen_address(self._options.serve, "--serve"))
-                )
-                self.url = server.url
-                self._report(f"serving {server.url}")
-            if self._options.observe:
+            if options.serve:
+                server = StatusServer(self.pages, *listen_address(options.serve, "--serve"))
+                self._report(f"serving {stack.enter_context(server).url}")
+            if not options.store:
                 self._report("observing only: no ticks are sent, no partitions created, no rows pruned")
             for shard in self._shards:
-                stack.enter_context(self._ticking(shard))
-            stack.enter_context(self._maintaining())
-            self._sample(show, turn)
+                if shard.tick_seconds:
+                    self._start(stack, "ticker", shard.tick)
+                if shard.tick_seconds and options.sample:
+                    self._start(
+                        stack, "latency", partial(shard.latency.run, self._definition.kafka, self._stopped)
+                    )
+            if options.maintain is not None:
+                self._start(stack, "maintenance", partial(self._maintain, options.maintain))
+            if options.sample:
+                self._sample(show, turn)
+            else:
+                self._stopped.wait()
         self._save()
 
-    def _guarded(self, name: str, work: Callable[..., object], *arguments: object) -> Callable[[], None]:
-        """Wrap a thread's target function so that an exception is logged and stops this watch.
-
-        Otherwise the watch would still appear healthy after one of its threads had died.
-        """
+    def _start(self, stack: ExitStack, name: str, work: Callable[[], object]) -> None:
+        """Run `work` in a thread until `stack` closes. If it fails the watch stops, or it would look well."""
 
         def run() -> None:
             try:
-                work(*arguments)
+                work()
             except BaseException as error:
                 self.failure = f"thread {name} failed: {type(error).__name__}: {error}"
                 self._report(self.failure)
-                self._stopped.set()
+                self.stop()
 
-        return run
+        thread = threading.Thread(target=run, name=name, daemon=True)
+        thread.start()
+        stack.callback(thread.join, STOP_SECONDS)
+        stack.callback(self.stop)
 
     def _refuse_pooler(self) -> None:
         """Raise Refused if postgres.admin points to a connection pooler.
@@ -283,57 +269,9 @@ class RunningWatch:
             due = max(due + pause, time.monotonic())
             self._stopped.wait(max(0.0, due - time.monotonic()))
 
-    @contextmanager
-    def _ticking(self, shard: _WatchedShard) -> Iterator[None]:
-        """Run the ticker and latency threads for the duration of the block, if the ticker is enabled."""
-        interval = self._definition.watch.ticker
-        if not shard.ticks_itself() or interval is None:
-            yield
-            return
-        ticker = threading.Thread(
-            target=self._guarded("ticker", shard.tick, interval.total_seconds()),
-            name="ticker",
-            daemon=True,
-        )
-        listener = threading.Thread(
-            target=self._guarded("latency", shard.latency.run, self._definition.kafka, self._stopped),
-            name="latency",
-            daemon=True,
-        )
-        ticker.start()
-        listener.start()
-        try:
-            yield
-        finally:
-            self._stopped.set()
-            ticker.join(WAIT_SECONDS * 10)
-            listener.join(WAIT_SECONDS * 10)
-
-    @contextmanager
-    def _maintaining(self) -> Iterator[None]:
-        """Run scheduled outbox maintenance in a background thread for the duration of the block.
-
-        A run that is still in progress when the watch exits is interrupted.
-        """
-        maintain = self._options.maintain
-        if maintain is None or self._options.observe:
-            yield
-            return
-        thread = threading.Thread(
-            target=self._guarded("maintenance", self._maintain, maintain),
-            name="maintenance",
-            daemon=True,
-        )
-        thread.start()
-        try:
-            yield
-        finally:
-            self._stopped.set()
-            thread.join(WAIT_SECONDS * 10)
-
     def _maintain(self, maintain: Callable[[], object]) -> None:
         def unless_foreign() -> object:
-            if self._options.observe is None and (reason := self._not_ours()):
+            if self._options.only_ours and (reason := self._not_ours()):
                 return f"skipped: {reason}"
             return maintain()
 
@@ -342,7 +280,7 @@ class RunningWatch:
             "maintenance",
             every_seconds=self._options.maintenance_seconds,
             stopped=self._stopped.is_set,
-            wait=self._wait,
+            wait=self._stopped.wait,
             clock=time.time,
             report=self._report,
             runs=self._maintenance_runs,
@@ -356,35 +294,19 @@ class RunningWatch:
         """
         if not self._definition.has_kafka:
             return ""
-        check = HeartbeatCheck(self._definition.shards[0])
-        try:
+        with closing(HeartbeatCheck(self._definition.shards[0])) as check:
             reason = check.why_foreign()
-        finally:
-            check.close()
         if not reason:
             return ""
         with postgres.as_admin(self._definition, APPLICATION_NAME) as conn:
             return "" if publisher.read_current(conn, self._definition) is Publisher.RELAY else reason
 
-    def _wait(self, seconds: float) -> None:
-        self._stopped.wait(seconds)
-
     def _announce(self, line: str) -> None:
         self._report(line)
         answer = self.state.answer
-        if self._options.on_change and answer is not None:
-            status = document.status(answer.facts, answer.verdict)
-            content = {"event": "restart", "restart": line, **status}
-            self._through(lambda: notify.run_command(self._options.on_change, content))
-        if self._options.notify_url:
-            message = f"pipeline {self._definition.pipeline}: {line}"
-            self._through(lambda: notify.post(self._options.notify_url, message))
-
-    def _through(self, send: Callable[[], None]) -> None:
-        try:
-            send()
-        except OutboxError as error:
-            self._report(f"notification failed: {error}")
+        status = document.status(answer.facts, answer.verdict) if answer else None
+        content = {"event": "restart", "restart": line, **status} if status else None
+        self._send(content, f"pipeline {self._definition.pipeline}: {line}")
 
     def _notify(self, answer: Assessment) -> None:
         if not self._options.on_change and not self._options.notify_url:
@@ -393,20 +315,19 @@ class RunningWatch:
             self._notification, time.monotonic(), answer.verdict, repeat_seconds=self._options.repeat_seconds
         )
         if notice is not None:
-            threading.Thread(target=self._send, args=(notice, answer), name="notify").start()
+            content = notify.document(notice, document.status(answer.facts, answer.verdict))
+            message = notify.text(notice, self._definition.pipeline)
+            threading.Thread(target=self._send, args=(content, message), name="notify").start()
 
-    def _send(self, notice: Notice, answer: Assessment) -> None:
-        """Send a notice to each configured channel, logging any failure and continuing with the next."""
-        status = document.status(answer.facts, answer.verdict)
-        message = notify.text(notice, self._definition.pipeline)
-        channels: list[Callable[[], None]] = []
-        if self._options.on_change:
-            content = notify.document(notice, status)
-            channels.append(lambda: notify.run_command(self._options.on_change, content))
-        if self._options.notify_url:
-            channels.append(lambda: notify.post(self._options.notify_url, message))
+    def _send(self, content: Mapping[str, object] | None, message: str) -> None:
+        command, url = self._options.on_change, self._options.notify_url
+        channels = [partial(notify.run_command, command, content)] if command and content else []
+        channels += [partial(notify.post, url, message)] if url else []
         for send in channels:
-            self._through(send)
+            try:
+                send()
+            except OutboxError as error:
+                self._report(f"notification failed: {error}")
 
     def _save(self) -> None:
         for shard in self._shards:

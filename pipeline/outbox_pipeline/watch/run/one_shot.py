@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.assessment.assess import Assessment, comparing, findings_of, verdict_of
-from outbox_pipeline.watch.estimates.facts import Facts, facts_of
+from outbox_pipeline.watch.assessment.assess import Assessment, Assessor, comparing
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History
 from outbox_pipeline.watch.past.points import Point
@@ -45,42 +45,36 @@ def look(
 
     If rows are then still undecided and no fault explains that, the reconciliation gets another
     `wait_seconds`, and a last sample is taken.
-
-    `note_gaps` adds the open gaps to the facts before the verdict is chosen.
     """
-    past = history.load(history_file) if history_file else History()
+    assessor = Assessor(thresholds, history.load(history_file) if history_file else History(), note_gaps)
     began = clock()
     sample = sampler.take(longest_seconds=FIRST_SECONDS + sampler.login_seconds)
     left = seconds_left(clock() - began - sampler.login_seconds)
-    newest = past.points[-1] if past.points else Point(at=0.0)
+    newest = assessor.history.points[-1] if assessor.history.points else Point(at=0.0)
     spared = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
     spared = spared and all(unseen.source in newest.unseen for unseen in sample.unseen)
     if not spared and isinstance(sample.postgres, PostgresSample) and left > 0:
-        past = history.remember(past, sample)
+        assessor.history = history.remember(assessor.history, sample)
         sleep(interval_seconds)
         sample = sampler.take(longest_seconds=left)
-    past = history.remember(past, sample)
-    facts = facts_of(past, sample, thresholds)
-    if wait_seconds and sampler.reconciliation is not None and _undecided(facts):
-        may_tick = sample.no_tick == "" and not sample.foreign and facts.slot is not None
+    answer = assessor.step(sample)
+    if wait_seconds and sampler.reconciliation is not None and _undecided(answer):
+        may_tick = sample.no_tick == "" and not sample.foreign and answer.facts.slot is not None
         sampler.reconciliation.settle(wait_seconds, tick=may_tick)
-        sample = sampler.take(longest_seconds=FIRST_SECONDS)
-        past = history.remember(past, sample)
-        facts = facts_of(past, sample, thresholds)
-    facts = note_gaps(facts)
+        answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
     if history_file is not None:
         with suppress(OSError):
-            history.save(history_file, past)
-    return Assessment(facts, verdict_of(facts))
+            history.save(history_file, assessor.history)
+    return answer
 
 
-def _undecided(facts: Facts) -> bool:
+def _undecided(answer: Assessment) -> bool:
     """Return whether waiting for the reconciliation can change the verdict."""
-    standing, findings = facts.sample.standing, findings_of(facts)
+    standing, findings = answer.facts.sample.standing, answer.verdict.all_findings
     critical = {found.code for found in findings if found.severity is Severity.CRITICAL}
     if standing is None or standing.unavailable or critical - {"events_missing"} or not comparing(findings):
         return False
-    return bool(standing.in_flight or standing.waiting_for) or not delivery.is_current(facts)
+    return bool(standing.in_flight or standing.waiting_for) or not delivery.is_current(answer.facts)
 
 
 def seconds_left(waited: float) -> float:
