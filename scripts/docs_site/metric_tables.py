@@ -14,8 +14,7 @@ from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_pipeline.destinations.rabbitmq.client import BoundQueue, sample_of
 from outbox_pipeline.relay.health import MonitoredRelay
-from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
-from outbox_pipeline.watch.assessment.long_running import WatchCounts
+from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.thresholds import Thresholds

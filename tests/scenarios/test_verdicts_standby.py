@@ -23,7 +23,7 @@ from fixtures.verdicts import MAJORS, QUICK, Acted
 from local_stack.accounts import server_account
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.watch.assessment.assess import Assessor
+from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.postgres import PostgresSource
 from outbox_pipeline.watch.sources.sample import WatchedNames

@@ -6,8 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from outbox_pipeline.watch.assessment.assess import Assessment, Assessor
-from outbox_pipeline.watch.assessment.long_running import AssessmentLog
+from outbox_pipeline.watch.assessment import Assessment, AssessmentLog, Assessor
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import HEALTHY, MIB, NAMES, down, later, with_connect, with_outbox, with_slot

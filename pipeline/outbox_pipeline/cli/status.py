@@ -20,12 +20,11 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pip
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import Line, Lines, Result
 from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.watch.assessment.across_shards import assess_all
-from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment import Assessment, assess_all, remarks
 from outbox_pipeline.watch.estimates import pins
 from outbox_pipeline.watch.estimates.forecast import forecasts
-from outbox_pipeline.watch.output import document, headlines, overview, runbook, stages
-from outbox_pipeline.watch.output.text_width import wrapped
+from outbox_pipeline.watch.output import document, overview, runbook, stages
+from outbox_pipeline.watch.output.stages import wrapped
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.points import point_of
@@ -157,12 +156,12 @@ def _lines(answer: Assessment, evidence: bool) -> Lines:
         yield f"  run: {verdict.next_step.command_line}"  # in one line, so that it can be copied
     if verdict.severity is not Severity.OK:
         yield f"  read: {runbook.command(verdict.key)}"
-    remarks = headlines.remarks(verdict)
-    if remarks.same_cause:
-        yield from _wrapped(f"  same cause: {remarks.same_cause}")
-    for found in remarks.findings:
+    beside = remarks(verdict)
+    if beside.same_cause:
+        yield from _wrapped(f"  same cause: {beside.same_cause}")
+    for found in beside.findings:
         yield from _wrapped(f"  also {found.severity}: {found.code}: {found.cause}")
-    for unseen in remarks.unseen:
+    for unseen in beside.unseen:
         yield from _wrapped(
             f"  not seen: {unseen.source}: {unseen.reason}" + (f"; {unseen.remedy}" if unseen.remedy else "")
         )

@@ -29,8 +29,7 @@ from outbox_pipeline.cli.output import NOTHING, Result
 from outbox_pipeline.cli.secret_options import notify_option
 from outbox_pipeline.operations.maintenance import maintain
 from outbox_pipeline.watch.actions import ticker
-from outbox_pipeline.watch.assessment.assess import Assessment
-from outbox_pipeline.watch.assessment.long_running import VerdictChange
+from outbox_pipeline.watch.assessment import Assessment, VerdictChange
 from outbox_pipeline.watch.output import document, view
 from outbox_pipeline.watch.output.notify import check_webhook
 from outbox_pipeline.watch.past import history

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from outbox_pipeline.watch.assessment.long_running import AssessmentLog
+from outbox_pipeline.watch.assessment import AssessmentLog
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from page_screenshots.browser import CHROMIUM, BrowserTab, browser_tab
 from support.waiting import until
@@ -39,7 +39,7 @@ def tab() -> Iterator[BrowserTab]:
 
 
 def served(state: AssessmentLog) -> StatusServer:
-    return StatusServer(StatusPages(state, lambda: state.counts, 1000.0), "127.0.0.1", 0)
+    return StatusServer(StatusPages(state, lambda: state.counts, 1000.0).reply, "127.0.0.1", 0)
 
 
 @pytest.mark.parametrize("path", ["", "recent"])

@@ -13,7 +13,7 @@ from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.reconciliation import Standing
-from outbox_pipeline.watch.assessment.assess import findings_of
+from outbox_pipeline.watch.assessment import findings_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource

@@ -28,7 +28,7 @@ def listening(option: str, host: str = "127.0.0.1") -> Iterator[tuple[str, int]]
             yield host, port
         return
     state = watching(lambda: HEALTHY)
-    with StatusServer(StatusPages(state, lambda: state.counts, 10.0), host, 0) as server:
+    with StatusServer(StatusPages(state, lambda: state.counts, 10.0).reply, host, 0) as server:
         yield host, int(server.url.strip("/").rpartition(":")[2])
 
 

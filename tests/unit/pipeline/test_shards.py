@@ -20,9 +20,7 @@ from outbox_pipeline.cli.connect_target import ConnectTarget, each_shard
 from outbox_pipeline.cli.output import Result
 from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.servers.shard_layout import ShardPhase
-from outbox_pipeline.watch.assessment.across_shards import combine
-from outbox_pipeline.watch.assessment.assess import Assessment
-from outbox_pipeline.watch.assessment.long_running import WatchCounts
+from outbox_pipeline.watch.assessment import Assessment, WatchCounts, combine
 from outbox_pipeline.watch.output import alerting, metrics
 from outbox_pipeline.watch.run.gap_memory import present_gaps
 from outbox_pipeline.watch.sources.sample import Sample

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from outbox_connectors.findings import Severity
 from outbox_pipeline.cli import output, status
-from outbox_pipeline.watch.assessment.assess import Assessment, Assessor
+from outbox_pipeline.watch.assessment import Assessment, Assessor
 from outbox_pipeline.watch.output import chart_svg, page, stages, view
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
 from outbox_pipeline.watch.past import history, trend

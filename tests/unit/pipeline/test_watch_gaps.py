@@ -8,7 +8,7 @@ import pytest
 
 from outbox_connectors.definition_file import loading
 from outbox_pipeline.servers.positions import LogMark, contradicts
-from outbox_pipeline.watch.assessment.assess import verdict_of
+from outbox_pipeline.watch.assessment import verdict_of
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.rules.slot import history_diverged
 from outbox_pipeline.watch.run.gap_memory import GapMemory, present_gaps

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_pipeline.watch.run.pacing import next_pause
+from outbox_pipeline.watch.run.live import next_pause
 from outbox_pipeline.watch.verdict import End, SecondsLeft
 
 

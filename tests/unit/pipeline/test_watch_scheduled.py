@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.watch.actions.scheduled import FIRST_SECONDS, ScheduledRuns, repeat
+from outbox_pipeline.watch.run.live import FIRST_SECONDS, ScheduledRuns, repeat
 
 
 def done(

@@ -19,9 +19,9 @@ from outbox_connectors.shared.service.http_port import listen_address
 from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.watch.actions.latency import LatencyProbe
-from outbox_pipeline.watch.assessment.assess import Assessment, Assessor, verdict_of
+from outbox_pipeline.watch.assessment import Assessment, Assessor, Remarks, remarks, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
-from outbox_pipeline.watch.output import document, headlines, page, stages, view
+from outbox_pipeline.watch.output import document, page, stages, view
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.points import Point, point_of
@@ -218,7 +218,7 @@ def fetch(url: str) -> tuple[int, str]:
 def test_the_site_answers_every_path() -> None:
     samples = iter(STEPS)
     state = watching(lambda: next(samples))
-    with StatusServer(StatusPages(state, lambda: state.counts, 10.0), "127.0.0.1", 0) as server:
+    with StatusServer(StatusPages(state, lambda: state.counts, 10.0).reply, "127.0.0.1", 0) as server:
         assert fetch(f"{server.url}readyz")[0] == 503
         assert fetch(f"{server.url}status.json")[0] == 503
         assert fetch(f"{server.url}healthz")[0] == 200  # starting is not stuck
@@ -247,7 +247,9 @@ def test_a_port_that_is_taken_is_one_line() -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         with pytest.raises(Failed, match="cannot listen"):
-            StatusServer(StatusPages(state, lambda: state.counts, 10.0), "127.0.0.1", taken.getsockname()[1])
+            StatusServer(
+                StatusPages(state, lambda: state.counts, 10.0).reply, "127.0.0.1", taken.getsockname()[1]
+            )
 
 
 @pytest.mark.parametrize("text", ["9187", "host:", "host:x", "host:70000"])
@@ -315,9 +317,7 @@ def without_kafka(kafka: Unseen = KAFKA_GONE) -> list[Sample]:
 def test_the_effects_of_the_verdict_take_one_line_and_the_forecast_is_given_once() -> None:
     verdict = answer_of(*without_kafka()).verdict
     assert verdict.key == "kafka_unreachable"
-    assert headlines.remarks(verdict) == headlines.Remarks(
-        "Kafka Connect cannot be reached. Nothing is reading the slot", (), ()
-    )
+    assert remarks(verdict) == Remarks("Kafka Connect cannot be reached. Nothing is reading the slot", (), ())
     assert [found.code for found in verdict.findings] == ["connect_unreachable", "connector_down"]
     causes = " ".join([verdict.cause, *(found.cause for found in verdict.findings)])
     assert (causes.count("will be invalidated"), causes.count("of WAL waiting")) == (1, 1)
@@ -325,6 +325,6 @@ def test_the_effects_of_the_verdict_take_one_line_and_the_forecast_is_given_once
 
 def test_a_finding_with_another_cause_is_not_folded() -> None:
     unbounded = answer_of(*(with_settings(one, slot_cap_bytes=None) for one in without_kafka())).verdict
-    assert [found.code for found in headlines.remarks(unbounded).findings] == ["wal_unbounded"]
+    assert [found.code for found in remarks(unbounded).findings] == ["wal_unbounded"]
     refused = answer_of(*without_kafka(replace(KAFKA_GONE, refused=True))).verdict
-    assert not headlines.remarks(refused).same_cause
+    assert not remarks(refused).same_cause

@@ -9,7 +9,7 @@ from statistics import median_low
 from typing import TypeAlias
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.estimates.facts import Facts, rate
 from outbox_pipeline.watch.estimates.forecast import recyclable
 from outbox_pipeline.watch.past.trend import HOURS, MINUTES, TrendPeriod, TrendPoint, merged

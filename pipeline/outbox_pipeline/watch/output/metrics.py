@@ -17,8 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector, CollectorRegistry
 
-from outbox_pipeline.watch.assessment.assess import Assessment
-from outbox_pipeline.watch.assessment.long_running import WatchCounts
+from outbox_pipeline.watch.assessment import Assessment, WatchCounts
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.estimates.pins import nearest
 from outbox_pipeline.watch.rules import declared

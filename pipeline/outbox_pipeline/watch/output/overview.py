@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from outbox_connectors.errors import OutboxError, error_documents
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.output import document
 from outbox_pipeline.watch.rules.formatting import count, duration, size
 from outbox_pipeline.watch.verdict import rank

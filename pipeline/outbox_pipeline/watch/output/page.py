@@ -15,11 +15,9 @@ from importlib import resources
 
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped
-from outbox_pipeline.watch.assessment.assess import Assessment
-from outbox_pipeline.watch.assessment.long_running import VerdictChange
+from outbox_pipeline.watch.assessment import Assessment, VerdictChange, remarks
 from outbox_pipeline.watch.output import chart_svg, runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, charts_of, forecast_of
-from outbox_pipeline.watch.output.headlines import remarks
 from outbox_pipeline.watch.output.stages import Stage
 from outbox_pipeline.watch.past.trend import HOURS, MINUTES
 from outbox_pipeline.watch.rules import declared

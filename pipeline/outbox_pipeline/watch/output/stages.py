@@ -5,17 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from rich.cells import cell_len
+from rich.cells import cell_len, chop_cells
 
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts
 from outbox_pipeline.watch.estimates.pins import nearest
-from outbox_pipeline.watch.output.text_width import padded, shortened, wrapped
 from outbox_pipeline.watch.rules import declared, delivery, severity_by_time
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size, span
 from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, records_expired
@@ -291,3 +290,32 @@ def _reader(facts: Facts, group: GroupFacts, topic: str) -> Stage:
     assert kafka is not None
     behind = sum(one.records for (name, _), one in kafka.unread(group.group).items() if name == topic)
     return _group(facts, group, behind)
+
+
+def padded(text: str, width: int) -> str:
+    """Pad text with trailing spaces to `width` columns."""
+    return text + " " * (width - cell_len(text))
+
+
+def shortened(text: str, width: int) -> str:
+    """Shorten text that exceeds `width` columns by replacing its middle with an ellipsis."""
+    if cell_len(text) <= width:
+        return text
+    start = chop_cells(text, max(2, width // 2))[0]
+    end = chop_cells(text[::-1], max(2, (width - 1) // 2))[0][::-1]
+    return f"{start}…{end}"
+
+
+def wrapped(text: str, width: int | None, indent: str = "") -> list[str]:
+    """Wrap text at spaces to `width` columns, indenting every line but the first.
+
+    Words are never split. If `width` is None, the text is returned as a single line.
+    """
+    first, *words = text.split(" ")
+    lines = [first]
+    for word in words:
+        if width is None or not lines[-1].strip() or cell_len(f"{lines[-1]} {word}") <= width:
+            lines[-1] += f" {word}"
+        else:
+            lines.append(indent + word)
+    return lines

@@ -15,9 +15,8 @@ from outbox_connectors.definition_file.loading import DefinitionSet
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.service.http_port import Reply, listen_address
 from outbox_pipeline.errors import Failed, OutboxError
-from outbox_pipeline.watch.assessment.assess import Assessment
-from outbox_pipeline.watch.output.combined_pages import CombinedPages
-from outbox_pipeline.watch.output.serve import StatusServer
+from outbox_pipeline.watch.assessment import Assessment
+from outbox_pipeline.watch.output.serve import CombinedPages, StatusServer
 from outbox_pipeline.watch.run.live import RunningWatch
 from outbox_pipeline.watch.run.turns import Turns
 
@@ -56,7 +55,7 @@ class CombinedWatch:
         """
         with ExitStack() as stack:
             if serve:
-                server = StatusServer(self, *listen_address(serve, "--serve"))
+                server = StatusServer(self.reply, *listen_address(serve, "--serve"))
                 self._report(f"serving {stack.enter_context(server).url}")
             watching = [
                 background_thread.start(partial(self._keep_watching, definition, number * START_GAP_SECONDS))
@@ -66,7 +65,6 @@ class CombinedWatch:
                 one.result()
 
     def reply(self, path: str) -> Reply:
-        """Build the HTTP response for `path` from the currently running watches."""
         sites = {name: watch.pages for name, watch in self._running.copy().items()}
         return CombinedPages(sites, self._errors.copy()).reply(path)
 

@@ -16,7 +16,7 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.servers import gap_table, lsn, postgres
 from outbox_pipeline.servers.gap_table import Gap
-from outbox_pipeline.watch.assessment.assess import findings_of
+from outbox_pipeline.watch.assessment import findings_of
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.rules.relay import relayed

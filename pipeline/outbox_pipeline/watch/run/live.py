@@ -1,14 +1,10 @@
-"""The main loop of `outboxctl watch`.
-
-The loop samples the pipeline's state, serves the status over HTTP, sends ticks and notifications, and
-maintains the outbox table.
-"""
+"""The main loop of `outboxctl watch`."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,29 +21,84 @@ from outbox_pipeline.connect.heartbeats import HeartbeatCheck
 from outbox_pipeline.errors import OutboxError, Refused, Unreachable
 from outbox_pipeline.servers import postgres, publisher
 from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.watch.actions import scheduled
 from outbox_pipeline.watch.actions import ticker as heartbeat
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.actions.restarts import FailedTaskRestarts
-from outbox_pipeline.watch.actions.scheduled import ScheduledRuns
-from outbox_pipeline.watch.assessment.across_shards import assess_all
-from outbox_pipeline.watch.assessment.assess import Assessment, Assessor
-from outbox_pipeline.watch.assessment.long_running import AssessmentLog, WatchCounts
+from outbox_pipeline.watch.assessment import Assessment, AssessmentLog, Assessor, WatchCounts, assess_all
 from outbox_pipeline.watch.output import document, notify
 from outbox_pipeline.watch.output.notify import NotificationState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
-from outbox_pipeline.watch.run import pacing
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.sources.reconciliation import STEP_SECONDS, ReconciliationSource
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import APPLICATION_NAME, LONGEST_SECONDS, TICKER_NAME, Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
+from outbox_pipeline.watch.verdict import SecondsLeft
 
 SAVE_SECONDS = 60.0
 STOP_SECONDS = 2.0  # how long to wait for a thread to close its sessions
+LOOKS = 20.0  # take at least this many samples in the time that is left
+SHORTEST_SECONDS = 0.5  # never sample more often than this
+FIRST_SECONDS = 60.0  # a watch that ends within this time runs no job
 
 Turn = Callable[[], AbstractContextManager[None]]
+
+
+@dataclass(slots=True)
+class ScheduledRuns:
+    """Success and failure counters for a periodic job.
+
+    One thread updates them without a lock, so a reader may see a partial update.
+    """
+
+    done: int = 0
+    failed: int = 0
+    failed_in_a_row: int = 0  # since the last success
+    last_done_at: float | None = None  # epoch seconds
+
+
+def repeat(
+    job: Callable[[], object],
+    name: str,
+    *,
+    every_seconds: float,
+    stopped: Callable[[], bool],
+    wait: Callable[[float], object],
+    clock: Callable[[], float],
+    report: Callable[[str], None],
+    runs: ScheduledRuns,
+) -> None:
+    """Run `job` every `every_seconds` until `stopped()` is true.
+
+    The first run starts after at most FIRST_SECONDS. The job's result is passed to `report` unless it is
+    empty. A failure is reported and counted in `runs`, and the job runs again when it is next due. `wait`
+    should return early when a stop is requested.
+    """
+    wait(min(every_seconds, FIRST_SECONDS))
+    while not stopped():
+        try:
+            said = str(job())
+        except Exception as error:  # the watch must survive any failure of the job
+            runs.failed += 1
+            runs.failed_in_a_row += 1
+            kind = "" if isinstance(error, OutboxError) else f"{type(error).__name__}: "
+            report(f"{name} failed: {kind}{' '.join(str(error).split())}")
+        else:
+            runs.done += 1
+            runs.failed_in_a_row = 0
+            runs.last_done_at = clock()
+            if said:
+                report(f"{name}: {said}")
+        wait(every_seconds)
+
+
+def next_pause(interval_seconds: float, reserve: Sequence[SecondsLeft]) -> float:
+    """Return the number of seconds to wait before the next sample."""
+    soonest = min((end.earliest for end in reserve if end.earliest is not None), default=None)
+    if soonest is None:
+        return interval_seconds
+    return min(interval_seconds, max(SHORTEST_SECONDS, soonest / LOOKS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +256,7 @@ class RunningWatch:
                 stack.callback(shard.sampler.close)
             self._refuse_pooler()
             if options.serve:
-                server = StatusServer(self.pages, *listen_address(options.serve, "--serve"))
+                server = StatusServer(self.pages.reply, *listen_address(options.serve, "--serve"))
                 self._report(f"serving {stack.enter_context(server).url}")
             if not options.store:
                 self._report("observing only: no ticks are sent, no partitions created, no rows pruned")
@@ -265,7 +316,7 @@ class RunningWatch:
             if time.monotonic() - saved >= SAVE_SECONDS:
                 self._save()
                 saved = time.monotonic()
-            pause = min(pacing.next_pause(self._options.interval_seconds, one.reserve) for one in facts)
+            pause = min(next_pause(self._options.interval_seconds, one.reserve) for one in facts)
             due = max(due + pause, time.monotonic())
             self._stopped.wait(max(0.0, due - time.monotonic()))
 
@@ -275,7 +326,7 @@ class RunningWatch:
                 return f"skipped: {reason}"
             return maintain()
 
-        scheduled.repeat(
+        repeat(
             unless_foreign,
             "maintenance",
             every_seconds=self._options.maintenance_seconds,

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.assessment.assess import Assessment, Assessor, comparing
+from outbox_pipeline.watch.assessment import Assessment, Assessor, comparing
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History
@@ -78,10 +78,6 @@ def _undecided(answer: Assessment) -> bool:
 
 
 def seconds_left(waited: float) -> float:
-    """Return the time limit, in seconds, for taking a second sample of the pipeline's state.
-
-    `waited` is how many seconds of the shared time budget the first sample took. Returns 0 if too little time
-    is left for a second sample.
-    """
+    """Return the time limit, in seconds, for taking a second sample of the pipeline's state."""
     left = min(FIRST_SECONDS, LOOK_SECONDS - waited)
     return left if left >= LEAST_SECONDS + 1e-9 else 0.0

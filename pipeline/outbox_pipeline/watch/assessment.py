@@ -1,15 +1,16 @@
-"""Apply every rule to the facts and choose the most severe finding as the verdict.
-
-Among findings of equal severity, a cause takes precedence over its effects.
-"""
+"""Apply every rule to the facts and choose the most severe finding as the verdict."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint, extended
@@ -31,6 +32,8 @@ from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Unseen, Verdict, rank
+
+CHANGES_KEPT = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,3 +167,159 @@ def _notes(facts: Facts) -> Iterator[str]:
             "without pg_monitor this role cannot see the size of pg_wal, the age of transactions or the "
             "connector's status updates: GRANT pg_monitor TO this role"
         )
+
+
+def assess_all(shards: Sequence[Callable[[], Assessment]]) -> Assessment:
+    """Assess all shards concurrently and combine the results.
+
+    The first shard is assessed in the calling thread.
+    """
+    others = [background_thread.start(assess) for assess in shards[1:]]
+    return combine([shards[0](), *(other.result() for other in others)])
+
+
+def combine(answers: Sequence[Assessment]) -> Assessment:
+    """Merge the assessments of a pipeline's shards into one. Performs no I/O.
+
+    The worst shard supplies the verdict, and the findings of the other shards are added to it. If a finding
+    affects only some shards, its message begins with the numbers of those shards.
+    """
+    if len(answers) == 1:
+        return answers[0]
+    ranked = sorted(answers, key=lambda one: _urgency(one.verdict.all_findings[0]))
+    verdicts = tuple(one.verdict for one in answers)
+    first, *others = (found for one in ranked for found in one.verdict.all_findings)
+    named = {first.code: _named(first, verdicts)}
+    for found in sorted(others, key=_urgency):
+        if found.severity is not Severity.OK and found.code not in named:
+            named[found.code] = _named(found, verdicts)
+    verdict = replace(
+        ranked[0].verdict,
+        cause=named.pop(first.code).cause,
+        findings=tuple(named.values()),
+        unseen=tuple({unseen.source: unseen for one in verdicts for unseen in one.unseen}.values()),
+        notes=tuple(dict.fromkeys(note for one in verdicts for note in one.notes)),
+        shards=verdicts,
+    )
+    return replace(ranked[0], verdict=verdict, shards=tuple(answers))
+
+
+def _urgency(found: Finding) -> tuple[int, int]:
+    kind = declared()[found.code]
+    return -rank(found.severity), -1 if kind.setups is Setup.RELAY else kind.precedence  # a relay serves all
+
+
+def _named(found: Finding, verdicts: Sequence[Verdict]) -> Finding:
+    """Prefix a finding's cause with the numbers of the affected shards, unless all shards are affected."""
+    numbers = [
+        str(number)
+        for number, verdict in enumerate(verdicts, 1)
+        if any(one.code == found.code for one in verdict.all_findings)
+    ]
+    if len(numbers) == len(verdicts):
+        return found
+    noun = "shard" if len(numbers) == 1 else "shards"
+    return replace(found, cause=f"{noun} {', '.join(numbers)} of {len(verdicts)}: {found.cause}")
+
+
+@dataclass(frozen=True, slots=True)
+class Remarks:
+    """What a person is shown beside a verdict. JSON and metrics list every finding."""
+
+    same_cause: str  # the headlines of the findings that the verdict explains; empty if there are none
+    findings: tuple[Finding, ...]  # the other faults
+    unseen: tuple[Unseen, ...]  # the servers that did not answer, unless a finding says so
+
+
+def remarks(verdict: Verdict) -> Remarks:
+    """Fold the findings that have the same cause as the verdict into one line."""
+    # A server that refuses our login is running, so it neither explains an outage nor is explained by one.
+    refused = {f"{one.source}_unreachable" for one in verdict.unseen if one.refused}
+    explained = frozenset() if verdict.key in refused else declared()[verdict.key].explains - refused
+    faults = [found for found in verdict.findings if found.severity is not Severity.OK]
+    codes = [found.code for found in faults]
+    return Remarks(
+        ". ".join(declared()[code].headline for code in codes if code in explained),
+        tuple(found for found in faults if found.code not in explained),
+        tuple(one for one in verdict.unseen if f"{one.source}_unreachable" not in (verdict.key, *codes)),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class VerdictChange:
+    """A new verdict or severity, and when it was reached (epoch seconds)."""
+
+    at: float
+    verdict: Verdict
+
+
+@dataclass(frozen=True, slots=True)
+class WatchCounts:
+    """Activity counters of a running `outboxctl watch` process."""
+
+    pipeline: str = ""
+    samples: int = 0
+    sample_seconds: float = 0.0
+    changes: int = 0
+    ticks: int = 0
+    failed_ticks: int = 0
+    restarts: int = 0
+    refused_restarts: int = 0
+    maintenance_runs: int = 0
+    maintenance_failures: int = 0
+    maintenance_failures_in_a_row: int = 0
+    last_maintenance_at: float | None = None  # epoch seconds
+
+
+class AssessmentLog:
+    """Holds the latest assessment, the recent verdict changes and the activity counters.
+
+    Only one thread may call `step`. Reading is safe from any thread.
+    """
+
+    def __init__(self, assess: Callable[[], Assessment], clock: Callable[[], float] = time.monotonic) -> None:
+        self._assess, self._clock = assess, clock
+        self._lock = threading.Lock()
+        self._answer: Assessment | None = None
+        self._answered_at = float("-inf")
+        self._counts = WatchCounts()
+        self._changes: deque[VerdictChange] = deque(maxlen=CHANGES_KEPT)
+
+    def step(self) -> Assessment:
+        began = self._clock()
+        answer = self._assess()
+        ended = self._clock()
+        with self._lock:
+            changed = self._answer is None or self._answer.verdict.key != answer.verdict.key
+            if changed or self._changes[-1].verdict.severity is not answer.verdict.severity:
+                self._changes.append(VerdictChange(answer.facts.sample.at, answer.verdict))
+            self._answer, self._answered_at = answer, ended
+            self._counts = replace(
+                self._counts,
+                samples=self._counts.samples + 1,
+                sample_seconds=ended - began,
+                changes=self._counts.changes + changed,
+            )
+        return answer
+
+    @property
+    def answer(self) -> Assessment | None:
+        """The last assessment; None before the first sample."""
+        with self._lock:
+            return self._answer
+
+    @property
+    def changes(self) -> tuple[VerdictChange, ...]:
+        """The last changes of verdict or severity, oldest first."""
+        with self._lock:
+            return tuple(self._changes)
+
+    @property
+    def counts(self) -> WatchCounts:
+        with self._lock:
+            return self._counts
+
+    def age(self) -> float:
+        """Return the age of the last assessment in seconds; infinite before the first."""
+        with self._lock:
+            return self._clock() - self._answered_at
