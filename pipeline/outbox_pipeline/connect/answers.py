@@ -52,12 +52,10 @@ class TaskStatus:
 
     @property
     def trace_line(self) -> str:
-        """The root cause from the stack trace, as one line."""
         return trace_line(self.trace)
 
     @property
     def exceptions(self) -> tuple[str, ...]:
-        """The exceptions in the trace, one line each, outermost first."""
         return exceptions(self.trace)
 
 
@@ -79,15 +77,11 @@ class ConnectorStatus:
 
     @property
     def exceptions(self) -> tuple[str, ...]:
-        """The exceptions in the stack trace of the connector itself, not of its tasks.
-
-        The outermost exception comes first.
-        """
+        """The exceptions in the stack trace of the connector itself, not of its tasks."""
         return exceptions(self.trace)
 
     @property
     def failed(self) -> bool:
-        """Whether the connector itself or any of its tasks is FAILED."""
         return "FAILED" in (self.state, *(task.state for task in self.tasks))
 
     @property
@@ -114,15 +108,11 @@ class SourceOffset:
 
     @property
     def resume_at(self) -> int | None:
-        """The WAL position from which Debezium resumes reading after a restart.
-
-        This is the offset's `lsn_proc` field. If that field is missing, the `lsn` field is used.
-        """
+        """The WAL position from which Debezium resumes reading after a restart."""
         return self.lsn if self.lsn_proc is None else self.lsn_proc
 
     @property
     def incremental_snapshot(self) -> bool:
-        """Whether an incremental snapshot was under way."""
         return bool(self.raw.get("incremental_snapshot_collections"))
 
     @property
@@ -158,10 +148,6 @@ def exceptions(trace: str) -> tuple[str, ...]:
 
 
 def _causes(lines: Iterable[str]) -> Iterable[str]:
-    """Yield one string for each exception in a Java stack trace, outermost exception first.
-
-    Stack frames are omitted. A multi-line exception message is joined into one line.
-    """
     cause: list[str] = []
     for line in lines:
         if line.startswith("Caused by: "):
@@ -213,10 +199,7 @@ def explained(message: str, config: Mapping[str, str]) -> str:
 
 
 def field_errors(body: Mapping[str, Any]) -> tuple[FieldError, ...]:
-    """Extract the errors from Kafka Connect's response to a configuration validation request.
-
-    The errors keep their order.
-    """
+    """Extract the errors from Kafka Connect's response to a configuration validation request."""
     return tuple(
         FieldError(str(entry["value"].get("name", "")), " ".join(str(message).split()))
         for entry in body.get("configs", ())

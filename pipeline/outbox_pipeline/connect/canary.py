@@ -1,9 +1,7 @@
 """Test delivery by writing a row to the heartbeat table (the "canary") and waiting for it in Kafka.
 
-The status RUNNING does not prove that a connector delivers. Kafka Connect reports RUNNING even if
-the slot is lost, the publication is wrong or the producer is blocked (observed with Debezium
-3.7.0.Final). The canary tests the whole path: the WAL, the slot, Debezium, the converters and the
-producer.
+The status RUNNING does not prove that a connector delivers. Kafka Connect reports RUNNING even if the slot is
+lost, the publication is wrong or the producer is blocked (observed with Debezium 3.7.0.Final).
 """
 
 from __future__ import annotations
@@ -67,9 +65,6 @@ def send_and_wait(
       missing.
     - Failed if the canary cannot be written or does not arrive. The error says where delivery stopped.
     - Unreachable if Kafka cannot be read.
-
-    `diverged` lists stored offsets that a restore or failover made invalid. It only helps to explain a
-    failure.
     """
     topic = definition.heartbeat_topic
     pattern = re.compile(re.escape(topic))
@@ -103,11 +98,6 @@ def _send(conn: Connection, definition: Definition) -> heartbeats.Heartbeat:
 
 
 def _refuse_harmful(conn: Connection, definition: Definition, diverged: Collection[int]) -> None:
-    """Raise an error if it is unsafe to send a canary.
-
-    The exception is `Failed` if the slot or the connector is known to be broken. If sending is unsafe
-    for any other reason, the exception is `Refused`.
-    """
     reason = heartbeats.why_not(definition)
     if not reason:
         return
@@ -157,10 +147,7 @@ def read_path(
 
 
 def explain_failure(seen: PathState, definition: Definition, position: int) -> tuple[str, str]:
-    """Explain why a canary did not reach Kafka, as a (problem, remedy) pair.
-
-    `position` is the WAL position at which the canary was written.
-    """
+    """Explain why a canary did not reach Kafka, as a (problem, remedy) pair."""
     slot_failure = _slot_failure(seen, definition)
     if slot_failure is not None or seen.slot is None:
         return slot_failure or ("", "")

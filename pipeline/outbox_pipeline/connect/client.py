@@ -1,8 +1,7 @@
 """A client of Kafka Connect's REST API: workers, plug-ins, connectors and their offsets.
 
 Every call has a timeout. The client waits during rebalances (409), while workers start (503), and until every
-worker knows about a new connector (404). Callers get either a result or a one-line error. Error messages
-never contain credentials.
+worker knows about a new connector (404). Error messages never contain credentials.
 """
 
 from __future__ import annotations
@@ -71,7 +70,6 @@ class ConnectClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connections to the worker."""
         self._http.close()
 
     @property
@@ -82,7 +80,6 @@ class ConnectClient:
     # The worker
 
     def worker(self) -> ConnectWorker:
-        """Return the version and Kafka cluster id of the worker that handles the request."""
         answer = self._http.send("GET", "/")
         with self._parsing("its version"):
             return answers.worker(answer.body)
@@ -100,7 +97,6 @@ class ConnectClient:
             return max((Version.parse(text) for text in versions), default=None)
 
     def names(self) -> tuple[str, ...]:
-        """Return the names of the connectors, in alphabetical order."""
         answer = self._http.send("GET", "/connectors")
         with self._parsing("the list of connectors"):
             return tuple(sorted(map(str, answer.body)))
@@ -126,9 +122,8 @@ class ConnectClient:
         """Return a connector's configuration, or None if the connector does not exist.
 
         The result is adjusted for comparison with the pipeline's definition file. Properties listed under
-        `connect.keep` in that file get their value from the file, or are omitted if the file has no value.
-        For example, Connect may store `${env:DB_HOST}` while the result has `db.internal`. A property is
-        not adjusted if Connect stores a different value than `connect.keep` expects.
+        `connect.keep` in that file get their value from the file, or are omitted if the file has no value. A
+        property is not adjusted if Connect stores a different value than `connect.keep` expects.
         """
         stored = self.stored_config(name)
         return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
@@ -304,7 +299,6 @@ class ConnectClient:
 
     @contextmanager
     def _parsing(self, what: str) -> Iterator[None]:
-        """Raise NotKafkaConnect if the block fails because a JSON response has an unexpected structure."""
         try:
             yield
         except (LookupError, TypeError, AttributeError, ValueError, OverflowError, RecursionError) as error:
@@ -340,8 +334,7 @@ class ConnectClient:
     ) -> HttpAnswer:
         """Send a request for an existing connector and return the response.
 
-        Retries after a 404, because some workers may not know about a new connector yet. Raises Failed for an
-        error status that is not in `accept`.
+        Retries after a 404, because some workers may not know about a new connector yet.
         """
         deadline, delays = self._clock() + time_limits.CONNECT_VISIBLE, growing_delays()
         while True:

@@ -29,7 +29,6 @@ class Target:
     application: str = "outboxctl connectors"
 
     def database(self, name: str) -> psycopg.Connection[Any]:
-        """Connect to the connector's database."""
         return postgres.admin_session(self.admin(), name, self.application)
 
     def status(self) -> ConnectorStatus:
@@ -40,11 +39,7 @@ class Target:
         return status
 
     def positions(self, config: Mapping[str, str]) -> Positions:
-        """Read the connector's slot, its stored offset and the current end of the WAL.
-
-        A restore or failover can discard WAL. If the offset is known to point into discarded WAL, the
-        result has its `diverged` flag set.
-        """
+        """Read the connector's slot, its stored offset and the current end of the WAL."""
         with self.database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()
             if (

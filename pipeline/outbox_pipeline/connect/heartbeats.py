@@ -3,7 +3,7 @@
 Logical messages would serve as ticks and canaries without a table, but every Debezium connector of the
 database receives those, and an ordinary one stops at the first (measured on Debezium 3.7.0.Final).
 
-The connector forwards such rows to a Kafka topic. If the topic does not exist, the connector waits for it
+The connector forwards heartbeats to a Kafka topic. If the topic does not exist, the connector waits for it
 indefinitely. The connector then delivers no more events, although its state is still RUNNING.
 """
 
@@ -100,8 +100,8 @@ class HeartbeatCheck:
     def why_foreign(self) -> str:
         """Return a message if the connector may not have been created by `outboxctl apply`.
 
-        The message either gives the evidence or says that Kafka Connect could not be queried. Returns an
-        empty string if `outboxctl apply` created the connector, or if the connector does not exist.
+        Returns an empty string if `outboxctl apply` created the connector, or if the connector does not
+        exist.
         """
         self._look()
         if not self._seen:
@@ -128,10 +128,7 @@ class HeartbeatCheck:
 
 
 def why_not(definition: Definition, *, client: ConnectClient | None = None, only_ours: bool = False) -> str:
-    """Return why a heartbeat must not be written now, or "" if it may be.
-
-    Pass `only_ours=True` to allow it only if `outboxctl apply` created the connector.
-    """
+    """Return why a heartbeat must not be written now, or "" if it may be."""
     check = HeartbeatCheck(definition, client)
     try:
         return check.why_not(only_ours=only_ours)

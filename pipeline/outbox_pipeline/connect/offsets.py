@@ -9,8 +9,6 @@ Four WAL positions matter. In a healthy pipeline, they are in this order:
 
 PostgreSQL resumes at the later of positions 2 and 3. It sends every transaction whose COMMIT record starts
 there or later. Transactions are sent whole, in commit order.
-
-A change that would skip outbox rows is refused, unless the caller accepts the loss.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ from outbox_pipeline.servers.positions import (
     holder_kind,
     judge,
 )
-from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.postgres import read_rows, server_major
 from outbox_pipeline.servers.shell_commands import CommandTarget
 
 CLOCK_SECONDS = 2.0  # the clocks of a server and of its replacement may differ by this much
@@ -62,12 +60,10 @@ class Positions:
 
     @property
     def database(self) -> str:
-        """The database that the connector reads."""
         return self.config.get("database.dbname", "")
 
     @property
     def restart(self) -> int | None:
-        """The position of the oldest WAL that the slot keeps."""
         return self.slot.restart_lsn if self.slot else None
 
     @property
@@ -106,9 +102,6 @@ def read(
 
     In a healthy pipeline, slot <= offset <= end of the WAL. All three advance while the connector runs, so
     they are read in that order. In another order, a healthy slot could appear to be ahead of the offset.
-
-    `diverged` lists offsets that a restore or failover is known to have made invalid (see
-    `gap_table.diverged_offsets`). Runs three queries and takes no locks.
     """
     name = config.get("slot.name", "debezium")
     slot = catalog.read_slot(conn, name)
@@ -134,17 +127,14 @@ def is_diverged(conn: psycopg.Connection[Any], offset: SourceOffset | None, know
         return True
     if offset.committed_at is None:
         return False
-    with conn.cursor(row_factory=class_row(LogMark)) as cursor:
-        marks = cursor.execute(sql.get("read_last_checkpoint")).fetchall()
+    marks = read_rows(conn, LogMark, "read_last_checkpoint")
     return contradicts(offset.resume_at, offset.committed_at, marks, CLOCK_SECONDS)
 
 
 def read_log_end(conn: psycopg.Connection[Any]) -> int:
     """Return the current end of the WAL as an integer. Runs one query."""
-    with psycopg.Cursor(conn) as cursor:
-        row = cursor.execute(sql.get("read_log_end")).fetchone()
-    assert row is not None  # a SELECT without FROM
-    return lsn.parse(row[0])
+    ((end,),) = conn.execute(sql.get("read_log_end"))
+    return lsn.parse(end)
 
 
 def config_of(definition: Definition) -> Mapping[str, str]:
@@ -165,8 +155,6 @@ def peek(
     offset: SourceOffset | None = None,
 ) -> tuple[HeldTransaction, ...]:
     """List the transactions that an inactive slot can still send, without advancing the slot.
-
-    `offset` is the connector's stored offset, and `position` is a proposed replacement.
 
     This function decodes all the WAL that the slot retains. It raises psycopg.Error if:
 
@@ -192,8 +180,6 @@ def effect(
 ) -> ResumeEffect:
     """Count the rows that the connector would skip, or deliver twice, if it resumed at `position`.
 
-    `confirmed` is the slot's confirmed_flush_lsn, and `offset` is the current stored offset.
-
     A row is skipped if it has not been delivered and Debezium would not send it. After resuming, Debezium
     sends every row except these (measured on Debezium 3.7.0.Final):
 
@@ -218,10 +204,7 @@ def _gone(transaction: HeldTransaction, position: int) -> int:
 
 
 def verdicts(positions: Positions) -> tuple[Finding, ...]:
-    """Check whether the connector can start safely, and return the findings, most severe first. Pure.
-
-    There is always at least one finding.
-    """
+    """Check whether the connector can start safely, and return the findings, most severe first. Pure."""
     found = judge(state_of(positions))
     if "connector.class" not in positions.config or View(positions.config).is_for_outbox:
         return found
@@ -253,10 +236,7 @@ def state_of(positions: Positions) -> SlotAndOffset:
 
 
 def refuse_unsafe_start(action: str, positions: Positions, *, may_force: bool = True) -> None:
-    """Raise Refused if starting the connector now would fail or skip events.
-
-    If `may_force` is True, the message also suggests `--force`.
-    """
+    """Raise Refused if starting the connector now would fail or skip events."""
     worst = verdicts(positions)[0]
     if worst.severity is Severity.CRITICAL:
         force = "; --force skips this check" if may_force else ""
@@ -287,8 +267,7 @@ def plan_set(
 ) -> OffsetChange:
     """Plan a change of the stored offset to the WAL position `wanted`.
 
-    The plan says how many rows the change would skip or deliver twice. Counting them reads the slot but does
-    not advance it.
+    Counting them reads the slot but does not advance it.
 
     Raises Refused in these cases:
 
@@ -347,10 +326,6 @@ def plan_reset(status: ConnectorStatus | None, positions: Positions, accept_loss
 def _effect(
     conn: psycopg.Connection[Any], positions: Positions, wanted: int
 ) -> tuple[ResumeEffect | None, str]:
-    """Count the rows that resuming at `wanted` would skip or repeat.
-
-    Returns (counts, "") on success, or (None, error message) if the slot cannot be read.
-    """
     assert positions.slot is not None  # checked by _require_startable
     confirmed = positions.confirmed or 0
     publication = positions.config.get("publication.name", "dbz_publication")

@@ -1,4 +1,4 @@
-"""Register a connector: validate its configuration, show the differences, and watch it start.
+"""Register a connector: read and validate its configuration, show the differences, and watch it start.
 
 The relay, replay, recover and switch commands write to Kafka themselves, in the format that the definition
 specifies. If the connector used a different format, the same event could appear with two keys, in two
@@ -77,8 +77,7 @@ def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
     """Read a connector configuration file and return (connector name, properties).
 
     The file can contain `{"name": ..., "config": {...}}`, the properties alone, or a KafkaConnector resource.
-    `name` overrides the name in the file. All values are converted to strings, as in Connect. Raises
-    UsageError if the file is invalid. For a JSON syntax error, the message includes the file and line.
+    All values are converted to strings, as in Connect. Raises UsageError if the file is invalid.
     """
     document = _document(path, name)
     nested = document.get("config")
@@ -170,8 +169,8 @@ def prepare(
 ) -> Registration:
     """Validate a configuration through Connect and compare it with the registered one. Changes nothing.
 
-    `table` describes the captured table, or is None if the table could not be read. Raises Failed if the
-    configuration needs Debezium's PostgreSQL connector and that plug-in is not installed.
+    Raises Failed if the configuration needs Debezium's PostgreSQL connector and that plug-in is not
+    installed.
     """
     findings: Sequence[Finding] = ()
     if config.get("connector.class") == DEBEZIUM_POSTGRES:
@@ -189,10 +188,7 @@ def prepare(
 
 
 def unregistered(name: str, config: Mapping[str, str]) -> Registration:
-    """Check a connector configuration without contacting Kafka Connect or PostgreSQL.
-
-    The checks treat the server versions and the structure of the outbox table as unknown.
-    """
+    """Check a connector configuration without contacting Kafka Connect or PostgreSQL."""
     ours = config.get("connector.class") == DEBEZIUM_POSTGRES
     findings = tuple(checks.check(config)) if ours else ()
     return Registration(name, False, differences({}, config), (), literal_secrets(config), findings)
@@ -230,14 +226,7 @@ def is_working(status: ConnectorStatus) -> bool:
 def foreign(
     live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition | None
 ) -> tuple[str, ...]:
-    """List the properties that suggest that a connector belongs to another pipeline. Pure.
-
-    Only two kinds of difference count:
-
-    - The property selects what the connector reads, for example `table.include.list`.
-    - The live value changes the record format from what `definition` specifies. This check is skipped
-      if `definition` is None.
-    """
+    """List the properties that suggest that a connector belongs to another pipeline. Pure."""
     form = [one.key for one in deviations(live, definition)] if definition is not None else []
     source = list(_SOURCE)
     adopted_table = (
@@ -259,12 +248,7 @@ def reasons_to_keep(
     definition: Definition | None,
     blocked: Sequence[str],
 ) -> tuple[str, ...]:
-    """List the reasons not to replace a working connector's configuration, `live`, with `wanted`. Pure.
-
-    - `apply` cannot set up an object that the connector needs. `blocked` has one message per such object.
-    - `wanted` has a critical problem. `findings` holds the results of checking it.
-    - The connector appears to belong to a different pipeline.
-    """
+    """List the reasons not to replace a working connector's configuration, `live`, with `wanted`. Pure."""
     found = [f"plan: {why}" for why in blocked]
     found += [f"{finding.cause}" for finding in findings if finding.severity is Severity.CRITICAL]
     others = foreign(live, wanted, definition)
@@ -348,11 +332,6 @@ def explain(status: ConnectorStatus) -> str:
 
 def refuse_other_form(definition: Definition, client: ConnectClient | None) -> None:
     """Raise Refused if the connector's record format differs from the format that the definition specifies.
-
-    Two connector configurations are checked:
-
-    - The one generated from the definition, because overrides in `connect.config` can change the format.
-    - The one registered in Kafka Connect. Pass None as `client` to skip this one.
 
     Raises Unreachable if Connect does not respond.
     """

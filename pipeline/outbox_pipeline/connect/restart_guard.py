@@ -23,16 +23,15 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import psycopg
-from psycopg.rows import class_row
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, Version
-from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.catalog import OpenTransaction
 from outbox_pipeline.servers.positions import publication_of
+from outbox_pipeline.servers.postgres import read_rows
 from outbox_pipeline.servers.shell_commands import shell_word
 
 DROPS_SLOT = "with slot.drop.on.stop=true the task drops its slot whenever it stops"
@@ -41,8 +40,7 @@ DROPS_SLOT = "with slot.drop.on.stop=true the task drops its slot whenever it st
 def risky_types(debezium: Version | None) -> frozenset[str]:
     """Return the types of WAL message at which this Debezium version cannot safely resume.
 
-    If the message at the stored offset has one of the returned types, a restart can lose rows. If the version
-    is unknown (None), both BEGIN and COMMIT are returned.
+    If the version is unknown (None), both BEGIN and COMMIT are returned.
     """
     if debezium is not None and debezium >= FIXES_COMMIT_OFFSETS:
         return frozenset({"BEGIN"})
@@ -53,8 +51,7 @@ def step_back(offset: SourceOffset) -> int | None:
     """Return a WAL position from which Debezium can resume safely: one byte before `offset`.
 
     Debezium can skip rows if it resumes exactly where a row's WAL entry starts. WAL entries start at
-    multiples of eight bytes, so none starts at the returned position. Returns None if `offset`
-    contains no position.
+    multiples of eight bytes, so none starts at the returned position.
     """
     return None if offset.resume_at is None else offset.resume_at - 1
 
@@ -66,9 +63,7 @@ def open_transactions(conn: psycopg.Connection[Any], publication: str | None) ->
     Reads pg_locks and pg_stat_activity in one statement and locks no table. A role without pg_read_all_stats
     sees these transactions too, but not their application and age.
     """
-    with conn.cursor(row_factory=class_row(OpenTransaction)) as cursor:
-        cursor.execute(sql.get("read_open_outbox_transactions"), {"publication": publication})
-        return tuple(cursor.fetchall())
+    return tuple(read_rows(conn, OpenTransaction, "read_open_outbox_transactions", publication=publication))
 
 
 def reason_to_wait(
@@ -121,10 +116,7 @@ def protect_slot(client: ConnectClient, name: str, action: str) -> None:
 def protect_offset(
     client: ConnectClient, name: str, action: str, database: Callable[[str], psycopg.Connection[Any]]
 ) -> None:
-    """Raise Refused if the connector could skip rows when it restarts from its stored offset.
-
-    `database` opens a connection, given a database name.
-    """
+    """Raise Refused if the connector could skip rows when it restarts from its stored offset."""
     offset = client.offsets(name)
     debezium = running_version(client, name)
     if offset is None or offset.message_type not in risky_types(debezium):

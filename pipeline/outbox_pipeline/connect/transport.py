@@ -1,7 +1,4 @@
-"""Send HTTP requests to a Kafka Connect worker, with authentication, time-outs and retries.
-
-The `requests` library limits only the time between two reads.
-"""
+"""Send HTTP requests to a Kafka Connect worker, with authentication, time-outs and retries."""
 
 from __future__ import annotations
 
@@ -57,7 +54,10 @@ class _TimedAdapter(HTTPAdapter):
 
 
 class TimedSession(requests.Session):
-    """A session that applies its read timeout to the whole response and does not follow redirects."""
+    """A session that applies its read timeout to the whole response and does not follow redirects.
+
+    The `requests` library limits only the time between two reads.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -95,7 +95,6 @@ class HttpAnswer:
 
     @property
     def lines(self) -> list[str]:
-        """Connect's error text, line by line."""
         text = self.body.get("message") if isinstance(self.body, Mapping) else None
         masked = without_passwords(str(text or f"HTTP {self.status}"))
         return [line.strip() for line in masked.splitlines() if line.strip()]
@@ -107,10 +106,7 @@ class HttpAnswer:
 
 
 class ReadOnlyConnect(Refused):
-    """Raised when Kafka Connect rejects a change to a connector that a Kubernetes operator manages.
-
-    Make the change through the connector's KafkaConnector resource instead of the REST API.
-    """
+    """Raised when Kafka Connect rejects a change to a connector that a Kubernetes operator manages."""
 
 
 class _Bearer(AuthBase):
@@ -157,7 +153,6 @@ class Transport:
             self._session.cert = (certificate, key) if key else certificate
 
     def close(self) -> None:
-        """Close the connections."""
         self._session.close()
 
     def send(
@@ -172,7 +167,7 @@ class Transport:
         """Send a request and return the response if its status is 2xx, 400 or 404.
 
         Retries with backoff while the workers are rebalancing (409), starting (503) or unable to reach their
-        leader (500). The constructor's `patience` is the time limit for these retries, in seconds.
+        leader (500).
 
         Raises Unreachable if there is no response, and NotKafkaConnect if another service responds. Raises
         LoginFailed or AccessDenied if Connect denies access, and Failed for any other error.
@@ -349,7 +344,6 @@ def _file(name: str, path: str) -> str:
 
 
 def _reason(error: BaseException) -> str:
-    """Return the error text of the operating system or of OpenSSL from a chain of exceptions."""
     for inner in _layers(error):
         if isinstance(inner, OSError) and inner.strerror:
             return str(inner.strerror).partition(" (_ssl.c")[0]

@@ -62,20 +62,11 @@ class Report:
 
     @property
     def severity(self) -> Severity:
-        """Return the severity of the worst finding."""
         return checks.worst(list(self.findings))
 
     @property
     def exit_code(self) -> ExitCode:
-        """The exit code of `outboxctl doctor`.
-
-        The first case that applies decides:
-
-        - 5: there is a critical finding.
-        - 6: one of the pipeline's objects, such as a table or topic, could not be read.
-        - 4: there is a warning.
-        - 0: none of the above.
-        """
+        """The exit code of `outboxctl doctor`."""
         if self.unseen and self.severity is not Severity.CRITICAL:
             return ExitCode.UNREACHABLE
         return self.severity.exit_code
@@ -95,9 +86,8 @@ def examine(pipeline: Pipeline) -> Report:
     The checks leave the pipeline's objects unchanged and take no locks that block writers. If they discover a
     gap, they record it.
 
-    Raises Unreachable if PostgreSQL does not answer. If Kafka or Kafka Connect does not answer, no
-    error is raised. Instead, the report's `unseen` field lists the objects that could not be checked.
-    Kafka and Connect are queried concurrently, so their time-outs do not add up.
+    Raises Unreachable if PostgreSQL does not answer. If Kafka or Kafka Connect does not answer, no error is
+    raised. Kafka and Connect are queried concurrently, so their time-outs do not add up.
     """
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     plan = provision.compare(pipeline)
@@ -293,10 +283,6 @@ def _transaction_findings(conn: Connection) -> Iterator[Finding]:
 def _heartbeat_findings(
     conn: Connection, client: ConnectClient | None, definition: Definition
 ) -> Iterator[Finding]:
-    """Yield a warning if ticks are configured but no process is sending them.
-
-    `client` is None if Kafka Connect is already known to be unreachable.
-    """
     if definition.watch.ticker is None or slots.has_ticker(conn):
         return
     reason = (

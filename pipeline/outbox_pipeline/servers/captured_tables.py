@@ -7,12 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import psycopg
-from psycopg.rows import class_row
 
 from outbox_connectors.connector.config_view import passes_filters
-from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import catalog
 from outbox_pipeline.servers.positions import publication_of
+from outbox_pipeline.servers.postgres import read_rows
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,9 +62,8 @@ def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTa
     """Read the catalogs for a connector's configuration; an empty one stands for all tables."""
     name = publication_of(config)
     live = catalog.read_publication(conn, name)
-    values = {"publication": name, "schemas": list(live.schemas) if live else []}
-    with conn.cursor(row_factory=class_row(SourceTable)) as rows:
-        tables = tuple(rows.execute(statements.get("read_captured_tables"), values))
+    schemas = list(live.schemas) if live else []
+    tables = tuple(read_rows(conn, SourceTable, "read_captured_tables", publication=name, schemas=schemas))
     if live is None:
         return CapturedTables(config, tables, name)
     old_rows = "update" in live.operations or "delete" in live.operations

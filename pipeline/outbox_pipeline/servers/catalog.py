@@ -1,4 +1,4 @@
-"""Slots, open transactions and publications as PostgreSQL describes them: one model and one statement each.
+"""Slots, open transactions, publications and rights as PostgreSQL describes them, one model of each.
 
 The watch embeds the same statements in its sample. WAL positions are integers, see `lsn`.
 """
@@ -9,13 +9,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from psycopg.rows import class_row, dict_row
+from psycopg.rows import dict_row
 
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_pipeline import sql
-from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.postgres import read_rows, server_major
 
 DEBEZIUM = "Debezium"  # application_name of its sessions: "Debezium Streaming" and the like
 PINNED_SECONDS = 300.0  # a transaction that keeps WAL for longer is reported
@@ -47,7 +46,6 @@ class Sender:
 
     @property
     def debezium(self) -> bool:
-        """Whether the process has Debezium's application name."""
         return (self.application or "").startswith(DEBEZIUM)
 
 
@@ -78,12 +76,10 @@ class Slot:
 
     @property
     def active(self) -> bool:
-        """Whether a process holds the slot."""
         return self.sender is not None
 
     @property
     def active_pid(self) -> int | None:
-        """The process that holds the slot."""
         return self.sender.pid if self.sender else None
 
     @property
@@ -196,8 +192,7 @@ def read_transactions(conn: Connection) -> list[OpenTransaction]:
 
     Those whose age the current role may not see are left out.
     """
-    with conn.cursor(row_factory=class_row(OpenTransaction)) as cursor:
-        found = [one for one in cursor.execute(sql.get("read_transactions")) if one.seconds is not None]
+    found = [one for one in read_rows(conn, OpenTransaction, "read_transactions") if one.seconds is not None]
     return sorted(found, key=lambda one: -(one.seconds or 0))
 
 
@@ -246,7 +241,6 @@ class Rights:
 
     @property
     def may_replicate(self) -> bool:
-        """Whether the role is allowed to create and drop replication slots."""
         return self.superuser or self.replication or self.rds_replication is True
 
     @property
@@ -263,7 +257,5 @@ class Rights:
 
 def read_rights(conn: Connection, schema: str) -> Rights:
     """Read the rights of the current role. One query, no lock."""
-    with conn.cursor(row_factory=class_row(Rights)) as cursor:
-        found = cursor.execute(statements.get("read_rights"), {"schema": schema}).fetchone()
-    assert found is not None
+    (found,) = read_rows(conn, Rights, "read_rights", schema=schema)
     return replace(found, server_major=server_major(conn))

@@ -140,7 +140,6 @@ class ExpiryMemory:
         return self.latest
 
     def close(self) -> None:
-        """Close the connection."""
         if self._conn is not None:
             self._conn.close()
         self._conn, self._trusted = None, False

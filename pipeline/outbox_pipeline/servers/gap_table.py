@@ -1,10 +1,8 @@
-"""Store gaps (see `gaps`) in the table `<outbox>_gap`, which `outboxctl apply` creates.
-
-Reading needs SELECT on it, recording INSERT, closing UPDATE.
+"""Gaps: losses that were seen where the checkpoint cannot name the events, in the table `<outbox>_gap`.
 
 A lost slot, for example, may have held events that were written with `keep=False` and have no row. Once the
-cause is repaired, the servers show no trace of it. So it is stored (see `gap_table`) until an audit has
-compared every event, or an operator writes it off.
+cause is repaired, the servers show no trace of it. So it is stored until an audit has compared every event,
+or an operator writes it off. Reading needs SELECT on the table, recording INSERT, closing UPDATE.
 """
 
 from __future__ import annotations
@@ -50,7 +48,6 @@ class Gap:
         return f"{self.cause}{seen or ''}: events of that time may not be in any topic"
 
     def document(self) -> dict[str, Any]:
-        """Return the gap as a JSON document."""
         return {"code": self.code, "cause": self.cause, "seen_at": self.seen_at}
 
 

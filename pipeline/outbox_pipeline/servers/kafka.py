@@ -1,4 +1,4 @@
-"""Create Kafka admin clients, wait for their results, and convert their failures to one-line errors.
+"""Create and share Kafka clients, wait for their results, and convert their failures to one-line errors.
 
 librdkafka retries a failed connection forever and reports the cause only through a callback. This module
 collects the reported errors and uses the latest relevant one in the error message.
@@ -96,8 +96,6 @@ class Administrator:
     ) -> Result:
         """Wait up to `timeout_seconds` for an admin request and return its result.
 
-        `operation` and `resource` describe the ACL that the request needs, for use in the error message.
-
         Fails immediately on a wrong password, a TLS error or an unknown host. Raises Unreachable if the
         broker does not answer, and LoginFailed or AccessDenied if it rejects the client. Any other
         KafkaException propagates to the caller.
@@ -135,11 +133,7 @@ def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
 
 
 def refused_settings(error: Exception) -> DefinitionError | Unreachable:
-    """Convert an exception raised while creating a Kafka client into an error for the user.
-
-    Returns Unreachable if SASL authentication failed. Any other exception becomes a DefinitionError
-    that points to the `kafka.client` settings.
-    """
+    """Convert an exception raised while creating a Kafka client into an error for the user."""
     while isinstance(error, SystemError) and isinstance(error.__cause__, Exception):
         error = error.__cause__
     if isinstance(error, KafkaException) and error.args[0].code() == KafkaError.SASL_AUTHENTICATION_FAILED:
@@ -216,9 +210,8 @@ def _token_function(module: str) -> object:
 def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> None:
     """Raise Unreachable early if the brokers reject a new consumer's login or TLS connection.
 
-    Without this check, the consumer's first request would fail only after a long time-out. `reasons` is the
-    list to which the consumer's error callback appends connection errors. Call this before assigning
-    partitions: it polls the consumer and would discard any record that it gets.
+    Without this check, the consumer's first request would fail only after a long time-out. Call this before
+    assigning partitions: it polls the consumer and would discard any record that it gets.
     """
     try:
         consumer.list_topics(timeout=time_limits.KAFKA_LOGIN)
@@ -234,8 +227,8 @@ def readable_topics(
     """List the topics that this Kafka user can see, each with its partition numbers.
 
     Kafka silently omits topics that the user may not access, so a caller could wrongly conclude that events
-    are missing. To prevent that, pass the topics that you need as `expected`. Raises AccessDenied if the user
-    may not access one of them, and KafkaException if a request fails.
+    are missing. Raises AccessDenied if the user may not access an `expected` one, and KafkaException if a
+    request fails.
     """
     listed = consumer.list_topics(timeout=timeout_seconds).topics
     for name in sorted(set(expected) - set(listed)):

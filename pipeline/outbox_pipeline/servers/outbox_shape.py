@@ -134,8 +134,7 @@ class OutboxShape:
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
         """Return the SQL for a FROM clause that presents the outbox under the standard column names.
 
-        The SQL is either the table's name or a subquery that renames the columns. The subquery can
-        still use the table's indexes. Pass `table` to read another table with the same columns.
+        A subquery can still use the table's indexes.
 
         To fetch extra columns, pass their names in `texts`. The SQL is then always a subquery. Its
         `headers` column holds the extra values as a JSON array, instead of the event's headers.
@@ -175,10 +174,6 @@ class OutboxShape:
             )
 
     def _ordered(self, column: sql.Composable) -> sql.Composable:
-        """Build a SQL condition that is true if the id in `column` is of a kind that sorts by creation time.
-
-        Numbers and version 7 UUIDs do. Other UUIDs and text ids do not.
-        """
         if self.id_kind is IdKind.UUID:
             return sql.SQL("get_byte(uuid_send({id}), 6) >> 4 = 7").format(id=column)
         return sql.SQL("true" if self.id_kind is IdKind.NUMBER else "false")
@@ -235,11 +230,7 @@ def read(conn: Connection, outbox: Outbox) -> OutboxShape:
 
 
 def read_planned(conn: Connection, outbox: Outbox) -> OutboxShape:
-    """Return the column mapping that the outbox will have after `apply`.
-
-    It differs from the current mapping only if `outbox.add_position` is set and the table has no `position`
-    column yet.
-    """
+    """Return the column mapping that the outbox will have after `apply`."""
     shape = read(conn, outbox)
     if outbox.columns is None or not outbox.add_position or "position" in shape.live:
         return shape
@@ -248,11 +239,7 @@ def read_planned(conn: Connection, outbox: Outbox) -> OutboxShape:
 
 
 def read_table(conn: Connection, table: TableName, columns: OutboxColumns | None) -> OutboxShape:
-    """Return the mapping from the standard outbox column names to the actual columns of `table`.
-
-    `columns` holds the column names that are configured for a custom table. If `columns` is None, the
-    table is assumed to have the standard columns, and the database is not queried.
-    """
+    """Return the mapping from the standard outbox column names to the actual columns of `table`."""
     if columns is None:
         return OutboxShape(table)
     return adopted(table, columns, read_columns(conn, table))
@@ -327,8 +314,7 @@ def texts(conn: Connection, shape: OutboxShape, ids: Sequence[bytes]) -> dict[by
 def id_text(kind: IdKind, one: bytes, known: Mapping[bytes, str]) -> str:
     """Format an event id for display. `one` is the id packed into 16 bytes, as by `packed_value`.
 
-    For a text id, the bytes are only a hash, and `known` maps hashes to their texts. A hash that is not in
-    `known` is shown in hex.
+    For a text id, the bytes are only a hash, and `known` maps hashes to their texts.
     """
     if kind is IdKind.UUID:
         return str(UUID(bytes=one))

@@ -95,16 +95,11 @@ class Plan:
 
     @property
     def differences(self) -> int:
-        """The number of objects that differ from the definition."""
         return sum(planned.state is not State.PRESENT for planned in self.objects)
 
     @property
     def exit_code(self) -> ExitCode:
-        """The exit code for this plan.
-
-        It is 6 if one of the pipeline's objects, such as a table or topic, could not be read. Otherwise it
-        is 3 if an object differs from the definition file, and 0 if all objects match.
-        """
+        """The exit code for this plan."""
         if any(planned.unseen for planned in self.objects):
             return ExitCode.UNREACHABLE
         return ExitCode.DIFFERENT if self.differences else ExitCode.OK
@@ -169,10 +164,7 @@ def removal_of(kind: str, name: str, exists: bool, keep: str = "") -> Removal:
 def blocked(
     kind: str, name: str, why: str, remedy: str, *, changes: Iterable[FieldChange] = (), unseen: bool = False
 ) -> ObjectPlan:
-    """Build the plan of an object that apply must not change.
-
-    Set `unseen` if the reason is that the object could not be read.
-    """
+    """Build the plan of an object that apply must not change."""
     return ObjectPlan(
         kind, name, State.BLOCKED, changes=tuple(changes), why=why, remedy=remedy, unseen=unseen
     )

@@ -1,8 +1,7 @@
 """Check whether a connector can resume, given its slot and the offset stored by Kafka Connect. No I/O.
 
-Every command that needs this answer builds a `SlotAndOffset` and calls `judge`. All commands therefore report
-the same code, severity and next step for the same situation. `connect.offsets` defines the four WAL positions
-that are compared.
+Every command that needs this answer builds a `SlotAndOffset` and calls `judge`. `connect.offsets` defines the
+four WAL positions that are compared.
 """
 
 from __future__ import annotations
@@ -122,9 +121,8 @@ class LogMark:
 def contradicts(position: int, reached_at: float, marks: Iterable[LogMark], tolerance: float) -> bool:
     """Return whether the server's WAL position has gone backwards, as it does after a restore. Pure.
 
-    The WAL is known to have reached `position` at time `reached_at`. `marks` are readings of the WAL position
-    at other times. The result is True if a later reading is lower: for example, 900 at 10:00, but 500 at
-    10:05. Only readings taken more than `tolerance` seconds after `reached_at` count.
+    The WAL is known to have reached `position` at time `reached_at`. The result is True if a later reading is
+    lower: for example, 900 at 10:00, but 500 at 10:05.
 
     Past readings are needed because the damage hides itself. After a restore, the connector skips new rows
     until the WAL has grown to the stored offset again. From then on, slot and offset look normal.
@@ -152,21 +150,9 @@ def holder_kind(
 ) -> HolderKind:
     """Classify the process that holds a slot as the connector, another client, or unknown.
 
-    `config` is the live connector's configuration, whose role can differ from the definition's. The first
-    rule that applies decides:
+    `config` is the live connector's configuration, whose role can differ from the definition's.
 
-    1. The process's application name is not visible: assume CONNECTOR.
-    2. `config` is None: CONNECTOR if the application is Debezium and the process's user is `expected_user` or
-       not visible, otherwise UNKNOWN.
-    3. The process's user is known to differ from the user in `config`: OTHER.
-    4. The application name is neither Debezium's nor the one in `config`: UNKNOWN.
-    5. The process's user is not visible: CONNECTOR if the connector's task is `running`, otherwise UNKNOWN.
-    6. The user in `config` is unset or a `${provider:...}` reference: UNKNOWN.
-    7. The task is not `running`, and the process connects from another machine than `worker`, the host:port
-       of the task's Connect worker: UNKNOWN.
-    8. In all other cases: CONNECTOR.
-
-    Only rule 7 compares addresses, because NAT and proxies can change them.
+    Addresses count only if the task is not `running`, because NAT and proxies can change them.
     """
     if not process.application:
         return HolderKind.CONNECTOR
@@ -210,18 +196,12 @@ def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
 
 
 def never_started(state: SlotAndOffset) -> bool:
-    """Return whether the replication slot does not exist and appears never to have existed.
-
-    In that case, `outboxctl apply` may create the slot.
-    """
+    """Return whether the replication slot does not exist and appears never to have existed."""
     return state.slot is None and state.offset is None and not state.slot_existed
 
 
 def differences(slot: Slot, plugin: str, database: str) -> tuple[FieldChange, ...]:
-    """Return the slot properties that differ from the connector's requirements.
-
-    The connector needs a permanent logical slot with the given plug-in and database.
-    """
+    """Return the slot properties that differ from the connector's requirements."""
     if slot.kind != "logical":
         return (FieldChange("type", slot.kind, "logical"),)
     found = []

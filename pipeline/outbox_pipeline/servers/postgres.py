@@ -33,9 +33,9 @@ def connect(
 ) -> Connection:
     """Open a PostgreSQL session in autocommit mode.
 
-    If `conninfo` is empty, libpq uses the PG* environment variables. `dbname` overrides the database in
-    either case. `replication` opens a logical replication session, which accepts only simple queries. The
-    time-out is time_limits.POSTGRES_CONNECT per address, unless `conninfo` or PGCONNECT_TIMEOUT sets one.
+    If `conninfo` is empty, libpq uses the PG* environment variables. `replication` opens a logical
+    replication session, which accepts only simple queries. The time-out is time_limits.POSTGRES_CONNECT per
+    address, unless `conninfo` or PGCONNECT_TIMEOUT sets one.
 
     Transactions always use READ COMMITTED, so that a query that follows a lock wait sees what was committed
     during the wait. DateStyle is forced to ISO, the only style that psycopg can parse.
@@ -94,11 +94,7 @@ def admin_session(conninfo: Secret, database: str | None, application_name: str 
 
 
 def administer(conn: Connection) -> None:
-    """Prepare a database session for administrative work.
-
-    Sets `search_path` so that only built-in functions and operators are found, and turns off
-    `idle_session_timeout`.
-    """
+    """Prepare a database session for administrative work."""
     with _closed_on_failure(conn):
         conn.execute(statements.get("set_admin_session"))
 
@@ -154,10 +150,7 @@ def is_lost(error: psycopg.Error) -> bool:
 
 
 def is_refused(error: psycopg.Error) -> bool:
-    """Return whether the error is in SQLSTATE class 42, such as a missing table, column or privilege.
-
-    Retrying such a statement would fail again.
-    """
+    """Return whether the error is in SQLSTATE class 42, such as a missing table, column or privilege."""
     return (error.sqlstate or "").startswith("42")
 
 

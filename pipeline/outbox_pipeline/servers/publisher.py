@@ -44,10 +44,7 @@ def slot_seen(slot: str) -> str:
 
 
 def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
-    """Return who published the outbox last, or None if no publisher is stored.
-
-    Runs at most two queries and takes no lock.
-    """
+    """Return who published the outbox last, or None if no publisher is stored."""
     row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     return Publisher(str(row[0])) if row else None
 
@@ -62,8 +59,7 @@ def read_current(conn: Connection, definition: Definition) -> Publisher | None:
     """Return which publisher is in charge of the outbox.
 
     If the connector's replication slot exists, the result is `Publisher.CDC`, even if the slot is
-    invalidated. Without a slot, the result is the last publisher that was stored in the database, or
-    None if none was stored. Without Kafka it is always the relay.
+    invalidated. Without Kafka it is always the relay.
     """
     if not definition.has_kafka:
         return Publisher.RELAY

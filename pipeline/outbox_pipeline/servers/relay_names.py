@@ -85,10 +85,7 @@ class RelayNames:
 
     @property
     def group(self) -> str:
-        """The Kafka group.id that the relay uses to read its progress topic.
-
-        This group commits no offsets.
-        """
+        """The Kafka group.id that the relay uses to read its progress topic."""
         return f"{self.pipeline}.relay"
 
     @property
@@ -101,7 +98,6 @@ class RelayNames:
         return f"{self.pipeline}.relay.{stripe}"
 
     def qualified(self, name: str) -> sql.Identifier:
-        """Return `name` as an SQL identifier qualified with the outbox's schema."""
         return sql.Identifier(self.schema, name)
 
 

@@ -59,8 +59,7 @@ class RowFormat:
 def read(conn: Connection, definition: Definition) -> RowFormat:
     """Determine how the outbox's rows are converted to Kafka records.
 
-    A standard outbox needs no query. For a custom table or record format, the column types are read from the
-    catalogs. Raises Refused if the connector's records cannot be reproduced byte for byte.
+    Raises Refused if the connector's records cannot be reproduced byte for byte.
     """
     shape = outbox_shape.read(conn, definition.outbox)
     if definition.ownership.our_format:

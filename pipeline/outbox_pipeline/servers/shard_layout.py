@@ -61,7 +61,6 @@ class LiveShard:
     phase: ShardPhase = ShardPhase.ACTIVE
 
     def definition(self, pipeline: Definition) -> Definition:
-        """Derive this shard's definition from the pipeline's definition."""
         return pipeline.with_shards(self.shard.count).shards[self.shard.number - 1]
 
 
@@ -72,22 +71,14 @@ class ShardLayout:
     shards: tuple[LiveShard, ...] = ()
 
     def having(self, *phases: ShardPhase) -> list[LiveShard]:
-        """List the shards that are in one of these phases."""
         return [one for one in self.shards if one.phase in phases]
 
     def counts(self, *phases: ShardPhase) -> list[int]:
-        """Return the distinct values of N among shards named `<i>of<N>`, in ascending order.
-
-        Only shards that are in one of `phases` are considered. For example, the shards `1of2`, `2of2` and
-        `1of4` give [2, 4].
-        """
+        """Return the distinct values of N among shards named `<i>of<N>`, in ascending order."""
         return sorted({one.shard.count for one in self.having(*phases)})
 
     def serves(self, count: int) -> bool:
         """Return whether every shard in use belongs to a layout of `count` shards.
-
-        For example, the shards `1of2` and `2of2` belong to a layout of 2. While a reshard from 2 to 4 is
-        in progress, shards of both layouts can be in use. The result is then False for every `count`.
 
         A shard is in use from its activation until its removal. If no shard is in use, the result is True.
         """
@@ -116,10 +107,7 @@ def parse(document: Mapping[str, Any], base_slot: str, base_publication: str) ->
 
 
 def judge(layout: ShardLayout, count: int) -> Finding | None:
-    """Check that the live pipeline has `count` shards and that no resharding is unfinished. Pure.
-
-    Returns a finding that describes the problem, or None if there is no problem.
-    """
+    """Check that the live pipeline has `count` shards and that no resharding is unfinished. Pure."""
     active = layout.counts(ShardPhase.ACTIVE)
     live = active[0] if active else count
     if len(active) > 1:

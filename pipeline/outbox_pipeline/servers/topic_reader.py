@@ -1,7 +1,7 @@
 """Read a pipeline's topics without a consumer group.
 
-A Reader assigns partitions itself. It joins no group and commits no offset, so it does not affect any
-consumer. The group id that librdkafka requires is new each time and never registered at the broker.
+It joins no group and commits no offset, so it does not affect any consumer. The group id that librdkafka
+requires is new each time and never registered at the broker.
 """
 
 from __future__ import annotations
@@ -91,7 +91,6 @@ def arrival(message: Message) -> Arrival:
 
 
 def _moment(milliseconds: int) -> datetime | None:
-    """Convert a record timestamp to a datetime, or return None if the producer's value is out of range."""
     try:
         return datetime.fromtimestamp(milliseconds / 1000, UTC)
     except (OverflowError, ValueError, OSError):
@@ -165,10 +164,7 @@ def _readable(value: bytes) -> str:
 
 
 def topic_pattern(template: str) -> re.Pattern[str]:
-    """Return a regular expression that matches the topic names which `template` can produce.
-
-    The placeholder `{aggregate_type}` becomes a capture group with the same name.
-    """
+    """Return a regular expression that matches the topic names which `template` can produce."""
     before, placeholder, after = template.partition("{aggregate_type}")
     if not placeholder:
         return re.compile(re.escape(template))

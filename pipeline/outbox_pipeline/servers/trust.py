@@ -40,7 +40,6 @@ class Untrusted:
 
     @property
     def remedy(self) -> str:
-        """The text that tells the user what to do about this untrusted table or function."""
         return "review its code, then drop it or transfer it to the owner of the database or schema"
 
 
@@ -60,11 +59,7 @@ def find_untrusted(
 def find_untrusted_of_outbox(
     conn: psycopg.Connection[Any], table: TableName, owner: str = ""
 ) -> list[Untrusted]:
-    """Return the outbox's database objects that could run code written by an untrusted role.
-
-    The check covers the outbox table, its auxiliary tables (see SUFFIXES), and the function that wakes the
-    relay. Objects of the role `owner` are trusted: pass the `outbox.owner` setting from the definition file.
-    """
+    """Return the outbox's database objects that could run code written by an untrusted role."""
     names = (table.name, *(f"{table.name}_{suffix}" for suffix in SUFFIXES))
     wake = sql.Identifier(table.schema, f"{table.name}_wake_relay").as_string(None)
     found = find_untrusted(

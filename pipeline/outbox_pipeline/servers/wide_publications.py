@@ -13,13 +13,11 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import psycopg
-from psycopg.rows import class_row
 
 from outbox_connectors.definition import TableName
-from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers.catalog import DEBEZIUM
-from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.postgres import read_rows
 
 _HIDDEN: Final = "<insufficient privilege>"
 REMEDY: Final = (
@@ -57,12 +55,7 @@ def read(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> Wi
     """Read who would receive the tables `<outbox>_<suffix>`. One query on catalogs."""
     tables = [f"{outbox.name}_{suffix}" for suffix in suffixes]
     values = {"schema": outbox.schema, "tables": tables, "debezium": DEBEZIUM}
-    with conn.cursor(row_factory=class_row(WidePublications)) as cursor:
-        found = cursor.execute(
-            statements.get("read_wide_publications", server_major(conn)), values
-        ).fetchone()
-    assert found is not None  # a SELECT without FROM
-    return found
+    return read_rows(conn, WidePublications, "read_wide_publications", **values)[0]
 
 
 def refuse_new_tables(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> None:
