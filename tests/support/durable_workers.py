@@ -326,8 +326,8 @@ def call_after(owner: type, name: str, then: Callable[[object, object], None]) -
     """Call `then` after each call of a method, with the object and the result."""
     method = getattr(owner, name)
 
-    def call(self: object, *arguments: object) -> object:
-        result = method(self, *arguments)
+    def call(self: object, *arguments: object, **named: object) -> object:
+        result = method(self, *arguments, **named)
         then(self, result)
         return result
 

@@ -17,6 +17,7 @@ States of a job:
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -31,13 +32,15 @@ from outbox_consumers.inbox.key_order import KeyQueues
 from outbox_consumers.records.record_layout import RecordLayout
 
 PURGE_AT_ONCE: Final = 1000
+PLAN_SECONDS: Final = 1.0
 
 
 class JobQueue(KeyQueues):
     """The jobs of one consumer.
 
-    Its queries do not use prepared statements. PostgreSQL could plan a prepared statement while the table is
-    empty, and keep using that plan after the table has grown to a million rows.
+    PostgreSQL could plan a prepared statement while the table is empty, and keep using that plan after the
+    table has grown to a million rows. So only the statements that end a single job are prepared, and `take`
+    discards the plans of its session every PLAN_SECONDS.
     """
 
     def __init__(self, consumer: str, table: str, keep: float, layout: RecordLayout | None = None) -> None:
@@ -46,6 +49,12 @@ class JobQueue(KeyQueues):
         self._keep = keep
         self._take = job_tables.compose("durable_take", table)
         self._finish = job_tables.compose("durable_finish_keeping" if keep else "durable_finish", table)
+        self._finish_one = job_tables.compose(
+            "durable_finish_one_keeping" if keep else "durable_finish_one", table
+        )
+        self._advance_one = job_tables.compose("durable_advance_one", table)
+        self._discard_plans = job_tables.compose("durable_discard_plans", table)
+        self._plans_until = 0.0
         self._give_back = job_tables.compose("durable_give_back", table)
         self._fail = job_tables.compose("durable_fail", table)
         self._mark_dead = job_tables.compose("durable_mark_dead", table)
@@ -56,13 +65,26 @@ class JobQueue(KeyQueues):
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         values = {"consumer": self._consumer, "worker": worker, "limit": limit}
         cursor.execute(self._take, values, prepare=False)
-        jobs = (leased_job(found, self._layout) for found in cursor)
+        jobs = [leased_job(found, self._layout) for found in cursor.fetchall()]
+        if jobs and time.monotonic() >= self._plans_until:
+            cursor.execute(self._discard_plans, prepare=False)
+            self._plans_until = time.monotonic() + PLAN_SECONDS
         return sorted(jobs, key=lambda job: (-job.priority, job.position))
 
-    def finish(self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob]) -> int:
-        """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped."""
-        ended = transaction.execute(self._finish, _fences(worker, jobs))
-        self.advance(transaction, [queue for (queue,) in ended])
+    def finish(
+        self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob], *, prepare: bool = False
+    ) -> int:
+        """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped.
+
+        `prepare` is only for the session that calls `take`.
+        """
+        if len(jobs) != 1 or not prepare:
+            ended = transaction.execute(self._finish, _fences(worker, jobs))
+            self.advance(transaction, [queue for (queue,) in ended])
+            return len(ended)
+        ended = transaction.execute(self._finish_one, _fence(worker, jobs[0]), prepare=True)
+        if ended and (queue := ended[0][0]) is not None:
+            transaction.execute(self._advance_one, {"consumer": self._consumer, "queue": queue}, prepare=True)
         return len(ended)
 
     def fail(
@@ -101,7 +123,6 @@ class JobQueue(KeyQueues):
         return cursor_of(conn).execute(self._give_back, values, prepare=False).rowcount
 
     def purge(self, conn: psycopg.Connection[Any]) -> int:
-        """Delete up to PURGE_AT_ONCE finished jobs past their retention period and return the count."""
         if not self._keep:
             return 0
         values = {"consumer": self._consumer, "keep": self._keep, "limit": PURGE_AT_ONCE}

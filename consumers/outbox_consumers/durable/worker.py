@@ -140,11 +140,6 @@ class JobWorker(RegisteredWorker):
             route.note_duration(self._now() - begun)
 
     def _handle_together(self, job: LeasedJob, route: Route) -> None:
-        """Run the job's handler in a transaction that is shared with other jobs.
-
-        If the handler fails, the shared transaction is rolled back. Each of its jobs is then run again in a
-        separate transaction.
-        """
         self._flush_handled()
         self._group.append(job)
         try:
@@ -167,10 +162,6 @@ class JobWorker(RegisteredWorker):
         self._flush_handled()
 
     def _flush_group(self) -> None:
-        """Mark the current group of jobs as done, and commit the transaction that they share.
-
-        If marking or committing fails, each job is run again in its own transaction.
-        """
         if self._shared is None:
             return
         written = self._shared.begun
@@ -245,7 +236,7 @@ class JobWorker(RegisteredWorker):
             try:
                 self._call_handler(transaction, job, route)
                 later = not transaction.begun and route.seconds <= QUICK_CALL_SECONDS
-                if not later and self._queue.finish(transaction, self._worker_id, [job]):
+                if not later and self._queue.finish(transaction, self._worker_id, [job], prepare=True):
                     transaction.commit()
                     self._counters.done += 1
                     return
@@ -329,11 +320,6 @@ class JobWorker(RegisteredWorker):
             self._counters.fenced += jobs
 
     def _adapt_take_size(self, jobs: int, seconds: float) -> None:
-        """Adjust how many jobs the worker leases at a time, based on how long the last batch took.
-
-        A slow batch holds jobs that idle workers could run, so the size shrinks if the batch took longer than
-        TAKE_SECONDS. If a full batch was faster than that, the size doubles, up to MAX_TAKE.
-        """
         if seconds > TAKE_SECONDS:
             self._take_size = max(1, int(jobs * TAKE_SECONDS / (2 * seconds)))
         elif jobs >= self._take_size:

@@ -18,6 +18,19 @@ WHERE position = ANY(ARRAY(
     FROM unnest(%(queues)b::bytea[]) AS ended(queue)
 ))
 
+-- name: durable_advance_one
+-- As durable_advance, for one queue. Without an array, PostgreSQL keeps the plan of a prepared statement.
+UPDATE {job}
+SET state = CASE WHEN due_at > now() THEN 'later' ELSE 'ready' END
+WHERE position = (
+    SELECT behind.position
+    FROM {job} AS behind
+    WHERE behind.consumer = %(consumer)s AND behind.queue BETWEEN %(queue)b::bytea AND %(queue)b::bytea
+      AND behind.state IN ('new', 'waiting')
+    ORDER BY behind.queue, behind.position
+    LIMIT 1
+)
+
 -- name: durable_cancel_handler
 -- Cancel the statement that a worker's handler runs on a connection of an ORM.
 SELECT pg_cancel_backend(pid) FROM pg_stat_activity
@@ -30,6 +43,10 @@ SELECT consumer, count(*) FROM {worker} WHERE alive_until > now() GROUP BY consu
 -- name: durable_discard
 -- Delete dead jobs. Their inbox rows stay, so a job with the same id is not added again.
 DELETE FROM {job} WHERE state = 'dead' AND position = ANY(%(positions)b::bigint[])
+
+-- name: durable_discard_plans
+-- Let this session plan its prepared statements again, for the present size of the tables.
+DISCARD PLANS
 
 -- name: durable_enqueue
 -- Queue jobs in the given order. A job without a key is ready at once; one with a key is sorted into its queue first.
@@ -93,6 +110,17 @@ FROM unnest(%(positions)b::bigint[], %(tokens)b::integer[]) AS mine(position, ta
 WHERE job.position = mine.position AND job.taken = mine.taken
   AND job.worker = %(worker)s
 RETURNING job.queue
+
+-- name: durable_finish_one
+-- As durable_finish, for one job.
+DELETE FROM {job} WHERE position = %(position)s::bigint AND taken = %(token)s AND worker = %(worker)s RETURNING queue
+
+-- name: durable_finish_one_keeping
+-- As durable_finish_keeping, for one job.
+UPDATE {job}
+SET state = 'done', ended_at = now(), worker = NULL, error = NULL
+WHERE position = %(position)s::bigint AND taken = %(token)s AND worker = %(worker)s
+RETURNING queue
 
 -- name: durable_give_back
 -- Make jobs that this worker holds ready for other workers, at once or after a delay.

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import psycopg
 import pytest
 
-from outbox_consumers.durable.queue import JobQueue
+from outbox_consumers.durable.queue import PLAN_SECONDS, JobQueue
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import OwnStatements
 from support.durable_workers import JobDatabase
@@ -66,6 +67,33 @@ def test_the_cost_of_taking_does_not_grow_with_the_queue(
             work(conn, queue, worker)
     print(shape, analysed, pages)
     assert pages[MANY] < 2 * pages[0] + 50, pages
+
+
+def test_ending_one_job_does_not_keep_the_plan_for_an_empty_table(jobs_db: JobDatabase) -> None:
+    queue = JobQueue("billing", "inbox", 0)
+    with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
+        conn.execute("ALTER TABLE inbox_job SET (autovacuum_enabled = off)")
+        [(worker,)] = conn.execute(
+            "INSERT INTO inbox_worker (consumer, name, alive_until, backend)"
+            " VALUES ('billing', 'one', 'infinity', 0) RETURNING id"
+        )
+
+        def scans_to_end(count: int) -> int:
+            jobs_db.run(
+                FILL.format(state="'ready'", queue="uuid_send(gen_random_uuid())", due="now()", count=count)
+            )
+            if count == TAKES:
+                conn.execute("ANALYZE inbox_job")
+            jobs = queue.take(conn, worker, TAKES)
+            with conn.transaction():
+                [(before,)] = conn.execute("SELECT pg_stat_get_xact_numscans('inbox_job'::regclass)")
+                assert all(queue.finish(OwnStatements(conn), worker, [job], prepare=True) for job in jobs)
+                [(after,)] = conn.execute("SELECT pg_stat_get_xact_numscans('inbox_job'::regclass)")
+            return int(after - before)
+
+        assert scans_to_end(TAKES) >= TAKES
+        time.sleep(PLAN_SECONDS)
+        assert scans_to_end(5000) == 0
 
 
 def work(conn: psycopg.Connection[Any], queue: JobQueue, worker: int) -> None:
