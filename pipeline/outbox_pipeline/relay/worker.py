@@ -189,7 +189,7 @@ class RelayWorker:
                 return True
             if self._settings.until_empty and self._empty(session):
                 return True
-            self._waiter.wait(self._idle_seconds())
+            self._waiter.wait(0.0 if session.has_notification else self._idle_seconds())
 
     def _idle_seconds(self) -> float:
         moments = [self._next_rebalance, self._next_read]

@@ -7,6 +7,7 @@ added or removed at any time and on any machine.
 from __future__ import annotations
 
 import contextlib
+import gc
 import multiprocessing
 import signal
 from collections.abc import Callable
@@ -34,6 +35,8 @@ from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.servers import Say
 from outbox_pipeline.servers.relay_names import relay_names
 
+# More than a batch has. With Python's 700, collecting takes a third of the time to build its records.
+COLLECTION_OBJECTS: Final = 100_000
 FIRST_PAUSE_SECONDS: Final = 1.0
 LONGEST_PAUSE_SECONDS: Final = 5.0
 # Killing a worker after this time loses nothing: batches are transactional in both Kafka and PostgreSQL.
@@ -142,6 +145,7 @@ class _WorkerProcesses:
 
 def _work(definition: Definition, stripes: int, settings: RelaySettings, channel: Connection) -> None:
     trace_crashes()
+    gc.set_threshold(COLLECTION_OBJECTS)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     stop, waiter, ended = Event(), Waiter(), Event()
 

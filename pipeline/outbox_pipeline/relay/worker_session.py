@@ -60,8 +60,8 @@ class RelaySession:
         self.slot = ""  # the slot through which a connector would read this outbox
         self._names = names
         self._placeholders = identifiers(names, rows, stripes)
-        self._composed: dict[str, sql.Composed] = {}
-        self._notified = True  # rows may have been written before LISTEN
+        self._composed: dict[str, bytes] = {}
+        self.has_notification = True  # rows may have been written before LISTEN
         self._starts = ScanStarts()
         conn.add_notify_handler(self._on_notify)  # for notifications that arrive with a query's result
 
@@ -85,21 +85,23 @@ class RelaySession:
         """End the session, which releases its locks."""
         self.conn.close()
 
-    def _statement(self, name: LiteralString) -> sql.Composed:
+    def _statement(self, name: LiteralString) -> bytes:
         if name not in self._composed:
-            self._composed[name] = sql.SQL(statements.get(name)).format(**self._placeholders)
+            self._composed[name] = (
+                sql.SQL(statements.get(name)).format(**self._placeholders).as_bytes(self.conn)
+            )
         return self._composed[name]
 
     def notified(self) -> bool:
         """Read the notifications that have arrived, without waiting; return whether there were any."""
         self.conn.pgconn.consume_input()
         while self.conn.pgconn.notifies() is not None:
-            self._notified = True
-        found_any, self._notified = self._notified, False
+            self.has_notification = True
+        found_any, self.has_notification = self.has_notification, False
         return found_any
 
     def _on_notify(self, _: psycopg.Notify) -> None:
-        self._notified = True
+        self.has_notification = True
 
     # -- ownership -----------------------------------------------------------------------------------
 

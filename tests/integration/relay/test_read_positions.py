@@ -12,7 +12,7 @@ import random
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing
-from typing import Any, LiteralString
+from typing import Any
 
 import psycopg
 import pytest
@@ -205,8 +205,8 @@ def blocks(relayed: Relayed, reader: Reader) -> Callable[[bool], int]:
             "unwritable": [],
             "until": LAST_POSITION,
         }
-        explain: LiteralString = "EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) "
-        row = session.conn.execute(psycopg.sql.SQL(explain) + query, values).fetchone()
+        explain = b"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) "
+        row = session.conn.execute(explain + query, values).fetchone()
         assert row is not None
         plan = (row[0] if isinstance(row[0], list) else json.loads(row[0]))[0]["Plan"]
         return int(plan["Shared Hit Blocks"]) + int(plan["Shared Read Blocks"])
