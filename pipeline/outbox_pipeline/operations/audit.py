@@ -6,6 +6,7 @@ The comparison is the reconciliation's, made anew over a chosen range. It can ru
 from __future__ import annotations
 
 import time
+from binascii import unhexlify
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -13,23 +14,21 @@ from datetime import datetime
 from typing import Any, Final
 
 import psycopg
-from confluent_kafka import Message
 
-from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, spool
 from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, temporary_spool
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, compare
+from outbox_pipeline.reconciliation.records import RecordIds
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.servers import Connection, gap_table, outbox_shape, publisher
 from outbox_pipeline.servers.gap_table import EVENTS_MISSING, Gap
 from outbox_pipeline.servers.kafka import administrator
-from outbox_pipeline.servers.outbox_shape import HeaderNames, IdKind, OutboxShape, header_id_text, packed_id
+from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.relay_names import internal_topics, relay_names
 
 POLL_SECONDS = 0.5
@@ -136,6 +135,7 @@ def audit(
             wait=settle_seconds,
             tick=tick,
             on_records=records.note,
+            messages=inbox is not None,
             other_topics=records.topics,
             lock_holder=holder,
         ) as found:
@@ -213,7 +213,7 @@ class _Records:
         live = relay_objects.read(pipeline.conn, names)
         tables = [names.outbox, *([names.history] if live.history else [])]
         self.conn, self.expected, self.rowless = pipeline.conn, expected, rowless
-        self.names = HeaderNames.of(render_for_oldest(definition), shape)
+        self.id_kind = shape.id_kind
         self.lookups = [shape.statement("ids_find", table=names.qualified(table)) for table in tables]
         self.rows_kept = live.history or not live.settings  # False: a relay deletes what it has published
         self.topics = frozenset[str]()  # to be read although no row is routed to them
@@ -221,14 +221,20 @@ class _Records:
             existing = preflight.existing_topics(administrator(definition.kafka), definition)
             self.topics = frozenset(existing) - internal_topics(definition)
 
-    def note(self, matched: list[Message], others: list[Message]) -> None:
-        by_id = [(message, self._packed(message)) for message in others]
-        if by_id and self.rows_kept:  # a row may be outside the range, or written since the comparison began
-            known = self._with_rows(others)
-            by_id = [(message, one) for message, one in by_id if one not in known]
-        self.rowless.add(one for _, one in by_id)
+    def note(self, records: RecordIds, with_row: list[int]) -> None:
+        """Take records with an id. `with_row` are the indexes of those of the compared rows."""
+
+        def packed(at: int) -> bytes:
+            text = records.ids[at]
+            return outbox_shape.packed(self.id_kind, text) or unhexlify(text.replace(b"-", b""))
+
+        others = sorted(set(range(len(records.ids))).difference(with_row))
+        if others and self.rows_kept:  # a row may be outside the range, or written since the comparison began
+            known = self._with_rows([records.ids[at] for at in others])
+            others = [at for at in others if packed(at) not in known]
+        self.rowless.add(map(packed, others))
         if self.expected:
-            self.expected.add([*by_id, *((message, self._packed(message)) for message in matched)])
+            self.expected.add([(records.messages[at], packed(at)) for at in (*others, *with_row)])
 
     def count(self, report: AuditReport) -> None:
         distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())
@@ -238,18 +244,12 @@ class _Records:
         else:
             report.delivered += distinct
 
-    def _packed(self, message: Message) -> bytes:
-        one = packed_id(read_headers(message) or [], self.names)
-        assert one is not None  # the comparison leaves out records without an id
-        return one
-
-    def _with_rows(self, messages: list[Message]) -> set[bytes]:
-        texts = (header_id_text(read_headers(message) or [], self.names) or b"" for message in messages)
+    def _with_rows(self, texts: list[bytes]) -> set[bytes]:
         encoding = self.conn.info.encoding
         ids = [text.decode(errors="replace").replace("\0", "?") for text in texts]
         asked = {"ids": [one.encode(encoding, "replace").decode(encoding) for one in ids]}
         rows = (row for query in self.lookups for row in self.conn.execute(query, asked))
-        return {outbox_shape.packed_value(self.names.id_kind, one) for (one,) in rows}
+        return {outbox_shape.packed_value(self.id_kind, one) for (one,) in rows}
 
 
 def _await_applied(

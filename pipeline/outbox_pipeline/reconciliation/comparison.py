@@ -10,7 +10,6 @@ from datetime import datetime
 from math import inf
 
 import psycopg
-from confluent_kafka import Message
 from psycopg import sql
 
 from outbox_connectors.definition import CaptureShard, Definition
@@ -19,14 +18,12 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Reconciler
-from outbox_pipeline.reconciliation.records import RecordIds
+from outbox_pipeline.reconciliation.records import OnRecords, RecordIds
 from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing
 from outbox_pipeline.servers import postgres, shard_layout
 from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters
-
-OnRecords = Callable[[list[Message], list[Message]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +63,8 @@ def compare(
     wait: float = 0.0,
     final: bool = False,
     tick: Callable[[], object] | None = None,
-    on_records: OnRecords | None = None,
+    on_records: OnRecords = lambda records, with_row: None,
+    messages: bool = False,
     other_topics: Iterable[str] = (),
     lock_holder: int | None = None,
 ) -> Iterator[Comparison]:
@@ -76,8 +74,8 @@ def compare(
     `shard`. They are read from one snapshot, which is held until the block ends.
 
     It waits up to `wait` seconds for rows in flight. `final` says that the publisher is stopped, so that no
-    row is in flight. `on_records` gets the records of these rows and the other records with an id, also those
-    of `other_topics`. For `tick` and `lock_holder` see `Reconciler`,
+    row is in flight. `on_records` gets the records with an id, also those of `other_topics`, and their
+    `messages` if that is set. For `tick` and `lock_holder` see `Reconciler`,
     whose checkpoint decides what the topics no longer show. Raises OutboxError.
     """
     whole = definition.whole
@@ -97,7 +95,7 @@ def compare(
             if since:
                 routing = replace(routing, form=replace(routing.form, since=time_text(since).encode()))
             run = _Run(whole, rows, routing, on_records, other_topics, stored)
-            run.compare(wait, final, tick, lock_holder)
+            run.compare(wait, final, tick, lock_holder, keep=messages)
             found = run.result()
         except psycopg.Error as error:
             raise postgres.failure(error) from error
@@ -122,7 +120,7 @@ class _Run:
         definition: Definition,
         rows: Rows,
         routing: Routing,
-        on_records: OnRecords | None,
+        on_records: OnRecords,
         other_topics: Iterable[str],
         stored: Checkpoint | None,
     ) -> None:
@@ -142,6 +140,8 @@ class _Run:
         final: bool,
         tick: Callable[[], object] | None,
         lock_holder: int | None,
+        *,
+        keep: bool,
     ) -> None:
         definition, rows, checkpoint = self._definition, self._rows, self._checkpoint
         checkpoint.relayed = not final and rows.is_relayed()
@@ -151,7 +151,6 @@ class _Run:
                 rows.state = replace(
                     read_state(rows.conn, definition, rows.shape), sequence=rows.state.sequence
                 )
-                keep = self._on_records is not None
                 this = Round(
                     definition, self._routing, checkpoint, rows, kafka, inf, self._observe, keep, self._stored
                 )
@@ -167,9 +166,7 @@ class _Run:
 
     def _observe(self, batch: RecordIds, with_row: list[int]) -> None:
         self._matched += len(with_row)
-        if self._on_records:
-            others = sorted(set(range(len(batch.ids))).difference(with_row))
-            self._on_records([batch.messages[at] for at in with_row], [batch.messages[at] for at in others])
+        self._on_records(batch, with_row)
 
     def result(self) -> Comparison:
         checkpoint, rows, stored = self._checkpoint, self._rows, self._stored

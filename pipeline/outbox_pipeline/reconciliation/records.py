@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections import defaultdict
-from collections.abc import Collection, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import groupby
@@ -86,6 +86,10 @@ class RecordIds:
     begins_without_id: bool = False  # the record at offset 0 has none
 
 
+Batches = dict[Partition, RecordIds]
+OnRecords = Callable[[RecordIds, list[int]], None]  # records, and the indexes of those that have a row
+
+
 class KafkaClients:
     """The clients for one cluster, for one thread at a time. They close when they are garbage-collected.
 
@@ -136,7 +140,7 @@ class KafkaClients:
 
     def read(
         self, ranges: Mapping[Partition, range], form: RecordForm, deadline: float, *, messages: bool
-    ) -> Generator[dict[Partition, RecordIds], None, None]:
+    ) -> Generator[Batches, None, None]:
         """Yield the committed records in these ranges of offsets, until `deadline` (time.monotonic).
 
         It ends early at records that retention has just removed, and at a transaction that stays open.
@@ -163,6 +167,8 @@ class KafkaClients:
                     break
                 if reading.count >= BATCH_RECORDS or (messages and reading.count):
                     yield reading.batches()
+                elif first is None:
+                    yield {}  # lets a caller stop while the broker is silent
             yield reading.batches()
         finally:
             consumer.unassign()
@@ -247,6 +253,8 @@ class _Reading:
             if standard or (value := header_id_text(read_headers(message) or [], form.names)):
                 ids.append(value)
                 kept.append(message)
+            if not self._keep:  # held any longer, the headers cost a third of the time in garbage collection
+                give_up_headers(message)
         keys: list[Any] = [message.key() or b"" for message in kept]
         batch.keys += keys if form.key is Encoding.PLAIN else map(form.key_text, keys)
         if form.payloads:
@@ -265,7 +273,7 @@ class _Reading:
                     self._consumer.incremental_unassign([TopicPartition(*at)])
         self._reached.clear()
 
-    def batches(self) -> dict[Partition, RecordIds]:
+    def batches(self) -> Batches:
         """Hand over what has been read since the last call."""
         found, self._batches, self.count = self._batches, defaultdict(RecordIds), 0
         return found

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,7 +19,7 @@ from outbox_connectors.definition import Definition, Encoding, Kafka
 from outbox_pipeline.errors import AccessDenied, Unreachable
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress, Witness
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm, RecordIds
+from outbox_pipeline.reconciliation.records import Batches, KafkaClients, OnRecords, RecordForm, RecordIds
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
 from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
 from outbox_pipeline.servers import time_limits
@@ -92,6 +93,15 @@ def pauses(deadline: float, tick: Callable[[], object] | None, wanted: Callable[
         yield
 
 
+def _ahead(reading: Iterator[Batches]) -> Generator[Batches, None, None]:
+    """Read the next records in a thread, while PostgreSQL looks for the rows of the last ones."""
+    with ThreadPoolExecutor(1) as thread:
+        following = thread.submit(next, reading, None)
+        while (batches := following.result()) is not None:
+            following = thread.submit(next, reading, None)
+            yield batches
+
+
 @dataclass(slots=True)
 class Round:
     """The steps of one round. Each leaves `checkpoint` true if it fails or runs out of time."""
@@ -102,8 +112,7 @@ class Round:
     rows: Rows
     kafka: KafkaClients | None
     deadline: float
-    # If set, every record is read, and this gets each batch with the indexes of the records that have a row.
-    observe: Callable[[RecordIds, list[int]], None] | None = None
+    observe: OnRecords | None = None  # if set, every record is read
     keeps_messages: bool = False
     earlier: Checkpoint | None = None  # of the same rows; it may have read what retention has removed since
     _found: dict[str, int] = field(default_factory=dict)  # the lowest row found in each topic
@@ -182,8 +191,9 @@ class Round:
             unread = {at: offsets for at, offsets in ranges.items() if offsets}
             first = not self.rows.shape.is_ours and any(offsets.start == 0 for offsets in unread.values())
             keep = self.keeps_messages or bool(trimmed) or first
-            with closing(self.kafka.read(unread, self.routing.form, self.deadline, messages=keep)) as reading:
-                for batches in reading:
+            reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=keep)
+            with closing(reading), closing(_ahead(reading) if self.observe else reading) as ahead:
+                for batches in ahead:
                     self._match(batches, trimmed)
                     if not self._needs_records():
                         break
@@ -210,7 +220,7 @@ class Round:
                 trimmed.add((name, number))
         return trimmed
 
-    def _match(self, batches: Mapping[Partition, RecordIds], trimmed: set[Partition]) -> None:
+    def _match(self, batches: Batches, trimmed: set[Partition]) -> None:
         by_topic: defaultdict[str, RecordIds] = defaultdict(RecordIds)
         for at, batch in batches.items():
             if (
