@@ -363,11 +363,6 @@ def _in_own_transaction(steps: Steps[int]) -> Steps[int]:
 
 
 def _claim_first(id: UUID, fresh: set[UUID]) -> bool:
-    """Remove `id` from the set `fresh`, and return whether it was there.
-
-    `fresh` holds the ids that the inbox had not seen before. Removing the id ensures that, of several
-    jobs with the same id, only the first counts as new.
-    """
     if id not in fresh:
         return False
     fresh.discard(id)

@@ -55,13 +55,11 @@ class MonitoredWorker:
         self._renewal = renewal
 
     def health(self) -> WorkerHealth:
-        """Report the worker as healthy while it holds a lease, which it needs in order to commit."""
         renewal = self._renewal()
         left, busy = (renewal.seconds_left(), renewal.job_seconds()) if renewal is not None else (0.0, 0.0)
         return WorkerHealth(self.name, left > 0, round(left, 3), round(busy, 3))
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the metrics."""
         label, health = ["consumer"], self.health()
         jobs = CounterMetricFamily("outbox_durable_jobs", "Jobs by outcome", labels=["consumer", "outcome"])
         for outcome, count in self._counters.document().items():
@@ -200,7 +198,6 @@ class JobApplication(ABC):
         return MonitoredWorker(self.name, self.counters, lambda: self._renewal)
 
     def _check(self) -> None:
-        """Check the database connection and the tables before any process starts. See `run` for errors."""
         session = WorkerSession(self._database)
         session.open()
         try:

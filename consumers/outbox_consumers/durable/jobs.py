@@ -156,7 +156,6 @@ class JobWriter:
             yield self._notify, {"channel": self._channel}
 
     def notify(self, conn: psycopg.Connection[Any]) -> None:
-        """Notify the workers when the transaction commits, unless the inbox was created with notify=False."""
         if self._notifies:
             cursor_of(conn).execute(self._notify, {"channel": self._channel})
 
@@ -172,11 +171,7 @@ def columns(
     events: Sequence[Event],
     jobs: Sequence[Job] | None = None,
 ) -> dict[str, object]:
-    """Return the parameters of the statement that inserts events as jobs: one list for each column.
-
-    `jobs`, if given, has one Job per event and supplies its priority and `run_at`. Otherwise every job has
-    priority 0 and is due at once.
-    """
+    """Return the parameters of the statement that inserts events as jobs: one list for each column."""
     rows = [row(consumer, event, _NO_FAILURES, "", conn) for event in events]
     return {
         "consumer": consumer,
@@ -210,7 +205,6 @@ class WorkCounters:
     unknown: int = 0  # given back since this worker has no handler for their type
 
     def document(self) -> dict[str, int]:
-        """Return the counters by name, for JSON and metrics."""
         return asdict(self)
 
 

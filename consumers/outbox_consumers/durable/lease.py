@@ -56,7 +56,6 @@ class JobsInProgress:
         self._handled: list[LeasedJob] = []
 
     def add(self, jobs: Sequence[LeasedJob]) -> None:
-        """Append leased jobs to the waiting list."""
         with self._lock:
             self._waiting.extend(jobs)
 
@@ -66,12 +65,10 @@ class JobsInProgress:
             return self._waiting.popleft() if self._waiting else None
 
     def begin(self, running: RunningJob) -> None:
-        """Record the job whose handler is about to run."""
         with self._lock:
             self._running = running
 
     def end(self) -> None:
-        """Record that no handler is running."""
         with self._lock:
             self._running = None
 
@@ -90,7 +87,6 @@ class JobsInProgress:
             return jobs
 
     def take_waiting(self) -> list[LeasedJob]:
-        """Remove and return all jobs that are still waiting to be run."""
         with self._lock:
             jobs = list(self._waiting)
             self._waiting.clear()
@@ -102,11 +98,9 @@ class JobsInProgress:
         return 0.0 if running is None else now - running.since
 
     def is_slow(self, now: float, limit: float) -> bool:
-        """Return whether a handler has been running for `limit` seconds or more."""
         return self.running_seconds(now) >= limit
 
     def overdue(self, now: float) -> RunningJob | None:
-        """Return the running job if it has exceeded its time limit."""
         running = self._running
         if running is None or running.limit is None or now - running.since < running.limit:
             return None
@@ -126,7 +120,6 @@ class Lease:
 
     @property
     def interval(self) -> float:
-        """Seconds between renewals."""
         return self.seconds / 3
 
 
@@ -163,11 +156,9 @@ class LeaseRenewal:
         self._extend_at = self._check_at = 0.0
 
     def start(self) -> None:
-        """Start the thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop the thread; the lease is no longer renewed."""
         self._stopped.set()
         self._thread.join(2 * RETRY_SECONDS + 10)
 
@@ -189,7 +180,6 @@ class LeaseRenewal:
         return max(0.0, self._expires_at - self._clock()) if self._worker is not None else 0.0
 
     def job_seconds(self) -> float:
-        """Return the seconds since the running handler was called; 0 if none is running."""
         return self._jobs.running_seconds(self._clock())
 
     def wait(self, seconds: float) -> None:
@@ -237,7 +227,6 @@ class LeaseRenewal:
                 purging = self._queue.purge(conn) == PURGE_AT_ONCE
 
     def _extend(self, conn: psycopg.Connection[Any]) -> None:
-        """Extend the worker's lease. If the database reports that the lease is lost, stop renewing it."""
         worker, begun = self._worker, self._clock()
         if worker is not None:
             values = {"worker": worker, "lease": self._lease.seconds}
@@ -262,11 +251,6 @@ class LeaseRenewal:
             self._woken.set()
 
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
-        """Enforce the time limit of the job that the worker is running.
-
-        If the running job takes more than SLOW_JOB_SECONDS, the remaining jobs are released so that other
-        workers can run them.
-        """
         worker, now = self._worker, self._clock()
         if worker is None:
             return
@@ -282,10 +266,7 @@ class LeaseRenewal:
             raise
 
     def _release_others(self, conn: psycopg.Connection[Any], worker: int) -> None:
-        """Free the jobs that are held up while a slow handler keeps the worker busy.
-
-        Jobs that have not started go back to the queue. Jobs whose handlers have returned are marked as done.
-        """
+        """Free the jobs that are held up while a slow handler keeps the worker busy."""
         waiting, handled = self._jobs.take_waiting(), self._jobs.take_handled()
         with conn.transaction():
             if waiting:

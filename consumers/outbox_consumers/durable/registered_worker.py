@@ -47,7 +47,6 @@ class WorkerSession(ConsumerSession):
         return conn
 
     def begin(self) -> psycopg.Cursor[Any]:
-        """Return a cursor for the worker's own statements."""
         return cursor_of(self.connection())
 
     def _connect(self) -> psycopg.Connection[Any]:
@@ -122,10 +121,6 @@ class RegisteredWorker(ABC):
         """Complete or release the jobs that this worker still holds."""
 
     def _ensure_registered(self) -> None:
-        """Make sure that this worker is registered in the database and holds a lease.
-
-        It registers again after a reconnect, and after its lease has expired.
-        """
         conn = self._session.connection()
         if conn is self._registered_conn and self.renewal.is_held():
             return
@@ -165,7 +160,6 @@ class RegisteredWorker(ABC):
             self._session.rollback()
 
     def _back_off_or_raise(self, error: Exception) -> None:
-        """Roll back, then wait before the next attempt if the error is transient; otherwise raise it."""
         self._session.rollback()
         if not is_transient(error):
             raise error

@@ -80,7 +80,6 @@ class Lanes:
         self._ended: SimpleQueue[Call] = SimpleQueue()
 
     def submit(self, function: Callable[[Lane], object]) -> Call:
-        """Let the next free lane call a function."""
         call = Call(function)
         self.calls.add(call)
         self._waiting.put(call)

@@ -127,11 +127,6 @@ class EventReader:
     def event(self, message: Message) -> Event:
         """Convert a Kafka record to an event, even if there is no handler for its event type.
 
-        Two problems are counted, and logged when first seen:
-
-        - The record has no event id.
-        - The id is a number that is lower than an earlier id in the same partition.
-
         Raises the same errors as `read_event`.
         """
         event = read_event(message, self._naming, self._layout)
@@ -146,7 +141,6 @@ class EventReader:
             self._note_missing_id(event)
 
     def count_skipped(self, batch: RecordBatch) -> None:
-        """Update the `skipped` (no handler) and `untyped` (no event type) counters for a finished batch."""
         self._counters.untyped += len(batch.untyped)
         self._counters.skipped += len(batch.records) - len(batch.events) - len(batch.untyped)
 
@@ -224,10 +218,6 @@ class EventReader:
         return len(self._layout.locations["type"]) == 1 or kind != event.position[0].encode()
 
     def _require_types(self, batch: RecordBatch) -> None:
-        """Raise UntypedRecords if none of the Kafka records read so far has an event type.
-
-        Internal records such as heartbeats do not count.
-        """
         self._typed = any(event.raw_type is not None for event in batch.events)
         records = (batch.records[place] for place in batch.untyped)
         untyped = next((one for one in records if not _is_internal(one, read_headers(one) or [])), None)

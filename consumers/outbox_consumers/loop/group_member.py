@@ -76,16 +76,13 @@ class CommitWatch:
         self._waiting_since: float | None = None
 
     def stored(self) -> None:
-        """Record that an offset has been stored and is waiting to be committed."""
         if self._waiting_since is None:
             self._waiting_since = self._clock()
 
     def committed(self) -> None:
-        """Record that no offset commit is pending."""
         self._waiting_since = None
 
     def stalled(self) -> bool:
-        """Return whether stored offsets have remained uncommitted for longer than the limit."""
         return self._waiting_since is not None and self._clock() - self._waiting_since > self._limit
 
 
@@ -403,7 +400,6 @@ class GroupMember:
         log.info("revoked %s", names)
 
     def _pause_while_commits_stall(self, client: Consumer) -> None:
-        """Pause fetching while Kafka accepts no offset commits, and resume when it does again."""
         stalled = self._watch.stalled()
         if stalled and self._paused_by_stall:
             self._request_commit(client)

@@ -84,11 +84,6 @@ class Backlog:
             self._held[partition] = HeldRecords(list(messages), due, history)
 
     def hold_each(self, messages: Iterable[Message], due: float) -> None:
-        """Append each record to its partition's backlog.
-
-        `due` is the time of the retry, on the monotonic clock. It applies only to partitions that have no
-        backlog yet.
-        """
         for message in messages:
             self.hold([message], due)
 
@@ -111,7 +106,6 @@ class Backlog:
             self._held.pop(partition, None)
 
     def take(self, partition: Partition) -> HeldRecords:
-        """Remove the records of a partition and return them."""
         return self._held.pop(partition)
 
     def due(self, now: float) -> list[Partition]:
@@ -120,7 +114,6 @@ class Backlog:
         return [partition for _, partition in sorted(ready)]
 
     def seconds_until_due(self, now: float, longest: float) -> float:
-        """Return the seconds until the next retry of any blocked partition, capped at `longest`."""
         return max(0.0, min([longest, *(held.due - now for held in self._held.values())]))
 
     def longer_than(self, limit: int) -> set[Partition]:
@@ -140,11 +133,9 @@ class Outage:
         self.retry_at = 0.0  # monotonic
 
     def __bool__(self) -> bool:
-        """Return whether an outage is in progress: the last attempt to use the database failed."""
         return self._attempts > 0
 
     def waiting(self) -> bool:
-        """Return whether it is still too early to try the database again."""
         return time.monotonic() < self.retry_at
 
     def note_failure(self, error: Exception) -> float:
@@ -157,7 +148,6 @@ class Outage:
         return self.retry_at
 
     def end(self) -> None:
-        """Mark the outage as over after a successful database operation."""
         self._attempts = 0
 
 
@@ -236,10 +226,6 @@ class Loop:
             self._source.close()
 
     def _prepare(self, stopping: Callable[[], bool]) -> None:
-        """Check whether any process of this consumer crashed.
-
-        If the database is unreachable, this is retried until it succeeds or `stopping` returns True.
-        """
         while not stopping():
             try:
                 self._crashes.find_crashed(self._session.connection())
@@ -273,7 +259,6 @@ class Loop:
         return messages
 
     def _drop(self, partitions: Collection[Partition]) -> None:
-        """Forget the records of partitions that were revoked or assigned."""
         self._transaction.expect_duplicates()
         self._backlog.drop(partitions)
         self._suspects = {place for place in self._suspects if place[0] not in partitions}
@@ -336,11 +321,6 @@ class Loop:
         return self._transaction.apply(events, self._stopping)
 
     def _commit_one(self, event: Event, history: FailureHistory) -> Committed | None:
-        """Handle one event. Returns None if it became a dead letter.
-
-        If it is suspected of crashing the process, the attempt is recorded beforehand. After MAX_CRASHES
-        crashes, the event becomes a dead letter instead.
-        """
         event._attempt = history.attempts + 1
         counted = self._crashes.suspects > 0
         crashes = self._crashes.count_attempt(self._session.connection(), event) - 1 if counted else 0
@@ -405,15 +385,7 @@ class Loop:
         return time.monotonic() + delay, history
 
     def _move(self, event: Event, failure: Failure, history: FailureHistory, delay: float) -> bool:
-        """Apply the failure policy to a failed event, and return whether the event was moved to a table.
-
-        The policy chooses one of four outcomes:
-
-        - Park the event, to be retried after `delay` seconds. Returns True.
-        - Store the event as a dead letter. Returns True.
-        - Retry the event while its partition waits. Returns False; the caller must schedule the retry.
-        - Stop the consumer. Raises Stopped.
-        """
+        """Apply the failure policy to a failed event, and return whether the event was moved to a table."""
         route: Route = event._route
         exhausted = route.gives_up(history.attempts, self._settings.retry)
         if failure.kind is FailureKind.TRANSIENT:
@@ -446,10 +418,6 @@ class Loop:
         return classify(error, connected=self._session.usable())
 
     def _handle_parked(self) -> None:
-        """Handle the parked events that are due, for up to WORK_SECONDS.
-
-        The time limit lets the loop return to fetching records from Kafka.
-        """
         now = time.monotonic
         if now() < self._unpark_at or self._outage.waiting():
             return
@@ -466,11 +434,6 @@ class Loop:
         self._state.lag = self._source.lag()
 
     def _retry(self, late: Late) -> None:
-        """Retry the blocked partitions whose delay has elapsed.
-
-        The failed event is retried on its own. If it succeeds, the following records are processed in
-        batches.
-        """
         for partition in self._backlog.due(time.monotonic()):
             if late():
                 return

@@ -57,7 +57,6 @@ class Schedule(Generic[Record, Work]):
         return len(self._ready)
 
     def sizes(self) -> dict[Partition, int]:
-        """Return the number of unfinished events of each partition."""
         return {partition: len(progress.unfinished) for partition, progress in self._partitions.items()}
 
     def held(self) -> int:

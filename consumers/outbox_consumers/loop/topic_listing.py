@@ -83,7 +83,6 @@ class TopicListing:
             raise Failed(f"no such dead letter topic: {name}", where=self.where, remedy=remedy)
 
     def unreachable(self, reason: KafkaError) -> Unreachable:
-        """Build the error for a request that failed."""
         return failed_connection(reason.name(), reason.str(), self.where, setting=_SETTING)
 
     def _listed(self) -> set[str]:
@@ -107,10 +106,7 @@ class TopicListing:
 
 
 def refused_client(error: Exception, where: str) -> OutboxError:
-    """Build the error for a Kafka client that could not be created.
-
-    Either a Kafka property is invalid, or the `oauth_cb` callback returned no token.
-    """
+    """Build the error for a Kafka client that could not be created."""
     while isinstance(error, SystemError) and isinstance(error.__cause__, Exception):
         error = error.__cause__  # a callback ran while the client was raising it
     reason = error.args[0] if isinstance(error, KafkaException) else None

@@ -68,14 +68,12 @@ class SavepointSession:
         self._open = False
 
     def transaction(self, *, shared: bool = False) -> PlainTransaction:
-        """Begin a transaction. See `Session.transaction`."""
         return PlainTransaction(self, shared=shared)
 
     def close(self) -> None:
         """Leave the connection to the test."""
 
     def begin(self) -> psycopg.Cursor[Any]:
-        """Set the savepoint."""
         self._open = True
         return self._cursor.execute("SAVEPOINT outbox_event")
 

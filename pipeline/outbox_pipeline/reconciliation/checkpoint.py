@@ -353,7 +353,6 @@ class Checkpoint:
         self.groups.append(Group(outcome, topic, reason, at, rows))
 
     def forget(self, rows: PositionSet) -> None:
-        """Remove rows from those in flight and from every group."""
         self.in_flight -= rows
         for group in self.groups:
             group.positions -= rows
@@ -446,17 +445,14 @@ class Checkpoint:
     # -- results
 
     def positions(self, *outcomes: Outcome) -> PositionSet:
-        """Return the rows of the groups with these outcomes."""
         return PositionSet.union(group.positions for group in self.groups if group.outcome in outcomes)
 
     def outcome_of(self, position: int) -> Outcome:
-        """Return the outcome of an existing row."""
         if position > self.position or position in self.in_flight:
             return Outcome.IN_FLIGHT
         return next((one.outcome for one in self.groups if position in one.positions), Outcome.DELIVERED)
 
     def standing(self, at: float) -> Standing:
-        """Sum up the checkpoint."""
         groups = tuple(
             Unconfirmed(one.outcome, one.topic, one.reason, one.since, len(one.positions) + one.unlisted)
             for one in self.groups
@@ -494,7 +490,6 @@ class Checkpoint:
     # -- storage
 
     def document(self) -> dict[str, Any]:
-        """Return a JSON document for `of_document`."""
         groups = [{**_fields(one), "positions": one.positions.encoded()} for one in self.groups]
         plain = asdict(replace(self, in_flight=PositionSet(), holes=PositionSet(), groups=[]))
         sets = {"in_flight": self.in_flight.encoded(), "holes": self.holes.encoded()}

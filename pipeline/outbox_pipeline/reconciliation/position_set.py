@@ -25,7 +25,6 @@ class PositionSet:
 
     @classmethod
     def of(cls, positions: Iterable[int]) -> PositionSet:
-        """Return the set of these positions."""
         digits: defaultdict[int, bytearray] = defaultdict(lambda: bytearray(b"0" * _BITS))
         last, one = _BITS - 1, ord("1")
         for position in positions:
@@ -34,7 +33,6 @@ class PositionSet:
 
     @classmethod
     def union(cls, sets: Iterable[PositionSet]) -> PositionSet:
-        """Return the positions that are in any of the sets."""
         blocks: dict[int, int] = {}
         for one in sets:
             if not blocks:

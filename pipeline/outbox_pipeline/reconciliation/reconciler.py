@@ -105,7 +105,6 @@ class Reconciler:
         self.close()
 
     def close(self) -> None:
-        """Close the session."""
         if self._session:
             self._session[0].close()
         self._session = None

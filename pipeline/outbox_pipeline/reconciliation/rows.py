@@ -147,7 +147,6 @@ class Rows:
         return self._definition.kafka.topic if self._definition.has_kafka else "{aggregate_type}"
 
     def is_relayed(self) -> bool:
-        """Return whether the relay publishes the outbox."""
         if own_slots(self.state, self._definition):
             return False
         if "publisher" in self.state.readable:
@@ -157,7 +156,6 @@ class Rows:
         return "relay" in self.state.present
 
     def last_position(self) -> int:
-        """Read the last value of the sequence."""
         return int(self._one("reconcile_read_sequence", {"sequence": self.state.sequence})[0])
 
     def writers(self) -> list[str]:
@@ -170,7 +168,6 @@ class Rows:
         return int(self._one("reconcile_read_log_end", {})[0])
 
     def first_after(self, number: int) -> int | None:
-        """Read the lowest number above `number`."""
         found: int | None = self._one("reconcile_read_next", {"after": number})[0]
         return found
 
@@ -184,7 +181,6 @@ class Rows:
         return beyond is not None and beyond > self.last_position()
 
     def dead_letters(self) -> PositionSet:
-        """Read the positions of the rows that were moved to the dead letters."""
         if "dead_letter" not in self.state.readable or self.state.sequence is None:
             return PositionSet()
         table = self.names.qualified(self.names.dead_letter)
@@ -208,14 +204,12 @@ class Rows:
                 yield RowGroup(self._topic(kind), shard, archived, PositionSet.of(numbers), len(numbers))
 
     def by_topic(self, first: int, last: int, only: PositionSet | None = None) -> dict[str, PositionSet]:
-        """Read the rows with numbers from `first` to `last`."""
         found: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         for group in self.groups(first, last, only=only):
             found[group.topic] |= group.numbers
         return found
 
     def count(self, last: int) -> int:
-        """Count the rows up to the number `last`."""
         return int(self._one("reconcile_count", {"last": last})[0])
 
     def share_positions(self) -> bool:
@@ -294,7 +288,6 @@ class Rows:
         return PositionSet.of(superseded or ()), PositionSet.of(deleted or ())
 
     def numbers_of(self, ids: Sequence[object]) -> PositionSet:
-        """Read the numbers of the rows with these ids."""
         return PositionSet.of(self._one("reconcile_read_numbers", {"ids": list(map(str, ids))})[0] or ())
 
     def listed(self, numbers: PositionSet) -> Iterator[list[OutboxRow]]:
@@ -311,7 +304,6 @@ class Rows:
                     yield self._converted(found)
 
     def first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
-        """Read the ids of the first ten rows."""
         return tuple(
             str(row.id) for batch in self.listed(PositionSet.of(islice(numbers, 10))) for row in batch
         )

@@ -77,6 +77,5 @@ class Standing:
     stored: bool = False
 
     def document(self) -> dict[str, Any]:
-        """Return the result as a JSON document."""
         groups = [{**asdict(group), "outcome": group.outcome.value} for group in self.groups]
         return {**asdict(self), "groups": groups, "missing_ids": list(self.missing_ids)}
