@@ -57,7 +57,7 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "audit": ("audit:audit_", "Compare the event ids in the outbox, the topics and an inbox."),
         "recover": ("recovery:recover_", "Publish the missing events, and repair a lost slot or a restore."),
         "write-off": ("recovery:write_off_", "Accept the loss of missing events, with a reason."),
-        "replay": ("recovery:replay_", "Publish retained events again, with the same ids."),
+        "replay": ("retained_rows:replay_", "Publish retained events again, with the same ids."),
         "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
         "parked": ("dead_letters:parked_events", "List, retry and discard parked events."),
         "slots": ("status:slots", "List every slot on the server and the WAL it keeps."),
@@ -66,7 +66,7 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "connectors": ("connectors:connectors", "Register, inspect and control connectors on Kafka Connect."),
         "webhooks": ("webhooks:webhooks", "Manage webhook endpoints and their deliveries."),
         "alerts": ("alerts:alerts", "Print Prometheus alert rules with the definition's names and limits."),
-        "prune": ("audit:prune_", "Remove old, delivered rows from the outbox."),
+        "prune": ("retained_rows:prune_", "Remove old, delivered rows from the outbox."),
         "switch": ("cutover:switch_", "Switch a live outbox from the connector to the relay, or back."),
         "reshard": ("cutover:reshard_", "Change the number of slots and connectors of a live outbox."),
         "failover-check": ("checks:failover_check", "Say whether a standby may be promoted now."),
@@ -109,20 +109,14 @@ class Invocation:
 
     @property
     def file(self) -> Path:
-        """The path of the definition file.
-
-        Raises UsageError if -f was given a folder or more than one file.
-        """
+        """The definition file. Raises UsageError if there are several."""
         if self.several:
             remedy = "name one file with -f; only plan, status and watch take a folder or several files"
             raise UsageError(f"{self.command} works on one pipeline", remedy=remedy)
         return self.files[0]
 
     def refuse_for_several(self, options: dict[str, bool]) -> None:
-        """Raise UsageError if a single-pipeline option is used with several pipelines.
-
-        `options` maps the name of each such option to whether it was given.
-        """
+        """Raise UsageError if there are several pipelines and one of these options was given."""
         for option, given in options.items():
             if given and self.several:
                 raise UsageError(f"{option} works on one pipeline", remedy="name one with -f or --connector")
@@ -197,10 +191,7 @@ pass_invocation = click.make_pass_decorator(Invocation)
 
 
 class LazyGroup(click.Group):
-    """A click group that delays importing a command's module until the command is needed.
-
-    The command list in `--help` is built from the COMMANDS mapping, so it needs no imports.
-    """
+    """Imports a command's module only when the command is needed, and prints the command's result."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -335,16 +326,12 @@ def _hoisted(arguments: list[str]) -> list[str]:
 
 
 def _usage(error: click.ClickException) -> UsageError:
-    """Convert a click exception to a one-line UsageError that points to --help."""
     path = error.ctx.command_path if isinstance(error, click.UsageError) and error.ctx else "outboxctl"
     return UsageError(error.format_message().rstrip("."), remedy=f"see {path} --help")
 
 
 def main(argv: list[str] | None = None) -> None:
-    """Run `outboxctl` in the calling process and raise SystemExit with its exit code.
-
-    Use this entry point if the process keeps running after the command.
-    """
+    """Run `outboxctl` and raise SystemExit, in a process that may keep running afterwards."""
     sys.exit(run(sys.argv[1:] if argv is None else argv, Interruption()))
 
 
@@ -382,11 +369,7 @@ def interrupted(*, as_json: bool) -> int:
 
 
 def as_own_error(error: Exception) -> Exception:
-    """Convert a psycopg or confluent-kafka exception to an OutboxError.
-
-    A failure to load libpq is also converted. Other exceptions are returned unchanged. This function
-    does not load either library if it is not loaded yet.
-    """
+    """Convert an exception of psycopg or confluent-kafka to an OutboxError, without loading either."""
     if isinstance(error, ImportError) and "no pq wrapper" in str(error):
         return Failed(
             "libpq, the client library of PostgreSQL, cannot be loaded",

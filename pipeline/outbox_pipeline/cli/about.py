@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime
 from functools import partial
-from importlib.metadata import distributions
 
 import click
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
@@ -75,6 +74,8 @@ def support_bundle(invocation: Invocation, offline: bool) -> Result:
 
 
 def _versions() -> dict[str, str]:
+    from importlib.metadata import distributions  # slow, and a shell runs completion at every start
+
     installed = {name: found.version for name in _PACKAGES for found in distributions(name=name)}
     return {**installed, "python": platform.python_version(), "system": platform.platform()}
 
@@ -92,10 +93,7 @@ def _result_or_error(collect: Callable[[], object]) -> object:
 
 
 def _masked(key: str, value: object) -> object:
-    """Recursively convert a value to JSON data with secrets masked.
-
-    If a key denotes a secret, all strings nested under that key are masked.
-    """
+    """Convert a value to JSON data. All strings under a key that denotes a secret are masked."""
     if isinstance(value, Secret):
         return HIDDEN if value.value else ""
     if is_dataclass(value):

@@ -9,25 +9,18 @@ from typing import Any
 
 import click
 
-from outbox_connectors.definition import ManagedBy, TableName
+from outbox_connectors.definition import ManagedBy
 from outbox_connectors.definition_file import starting_file
-from outbox_connectors.errors import Refused, UsageError
-from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.output import Lines, Result
 from outbox_pipeline.connect import registration
-from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt import polled_table, report, survey
-from outbox_pipeline.operations.adopt.access import ServerAccess, access_from
+from outbox_pipeline.operations.adopt import adoption, report
+from outbox_pipeline.operations.adopt.access import access_from
 from outbox_pipeline.operations.adopt.description import (
-    ADMIN_VARIABLE,
     AdoptionChoices,
-    Description,
-    describe,
 )
 from outbox_pipeline.operations.adopt.report import AdoptionReport
-from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import postgres
 
 _URL_OR_TABLE = "give --url, or --table if no connector reads the outbox"
 _FILE = click.Path(path_type=Path, dir_okay=False)
@@ -128,11 +121,9 @@ def adopt(
         access.keys, managed_by=ManagedBy.OPERATOR if operator else ManagedBy.OUTBOXCTL, **chosen
     )
     if polled:
-        described, result = _of_table(access, choices, polled, topic, column)
+        described, result = adoption.of_table(access, choices, polled, topic, column)
     else:
-        with ConnectClient(access.connect) as client:
-            connector = _connector(client, name, file, resolve)
-            described, result = _of_connector(access, choices, client, connector, table)
+        described, result = adoption.of_connector(access, choices, name, file, resolve, table)
     if not dry_run:
         starting_file.write(invocation.file, described.text)
     if owner := described.definition.outbox.owner:
@@ -141,74 +132,13 @@ def adopt(
         )
     for variable in access.secrets:
         output.warning(f"a secret was left out of the file: set {variable} before running plan")
-    document = {
-        **result.document(),
-        "file": str(invocation.file),
-        "written": not dry_run,
-        "content": described.text,
-    }
+    file_document = {"file": str(invocation.file), "written": not dry_run, "content": described.text}
+    document = result.document() | file_document
     if dry_run:
         return Result(document, [*_lines(result), *described.text.rstrip().split("\n")])
     then = "outboxctl relay --init --archive" if polled else "outboxctl plan and outboxctl apply"
     next_step = output.hint(f"next: review the file, then run {then}")
     return Result(document, [*_lines(result), f"written: {invocation.file}", next_step])
-
-
-def _of_connector(
-    access: ServerAccess,
-    choices: AdoptionChoices,
-    client: ConnectClient,
-    connector: ExistingConnector,
-    table: str | None,
-) -> tuple[Description, AdoptionReport]:
-    if not connector.uses_pgoutput:
-        raise Refused(
-            "cannot be adopted while its plugin.name is not pgoutput",
-            where=f"connector {connector.name}",
-            remedy="docs/how-to/move-to-pgoutput.md moves it over without losing an event; status, watch, "
-            "doctor, slots and audit work as it is",
-        )
-    with postgres.admin_session(
-        Secret(os.environ.get(ADMIN_VARIABLE, "")), connector.config["database.dbname"]
-    ) as conn:
-        found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
-        described = describe(found, choices, {**os.environ, **access.secrets})
-        with ConnectClient(described.definition.connect) as as_described:
-            return described, report.build(conn, as_described, found, described)
-
-
-def _of_table(
-    access: ServerAccess, choices: AdoptionChoices, table: str, topic: str | None, columns: Sequence[str]
-) -> tuple[Description, AdoptionReport]:
-    schema, _, name = table.rpartition(".")
-    given = {field: column for field, _, column in (entry.partition("=") for entry in columns)}
-    with postgres.admin_session(Secret(os.environ.get(ADMIN_VARIABLE, "")), None) as conn:
-        described = polled_table.describe(
-            conn, TableName(schema or "public", name), given, topic, choices, {**os.environ, **access.secrets}
-        )
-        return described, polled_table.report(conn, described.definition)
-
-
-def _connector(
-    client: ConnectClient, name: str | None, file: Path | None, resolve: Sequence[str]
-) -> ExistingConnector:
-    resolved = {key: value for key, _, value in (entry.partition("=") for entry in resolve)}
-    if not all(resolved.values()):
-        raise UsageError("--resolve has no value", remedy="write --resolve PROPERTY=VALUE")
-    if file is not None:
-        return survey.existing_connector(*registration.read_file(file, name), resolved)
-    names = (name,) if name else client.names()
-    if len(names) != 1:
-        problem = f"there are {len(names)} connectors"
-        raise UsageError(
-            problem,
-            where=client.where,
-            remedy="give --connector NAME or --file FILE, or --table if no connector reads the outbox",
-        )
-    stored = client.stored_config(names[0])
-    if stored is None:
-        raise client.absent(names[0])
-    return survey.existing_connector(names[0], stored, resolved)
 
 
 def _lines(result: AdoptionReport) -> Lines:

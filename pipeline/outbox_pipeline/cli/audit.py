@@ -1,4 +1,4 @@
-"""`outboxctl audit` and `prune`: compare the outbox with its topics, and remove delivered rows."""
+"""`outboxctl audit`: compare the outbox with its topics."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import Lines, Result
-from outbox_pipeline.operations import audit, prune
+from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.confirm_audit import audit_confirms
 from outbox_pipeline.servers import postgres, trust
 
@@ -157,35 +157,3 @@ def id_lines(what: str, ids: Sequence[str], count: int) -> Lines:
     yield from (f"{what} {one}" for one in ids[:SHOWN])
     if len(ids) > SHOWN:
         yield f"and {count - SHOWN:,} more {what}: --json lists them"
-
-
-@click.command("prune")
-@click.option("--dry-run", is_flag=True, help="Show what would be removed and change nothing.")
-@pass_invocation
-def prune_(invocation: Invocation, dry_run: bool) -> Result:
-    """Remove delivered rows that are older than outbox.keep.
-
-    A row is removed only if its record was found on Kafka, a compacted topic has superseded it, or it was
-    written off. In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in
-    small batches.
-
-    The command is refused (exit code 7) if none of the old rows can be proven delivered. It is also
-    refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
-    """
-    with invocation.pipeline() as pipeline:
-        done = prune.prune(pipeline, prune.read_clock(pipeline.conn), dry_run=dry_run)
-    return Result({**done.document(), "dry_run": dry_run}, _pruned_lines(done, dry_run))
-
-
-def _pruned_lines(done: prune.PruneResult, dry_run: bool) -> Lines:
-    verb = "would be removed" if dry_run else "removed"
-    yield (
-        f"{done.rows:,} rows {verb}, {len(done.partitions)} daily partitions dropped, "
-        f"{done.freed_bytes:,} bytes freed, {done.reusable_bytes:,} bytes reusable for new rows"
-    )
-    if done.stopped:
-        yield output.warning_line(f"stopped early: {done.stopped}")
-    if done.unproven:
-        yield output.warning_line(
-            f"{done.unproven:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
-        )

@@ -16,7 +16,6 @@ from outbox_pipeline.cli.output import Line, Lines, Result
 from outbox_pipeline.cli.provision import set_up_relay, systems
 from outbox_pipeline.cli.secret_options import connection_string
 from outbox_pipeline.operations import failover_check as failover
-from outbox_pipeline.operations import upgrade_check as upgrade
 from outbox_pipeline.provision import doctor as examination
 from outbox_pipeline.provision.doctor import Report
 from outbox_pipeline.servers.shell_commands import CommandTarget
@@ -100,6 +99,8 @@ def upgrade_check(invocation: Invocation, target: int) -> Result:
     server before the upgrade, and on the new server afterwards. Exits 0 when ready, 4 when ready with
     warnings, 5 when not ready, 7 when the steps would not work for this pipeline.
     """
+    from outbox_pipeline.operations import upgrade_check as upgrade  # imports the relay
+
     definition = invocation.definition()
     with systems(definition) as pipeline:
         report = upgrade.check(pipeline, target)

@@ -22,37 +22,24 @@ from outbox_pipeline.errors import OutboxError, UsageError
 
 @dataclass(frozen=True, slots=True)
 class ConnectTarget:
-    """The Kafka Connect cluster that a command acts on.
-
-    If `url` is None, the address comes from the definition.
-    """
+    """The Kafka Connect cluster that a command acts on. If `url` is None, the definition has the address."""
 
     invocation: Invocation
     url: str | None
 
     def definition(self) -> Definition | None:
-        """Return the pipeline definition, or None if the command runs without a definition file.
-
-        A command runs without one in two cases: --connector was given, or `url` is set and the definition
-        file does not exist.
-        """
+        """Return the definition, or None with --connector, or with `url` and no definition file."""
         if self.invocation.connector or (self.url is not None and not self.invocation.file.exists()):
             return None
         return self.invocation.definition()
 
-    def connect(self) -> Connect:
-        """Return the definition's settings for Kafka Connect, with `url` as the address if it is set."""
-        definition = self.definition()
-        if self.url is None:
-            assert definition is not None  # without an address, loading has succeeded or raised
-            return definition.connect
-        if definition is not None:
-            return replace(definition.connect, url=self.url)
-        return Connect(url=self.url, connector="", auth=ConnectAuth(), config={})
-
     def client(self) -> ConnectClient:
         """Create a client; the caller closes it."""
-        return ConnectClient(self.connect())
+        definition = self.definition()
+        settings = (
+            definition.connect if definition else Connect(url="", connector="", auth=ConnectAuth(), config={})
+        )
+        return ConnectClient(settings if self.url is None else replace(settings, url=self.url))
 
     def shard_connectors(self) -> list[str]:
         """Return the connector name of each shard, or an empty list if the pipeline is not sharded."""
@@ -61,10 +48,7 @@ class ConnectTarget:
 
     @contextmanager
     def target(self, name: str | None) -> Iterator[Target]:
-        """Yield the Target for the connector `name`, and close its client when the block exits.
-
-        If `name` is None, the pipeline's own connector is used.
-        """
+        """Yield the connector `name`, or the pipeline's own."""
         definition = self.definition()
         if name is None and (names := self.shard_connectors()):
             raise UsageError(

@@ -1,4 +1,4 @@
-"""`outboxctl connectors ...`: register and inspect connectors on Kafka Connect."""
+"""`outboxctl connectors ...`: register, inspect and control connectors on Kafka Connect."""
 
 from __future__ import annotations
 
@@ -24,18 +24,10 @@ from outbox_pipeline.cli.connect_target import (
     wait_option,
 )
 from outbox_pipeline.cli.connectors_offsets import offsets
-from outbox_pipeline.cli.connectors_state import (
-    delete,
-    pause,
-    restart,
-    resume,
-    status_document,
-    status_lines,
-    stop,
-)
-from outbox_pipeline.cli.options import all_findings_option
+from outbox_pipeline.cli.options import all_findings_option, yes_option
 from outbox_pipeline.cli.output import Lines, Result
-from outbox_pipeline.connect import registration
+from outbox_pipeline.connect import control, registration
+from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.registration import Registration
 from outbox_pipeline.connect.transport import ReadOnlyConnect
@@ -70,8 +62,7 @@ def connectors(ctx: click.Context, url: str | None) -> None:
     ctx.obj = ConnectTarget(invocation, url)
 
 
-for command in (pause, resume, stop, restart, delete, offsets):
-    connectors.add_command(command)
+connectors.add_command(offsets)
 
 
 @connectors.command("list")
@@ -82,7 +73,9 @@ def list_(connect: ConnectTarget) -> Result:
         found = client.statuses()
     rows = [[s.name, s.state, " ".join(t.state for t in s.tasks) or "-", s.version or "-"] for s in found]
     table = output.table(rows, ["NAME", "STATE", "TASKS", "VERSION"])
-    return Result([status_document(one) for one in found], table if found else [output.hint("no connectors")])
+    return Result(
+        [_status_document(one) for one in found], table if found else [output.hint("no connectors")]
+    )
 
 
 @connectors.command()
@@ -97,12 +90,12 @@ def status(connect: ConnectTarget, name: str | None) -> Result:
     """
     with connect.target(name) as target:
         found = target.status()
-    lines, why = status_lines(found), registration.explain(found)
+    lines, why = _status_lines(found), registration.explain(found)
     if target.definition and target.definition.shard:
         tasks = [f"task {task.state} on {task.worker_id or 'no worker'}" for task in found.tasks]
         lines = [f"{found.name}: {', '.join(filter(None, (found.state, *tasks, why)))}"]
     code = ExitCode.CRITICAL if found.failed else ExitCode.WARNING if why else ExitCode.OK
-    return Result(status_document(found), lines, code)
+    return Result(_status_document(found), lines, code)
 
 
 @connectors.command()
@@ -207,7 +200,7 @@ def register(
             registration.await_restart(target.client, target.name, wait_seconds)
         found = registration.watch_start(target.client, target.name, wait_seconds)
     code = ExitCode.FAILED if found.failed else ExitCode.OK
-    return Result({**document, "status": status_document(found)}, status_lines(found), code)
+    return Result({**document, "status": _status_document(found)}, _status_lines(found), code)
 
 
 @contextmanager
@@ -258,3 +251,166 @@ def _error_lines(plan: Registration) -> Lines:
 def _problems(plan: Registration) -> dict[str, Any]:
     errors = [{"field": error.field, "message": error.message} for error in plan.errors]
     return {"connector": plan.name, "errors": errors, "findings": [one.document() for one in plan.findings]}
+
+
+@connectors.command()
+@name_argument
+@dry_run_option
+@pass_connect_target
+@each_shard
+def pause(connect: ConnectTarget, name: str | None, dry_run: bool) -> Result:
+    """Pause a connector.
+
+    Its replication connection stays open, and the slot keeps WAL.
+
+    Pausing cannot lose rows, because the task keeps its position in memory.
+    """
+    with connect.target(name) as target:
+        before = target.status()
+        if not dry_run:
+            target.client.pause(target.name)
+        return _changed(target, "pause", before, dry_run)
+
+
+@connectors.command()
+@name_argument
+@dry_run_option
+@force_option
+@wait_option
+@pass_connect_target
+@each_shard
+def resume(
+    connect: ConnectTarget, name: str | None, dry_run: bool, force: bool, wait_seconds: float
+) -> Result:
+    """Resume a paused or stopped connector.
+
+    For a stopped connector, first compares the stored offset with the slot. The command is refused (exit code
+    7) if the connector would fail or could lose events when it starts from that offset. Use --force to resume
+    anyway.
+    """
+    with connect.target(name) as target:
+        before = target.status()
+        control.resume(target, before, dry_run=dry_run, force=force)
+        return _changed(target, "resume", before, dry_run, wait_seconds)
+
+
+@connectors.command()
+@name_argument
+@dry_run_option
+@force_option
+@pass_connect_target
+@each_shard
+def stop(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool) -> Result:
+    """Stop a connector and disconnect it from its slot.
+
+    The slot continues to keep WAL. Offsets can be changed while the connector is stopped.
+
+    The command is refused (exit code 7) if the connector could lose rows when it is started again. Use
+    --force to stop it anyway.
+    """
+    with connect.target(name) as target:
+        before = target.status()
+        control.check_end(target, before, "stop", force=force)
+        if not dry_run:
+            target.client.stop(target.name)
+        return _changed(target, "stop", before, dry_run)
+
+
+@connectors.command()
+@name_argument
+@click.option("--failed", is_flag=True, help="Restart only the connector or tasks that have FAILED.")
+@dry_run_option
+@force_option
+@wait_option
+@pass_connect_target
+@each_shard
+def restart(
+    connect: ConnectTarget, name: str | None, failed: bool, dry_run: bool, force: bool, wait_seconds: float
+) -> Result:
+    """Restart a connector and its task.
+
+    The command is refused (exit code 7) if a restart could lose events, for example because the stored offset
+    does not match the slot. An open transaction that has written to the outbox can also make a restart
+    unsafe. Use --force to restart anyway.
+    """
+    with connect.target(name) as target:
+        before = target.status()
+        if control.restart(target, before, only_failed=failed, dry_run=dry_run, force=force):
+            return _changed(target, "restart", before, dry_run, wait_seconds)
+    line = f"{before.name}: nothing has FAILED, nothing was restarted"
+    return Result(_document("none", False, before, before), [line])
+
+
+@connectors.command()
+@name_argument
+@dry_run_option
+@force_option
+@yes_option
+@pass_connect_target
+@each_shard
+def delete(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool, yes: bool) -> Result:
+    """Delete a connector. Its slot, offsets and topics remain.
+
+    If you keep the slot, a new connector with the same name resumes where the deleted connector left off. If
+    no connector will read the slot again, drop it: an unused slot keeps WAL until the disk is full.
+
+    To delete the stored offset as well, run `connectors stop` and `connectors offsets reset` first: both need
+    the connector to exist.
+    """
+    with connect.target(name) as target:
+        before = target.status()
+        slot = target.config().get("slot.name", "debezium")
+        output.progress(
+            f"{target.name}: slot {slot} remains and keeps WAL until you drop it; offsets and topics remain "
+            "too. If you keep the slot, a new connector with the same name resumes where this one stops"
+        )
+        control.check_end(target, before, "delete", force=force)
+        if not dry_run:
+            connect.invocation.confirm(f"Delete connector {target.name}?", "connectors delete", yes=yes)
+            target.client.delete(target.name)
+        return _changed(target, "delete", before, dry_run)
+
+
+def _changed(
+    target: Target, action: str, before: ConnectorStatus, dry_run: bool, watch_seconds: float | None = None
+) -> Result:
+    """Return the state after an action. One that starts the task watches it first, and fails with it."""
+    if dry_run:
+        line = f"{target.name}: would {action} (now {before.state})"
+        return Result(_document(action, dry_run, before, before), [line])
+    if watch_seconds is not None:
+        output.progress(f"{target.name}: watching its task for {watch_seconds:g} s")
+        registration.watch_start(target.client, target.name, watch_seconds)
+    after = target.client.status(target.name)
+    lines = _status_lines(after) if after else [f"{target.name}: deleted"]
+    failed = watch_seconds is not None and after is not None and after.failed
+    return Result(
+        _document(action, dry_run, before, after), lines, ExitCode.FAILED if failed else ExitCode.OK
+    )
+
+
+def _document(action: str, dry_run: bool, before: ConnectorStatus, after: ConnectorStatus | None) -> object:
+    document = {"connector": before.name, "action": action, "dry_run": dry_run, "before": before.state}
+    return {**document, "status": _status_document(after) if after else None}
+
+
+def _status_lines(status: ConnectorStatus) -> Lines:
+    version = f" ({status.version})" if status.version else ""
+    yield f"{status.name}{version}: {status.state} on {status.worker_id or 'no worker'}"
+    for task in status.tasks:
+        yield f"  task {task.id}: {task.state} on {task.worker_id or 'no worker'}"
+    if explanation := registration.explain(status):
+        yield f"  {explanation}"
+
+
+def _status_document(status: ConnectorStatus) -> dict[str, Any]:
+    return {
+        "name": status.name,
+        "state": status.state,
+        "worker": status.worker_id,
+        "version": status.version,
+        "tasks": [
+            {"id": t.id, "state": t.state, "worker": t.worker_id, "why": t.trace_line} for t in status.tasks
+        ],
+        "why": registration.explain(status),
+    }

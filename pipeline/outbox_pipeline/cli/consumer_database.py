@@ -10,9 +10,7 @@ from pathlib import Path
 from typing import Final
 
 import click
-import psycopg
 from confluent_kafka import Message
-from psycopg.rows import TupleRow
 
 from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.shared.text.masking import Secret
@@ -23,7 +21,7 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.records.subscription import Subscription
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli.secret_options import connection_string
-from outbox_pipeline.servers import postgres, trust
+from outbox_pipeline.servers import Connection, postgres, trust
 
 table_option = click.option(
     "--table", default=DEFAULT_TABLE, show_default=True, help="Name of the inbox table."
@@ -36,12 +34,12 @@ def load_application(reference: str) -> application.Application:
     return application.load(reference)
 
 
-def location(conn: psycopg.Connection[TupleRow]) -> str:
+def location(conn: Connection) -> str:
     """Describe a connection's database name, host and port for use in messages."""
     return f"database {conn.info.dbname} at {conn.info.host}:{conn.info.port}"
 
 
-def connect(dsn: str, command: str, table: str) -> psycopg.Connection[TupleRow]:
+def connect(dsn: str, command: str, table: str) -> Connection:
     """Connect to a consumer's database and check that its inbox tables are safe to use.
 
     A table is unsafe if an untrusted role owns it or has attached code to it, such as a trigger. That code
@@ -111,9 +109,7 @@ def audited_consumer(
 ) -> AuditedConsumer:
     """Describe the consumer to audit, from `--inbox` and the related command-line options.
 
-    `inbox` names a consumer application (MODULE:APP) or its database (a connection string or @FILE). Each
-    other option that is given overrides the application's own setting. Raises UsageError if a value is
-    invalid.
+    Each option that is given overrides the application's own setting.
     """
     found = _named(inbox)
     reads = found.subscription

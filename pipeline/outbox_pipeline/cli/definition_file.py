@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import click
 
-from outbox_connectors.definition_file import starting_file
 from outbox_connectors.definition_file.key_reference import json_schema
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.output import Lines, Result
@@ -30,6 +29,8 @@ def init(
     The names of slot, publication, connector, topics and the connector's role are derived from PIPELINE. Also
     writes outbox.schema.json to the same folder, for autocompletion in editors.
     """
+    from outbox_connectors.definition_file import starting_file  # imports YAML
+
     content = starting_file.text(pipeline, database=database or pipeline, destination=destination)
     document = {
         "file": str(invocation.file),

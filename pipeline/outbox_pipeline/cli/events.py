@@ -9,8 +9,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
-from typing import BinaryIO
-from uuid import UUID
+from typing import Any, BinaryIO
 
 import click
 
@@ -20,11 +19,9 @@ from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.record import HEADERS, JsonText, OutboxEvent
 from outbox_connectors.shared.service.standard_output import reader_gone
-from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import NOTHING, Lines, Result
-from outbox_pipeline.operations import send as sending
 from outbox_pipeline.servers import topic_reader
 from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.relay_names import internal_topics
@@ -56,19 +53,13 @@ _MAX_INPUT_BYTES = 5_000_000  # well above the limit of a payload, since JSON ma
 @pass_invocation
 def send(
     invocation: Invocation,
-    aggregate_type: str,
-    aggregate_id: str,
-    event_type: str,
+    /,
     payload: str | None,
     tombstone: bool,
-    event_version: int,
     headers: str | None,
-    correlation_id: str | None,
-    causation_id: str | None,
-    traceparent: str | None,
-    event_id: UUID | None,
     occurred_at: str | None,
     dry_run: bool,
+    **fields: Any,
 ) -> Result:
     """Write one event into the outbox and print its id.
 
@@ -82,33 +73,25 @@ def send(
     The event is committed in a transaction of its own. Applications should instead call outbox.add
     in the transaction that changes their data.
     """
+    from outbox_pipeline import outbox
+    from outbox_pipeline.operations import send as sending  # imports psycopg, which tail does not need
+
     definition = invocation.definition()
     event = outbox.event(
-        aggregate_type=aggregate_type,
-        aggregate_id=aggregate_id,
-        event_type=event_type,
         payload=_payload(payload, tombstone, definition.outbox.payload),
-        event_version=event_version,
         headers=None if headers is None else _json("--headers", headers),
-        correlation_id=correlation_id,
-        causation_id=causation_id,
-        traceparent=traceparent,
-        event_id=event_id,
         occurred_at=None if occurred_at is None else _moment(occurred_at),
+        **fields,
     )
     contract.validate(event, definition.outbox.payload)
     if not definition.ownership.our_table:
+        own_id = fields["event_id"] is not None
         with invocation.pipeline() as pipeline:
-            table, row = sending.to_custom_table(
-                pipeline, event, own_id=event_id is not None, dry_run=dry_run
-            )
+            table, row = sending.to_custom_table(pipeline, event, own_id=own_id, dry_run=dry_run)
+        topic = definition.kafka.topic_of(event.aggregate_type)
         title = "nothing was written; the row would be" if dry_run else f"written to {table}"
-        document = {
-            "written": not dry_run,
-            "topic": definition.kafka.topic_of(aggregate_type),
-            "columns": row,
-        }
-        return Result(document, [output.hint(title), *_fields(row.items())])
+        lines = [output.hint(title), *_fields(row.items())]
+        return Result({"written": not dry_run, "topic": topic, "columns": row}, lines)
     if not dry_run:
         with invocation.pipeline() as pipeline:
             sending.write(pipeline, event)
@@ -174,10 +157,7 @@ def _content(file: BinaryIO) -> bytes:
 
 
 def _json(name: str, raw: str | bytes) -> JsonText | None:
-    """Validate JSON input and return its original text, or None for JSON null.
-
-    The text is not re-serialized, so numbers keep their full precision. Raises UsageError for invalid input.
-    """
+    """Return valid JSON as it was written, so that numbers keep their precision, or None for null."""
     try:
         text = raw if isinstance(raw, str) else raw.decode("utf-8-sig")
         value = json.loads(text, parse_int=str, parse_float=str)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from threading import Event
+from typing import Any
 
 import click
 
@@ -79,18 +80,17 @@ from outbox_pipeline.servers.relay_names import relay_names
 @pass_invocation
 def relay_(
     invocation: Invocation,
-    workers: int,
-    until_empty: bool,
+    /,
     mode: str | None,
     on_poison: str,
     transactions: str,
-    batch: int,
     listen: str | None,
     set_up: bool,
     stripes: int | None,
     no_notify: bool,
     archive: bool,
     dry_run: bool,
+    **given: Any,
 ) -> Result:
     """Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect.
 
@@ -105,12 +105,10 @@ def relay_(
     if stripes or no_notify or archive or dry_run:
         raise UsageError("--stripes, --no-notify, --archive and --dry-run require --init")
     settings = relay.RelaySettings(
-        workers=workers,
-        batch=batch,
         mode=relay.Mode(mode) if mode else _stored_mode(invocation),
         transactions=transactions == "on",
         on_poison=relay.OnPoison(on_poison),
-        until_empty=until_empty,
+        **given,
     )
     if not settings.transactions:
         output.warning("transactions are off: after a crash up to one batch per stripe is published again")
@@ -122,12 +120,7 @@ def relay_(
 
     with Stopping(end) as stopping:
         done = relay.run(
-            invocation.definition(),
-            settings,
-            say=output.progress,
-            stop=stop,
-            waiter=waiter,
-            listen=address,
+            invocation.definition(), settings, say=output.progress, stop=stop, waiter=waiter, listen=address
         )
     why, code = (stopping.received, ExitCode.OK) if stopping.received else _left(invocation, settings, done)
     output.progress(f"the relay ended: {why}")
@@ -137,8 +130,8 @@ def relay_(
 
 def _left(invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters) -> tuple[str, ExitCode]:
     """Describe what a relay that found nothing more to publish has left undelivered, with the exit code."""
-    with postgres.as_admin(invocation.definition(), "outboxctl relay") as conn:
-        blocked = dead_letters.count_blocked(conn, invocation.definition())
+    with invocation.pipeline() as pipeline:
+        blocked = dead_letters.count_blocked(pipeline.conn, pipeline.definition)
     see = "see outboxctl dead-letters outbox list"
     if blocked:
         return f"rows that wait behind dead letters: {blocked:,}; {see}", ExitCode.WARNING
@@ -150,9 +143,8 @@ def _left(invocation: Invocation, settings: relay.RelaySettings, done: RelayCoun
 
 def _stored_mode(invocation: Invocation) -> relay.Mode:
     """Return ARCHIVE if the outbox has a history table: a forgotten option must not delete its events."""
-    definition = invocation.definition()
-    with postgres.as_admin(definition, "outboxctl relay") as conn:
-        archives = relay_objects.read(conn, relay_names(definition)).history
+    with invocation.pipeline() as pipeline:
+        archives = relay_objects.read(pipeline.conn, relay_names(pipeline.definition)).history
     return relay.Mode.ARCHIVE if archives else relay.Mode.DELETE
 
 

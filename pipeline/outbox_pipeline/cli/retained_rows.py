@@ -1,0 +1,147 @@
+"""`outboxctl replay` and `prune`: publish retained rows again, and remove those that were delivered."""
+
+from __future__ import annotations
+
+from typing import Any, TextIO
+
+import click
+
+from outbox_connectors.errors import ExitCode, UsageError
+from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.options import FiniteRange, moment, since_option
+from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.operations import prune, replay
+from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
+
+
+@click.command("replay")
+@click.option("--id", "ids", metavar="ID", multiple=True, help="Id of an event. Repeatable.")
+@click.option(
+    "--ids-from", type=click.File("r"), help="File with one event id per line; - is standard input."
+)
+@since_option
+@click.option("--until", metavar="TIME", help="Only events that occurred before this time (ISO 8601).")
+@click.option("--aggregate-type", metavar="TYPE", help="Only events of this aggregate type.")
+@click.option("--aggregate", nargs=2, metavar="TYPE ID", help="Only events of this aggregate.")
+@click.option("--for-group", metavar="GROUP", help="Replace the records that expired unread by this group.")
+@click.option("--accept-loss", is_flag=True, help="With --for-group: end the verdict though events are gone.")
+@click.option("--reason", required=True, metavar="TEXT", help="Reason, stored in the log of replays.")
+@click.option(
+    "--rate",
+    type=FiniteRange(min=1),
+    default=1000.0,
+    show_default=True,
+    help="Maximum number of events to publish per second.",
+)
+@click.option("--dry-run", is_flag=True, help="Show how many events would be published and change nothing.")
+@pass_invocation
+def replay_(
+    invocation: Invocation,
+    /,
+    for_group: str | None,
+    accept_loss: bool,
+    reason: str,
+    rate: float,
+    dry_run: bool,
+    **conditions: Any,
+) -> Result:
+    """Publish retained events again, with the same ids.
+
+    Consumers skip the events that they have already applied.
+
+    Select the events by id, time, aggregate type or aggregate; an event must match every option that you
+    give. --until is ignored if a topic is compacted, where older events alone would undo newer ones.
+
+    --for-group ends the verdict records_expired. If fewer events are retained than have expired, the verdict
+    stays and the command exits 5.
+
+    The user, selection, time and reason are recorded in the table OUTBOX_replay, where OUTBOX is the name of
+    the outbox table.
+    """
+    if accept_loss and not for_group:
+        raise UsageError("--accept-loss needs --for-group")
+    if for_group and any(conditions[name] for name in ("ids", "ids_from", "aggregate")):
+        raise UsageError("--for-group cannot select single events", remedy="run what status prints")
+    with invocation.pipeline() as pipeline:
+        selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
+        expired = replay.expired_in(pipeline, for_group, selection) if for_group else {}
+        if for_group and not expired:
+            output.warning(f"no expired records of group {for_group} are known for this selection")
+        count, gone = replay.replace_expired(
+            pipeline, selection, expired, reason, accept_loss=accept_loss, rate=rate, dry_run=dry_run
+        )
+    document = {"events": count, "published": not dry_run, "selection": str(selection), "not_retained": gone}
+    events = "1 event" if count == 1 else f"{count:,} events"
+    lines = [f"{events} {'would be ' if dry_run else ''}published again"]
+    if accept_loss or not gone:
+        return Result(document, lines)
+    problem = (
+        f"at least {gone:,} of the expired events are not in the outbox, or not selected: restore their "
+        "rows and run the command again, or add --accept-loss"
+    )
+    return Result(document, lines, ExitCode.CRITICAL, [output.error_line(problem)])
+
+
+def _selection(
+    shape: OutboxShape,
+    *,
+    ids: tuple[str, ...],
+    ids_from: TextIO | None,
+    since: str | None,
+    until: str | None,
+    aggregate_type: str | None,
+    aggregate: tuple[str, str] | None,
+) -> replay.Selection:
+    if aggregate and aggregate_type is not None:
+        raise UsageError("--aggregate and --aggregate-type cannot be used together")
+    kind, key = aggregate or (aggregate_type, None)
+    start = moment(since)
+    end = moment(until, "--until")
+    if start and end and end <= start:
+        raise UsageError(f"--until {until} is not after --since {since}")
+    named = [*map(shape.parse_id, ids), *(_ids(ids_from, shape) if ids_from else ())]
+    return replay.Selection(named if ids or ids_from else None, start, kind, key, end)
+
+
+def _ids(file: TextIO, shape: OutboxShape) -> list[EventId]:
+    found = []
+    for number, line in enumerate(file, 1):
+        if line.strip():
+            try:
+                found.append(shape.parse_id(line.strip()))
+            except UsageError as error:
+                raise UsageError(error.problem, where=f"{file.name}:{number}") from None
+    return found
+
+
+@click.command("prune")
+@click.option("--dry-run", is_flag=True, help="Show what would be removed and change nothing.")
+@pass_invocation
+def prune_(invocation: Invocation, dry_run: bool) -> Result:
+    """Remove delivered rows that are older than outbox.keep.
+
+    A row is removed only if its record was found on Kafka, a compacted topic has superseded it, or it was
+    written off. In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in
+    small batches.
+
+    The command is refused (exit code 7) if none of the old rows can be proven delivered. It is also
+    refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
+    """
+    with invocation.pipeline() as pipeline:
+        done = prune.prune(pipeline, prune.read_clock(pipeline.conn), dry_run=dry_run)
+    return Result({**done.document(), "dry_run": dry_run}, _pruned_lines(done, dry_run))
+
+
+def _pruned_lines(done: prune.PruneResult, dry_run: bool) -> Lines:
+    verb = "would be removed" if dry_run else "removed"
+    yield (
+        f"{done.rows:,} rows {verb}, {len(done.partitions)} daily partitions dropped, "
+        f"{done.freed_bytes:,} bytes freed, {done.reusable_bytes:,} bytes reusable for new rows"
+    )
+    if done.stopped:
+        yield output.warning_line(f"stopped early: {done.stopped}")
+    if done.unproven:
+        yield output.warning_line(
+            f"{done.unproven:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
+        )
