@@ -98,8 +98,8 @@ def examine(pipeline: Pipeline) -> Report:
     found += checks.retention(definition)
     found += message_rights.findings(message_rights.read(conn))
     found += role_reach.findings(role_reach.read(conn, definition), definition)
-    for shard in definition.shards:
-        found += _slot_findings(conn, shard)
+    for shard in pipeline.shards:
+        found += _slot_findings(conn, shard.definition)
     if cause := auxiliary.missing_events(pipeline):
         source = "tables OUTBOX_checkpoint and OUTBOX_gap"
         found.append(Finding(EVENTS_MISSING, Severity.CRITICAL, cause, RECOVERY, source))
