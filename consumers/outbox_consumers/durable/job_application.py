@@ -44,10 +44,7 @@ class WorkerHealth:
 
 
 class MonitoredWorker:
-    """The health and metrics of one worker.
-
-    `renewal` is a function that returns the worker's LeaseRenewal. It returns None until the worker starts.
-    """
+    """The health and metrics of one worker."""
 
     def __init__(self, name: str, counters: WorkCounters, renewal: Callable[[], LeaseRenewal | None]) -> None:
         self.name = name

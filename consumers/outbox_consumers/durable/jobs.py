@@ -134,7 +134,6 @@ class JobWriter:
         self._notify = job_tables.compose("durable_notify", table)
 
     def enqueue(self, conn: object, events: Sequence[Event]) -> None:
-        """Insert events as jobs that are due at once; see `enqueuing`."""
         transaction = transaction_of(conn, "enqueue()", allow_autocommit=True)
         run(transaction, self.enqueuing(transaction, events))
 

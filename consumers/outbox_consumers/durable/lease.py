@@ -60,7 +60,6 @@ class JobsInProgress:
             self._waiting.extend(jobs)
 
     def take_next(self) -> LeasedJob | None:
-        """Remove and return the next waiting job, or None if there is none. The caller then owns the job."""
         with self._lock:
             return self._waiting.popleft() if self._waiting else None
 
@@ -93,7 +92,6 @@ class JobsInProgress:
             return jobs
 
     def running_seconds(self, now: float) -> float:
-        """Return the seconds since the running handler was called; 0 if none is running."""
         running = self._running
         return 0.0 if running is None else now - running.since
 
@@ -176,7 +174,6 @@ class LeaseRenewal:
         return self._worker is not None and self._clock() < self._expires_at
 
     def seconds_left(self) -> float:
-        """Return the seconds until the lease expires, as far as this process knows; 0 without a lease."""
         return max(0.0, self._expires_at - self._clock()) if self._worker is not None else 0.0
 
     def job_seconds(self) -> float:
@@ -266,7 +263,6 @@ class LeaseRenewal:
             raise
 
     def _release_others(self, conn: psycopg.Connection[Any], worker: int) -> None:
-        """Free the jobs that are held up while a slow handler keeps the worker busy."""
         waiting, handled = self._jobs.take_waiting(), self._jobs.take_handled()
         with conn.transaction():
             if waiting:
@@ -275,11 +271,6 @@ class LeaseRenewal:
                 self._counters.done += self._queue.finish(OwnStatements(conn), worker, handled)
 
     def _end_overdue(self, conn: psycopg.Connection[Any], worker: int, running: RunningJob) -> None:
-        """Fail a job whose handler has exceeded its time limit.
-
-        The handler's running statement is cancelled, and its writes are never committed. If the lease's
-        `kill` option is set and the handler is still running after the grace period, the process exits.
-        """
         job, limit = running.job, running.limit or 0
         late = self._clock() - running.since - limit
         if self._lease.kill and late > self._lease.grace:

@@ -96,17 +96,12 @@ class JobQueue(KeyQueues):
         error: str,
         delay: float,
     ) -> bool:
-        """Schedule a retry in `delay` seconds. Return False if this worker no longer holds the job."""
         values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn), "delay": delay}
         return cursor_of(conn).execute(self._fail, values).rowcount == 1
 
     def mark_dead(
         self, conn: psycopg.Connection[Any], worker: int, job: LeasedJob, attempts: int, error: str
     ) -> bool:
-        """Mark a job as dead.
-
-        Returns False if this worker no longer holds the job.
-        """
         values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn)}
         ended = cursor_of(conn).execute(self._mark_dead, values).fetchall()
         self.advance(OwnStatements(conn), [queue for (queue,) in ended])
@@ -115,10 +110,6 @@ class JobQueue(KeyQueues):
     def give_back(
         self, conn: psycopg.Connection[Any], worker: int, jobs: Sequence[LeasedJob], delay: float = 0
     ) -> int:
-        """Release unhandled jobs so that any worker can take them after `delay` seconds.
-
-        Returns the number released. Jobs that this worker no longer holds are skipped.
-        """
         values = _fences(worker, jobs) | {"delay": delay}
         return cursor_of(conn).execute(self._give_back, values, prepare=False).rowcount
 

@@ -90,7 +90,6 @@ class RegisteredWorker(ABC):
         self._started: Callable[[], object] = bool
 
     def run_in(self, host: Host) -> None:
-        """Do what `run` does, in the host's event loop if it has one."""
         self._session.runner, self._started = host.runner or self._session.runner, host.started
         self.run(host.stopping)
 

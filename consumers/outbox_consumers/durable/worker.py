@@ -130,7 +130,6 @@ class JobWorker(RegisteredWorker):
         return orm.session(labelled, own.runner).transaction(shared=shared)
 
     def _call_handler(self, transaction: HandlerTransaction, job: LeasedJob, route: Route) -> None:
-        """Call a job's handler and note its duration. A background thread enforces its time limit."""
         begun = self._now()
         self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
         try:
@@ -230,7 +229,6 @@ class JobWorker(RegisteredWorker):
         return jobs
 
     def _handle_alone(self, job: LeasedJob, route: Route) -> None:
-        """Call a handler in a transaction of its own, so that an error affects no other job."""
         try:
             transaction = self._transaction()
             try:

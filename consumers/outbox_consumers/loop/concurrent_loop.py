@@ -90,7 +90,6 @@ class Lanes:
         return call
 
     def collect(self, timeout: float) -> list[Call]:
-        """Return the calls that have ended, waiting at most `timeout` seconds for the first."""
         ended = []
         with suppress(Empty):
             ended.append(self._ended.get(timeout=max(0.0, timeout)))
@@ -187,7 +186,6 @@ class ConcurrentLoop(Loop):
                 call.withdrawn = call.cancelled = True
 
     def _pause(self) -> None:
-        """Pause a partition at two windows of unfinished events, and resume it at one."""
         sizes = self._schedule.sizes().items()
         self._full = {p for p, size in sizes if size > self._window * (1 if p in self._full else 2)}
         self._source.pause(self._full | self._backlog.longer_than(self._window))
@@ -298,7 +296,6 @@ class ConcurrentLoop(Loop):
     # -- Ending
 
     def _settle(self, call: Call) -> None:
-        """Act on the outcome of a call. Raises if the consumer has to stop."""
         entry, error = self._entries.pop(call, None), call.error
         if entry is not None:
             self._clear_count(entry.work)

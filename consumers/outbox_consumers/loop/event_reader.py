@@ -52,7 +52,6 @@ class RecordBatch:
     untyped: list[int]
 
     def before(self, place: int) -> RecordBatch:
-        """Return the part of the batch before the record at index `place`."""
         events = [event for event in self.events if event._place < place]
         return RecordBatch(self.records[:place], events, [at for at in self.untyped if at < place])
 
@@ -88,9 +87,6 @@ class EventReader:
     def read(self, messages: Sequence[Message]) -> RecordBatch:
         """Convert Kafka records to events, and return both in a RecordBatch.
 
-        A record without a handler produces no event, unless the consumer's settings make it fail or
-        become a dead letter. An unreadable record produces an event that fails.
-
         Raises UntypedRecords if this reader has never seen a record with an event type.
         """
         handlers, new = self._routes.by_type, Event.__new__
@@ -125,10 +121,6 @@ class EventReader:
         return batch
 
     def event(self, message: Message) -> Event:
-        """Convert a Kafka record to an event, even if there is no handler for its event type.
-
-        Raises the same errors as `read_event`.
-        """
         event = read_event(message, self._naming, self._layout)
         self._note_id(event)
         return event
@@ -165,7 +157,6 @@ class EventReader:
         return self._typed and unless_blank(kind) is not None and self._routes.find(kind) is None
 
     def _read_other(self, batch: RecordBatch, place: int) -> None:
-        """The slow path of `read`: add the record at index `place` to the events, unless it is skipped."""
         if self._layout is not None and self._layout.holds_no_event(batch.records[place].value()):
             return
         event = self._identified(batch.records[place])

@@ -375,7 +375,6 @@ class GroupMember:
         log.info("assigned %s", names)
 
     def _position(self, client: Consumer, partitions: list[TopicPartition]) -> None:
-        """Take the assigned partitions, and commit the start of those without a valid offset."""
         self._forget([(p.topic, p.partition) for p in partitions])
         moves = self._offsets.moves(client, self._listing, partitions)
         places = {(p.topic, p.partition): p for p in (*partitions, *moves)}

@@ -86,9 +86,6 @@ def checked(
 ) -> dict[str, Any]:
     """Validate the caller's Kafka properties and return them merged with the default and fixed values.
 
-    `name` is the default group.id. `batch_size` sizes the prefetch queue. Set `patterns` if topics are given
-    as regular expressions: the client then looks for new topics every few seconds.
-
     Raises RefusedSetting for a value that would lose, skip or repeat events, UsageError for one that cannot
     work.
     """

@@ -88,7 +88,6 @@ class Backlog:
             self.hold([message], due)
 
     def hold_or_return(self, messages: list[Message]) -> list[Message]:
-        """Buffer the records whose partition already has a backlog, and return the remaining records."""
         if not self._held:
             return messages
         free = []
@@ -109,7 +108,6 @@ class Backlog:
         return self._held.pop(partition)
 
     def due(self, now: float) -> list[Partition]:
-        """Return the partitions that are due for a retry, most overdue first."""
         ready = [(held.due, partition) for partition, held in self._held.items() if held.due <= now]
         return [partition for _, partition in sorted(ready)]
 
@@ -117,7 +115,6 @@ class Backlog:
         return max(0.0, min([longest, *(held.due - now for held in self._held.values())]))
 
     def longer_than(self, limit: int) -> set[Partition]:
-        """Return the partitions with more than `limit` records in their backlog, for the caller to pause."""
         return {p for p, held in self._held.items() if len(held.messages) > limit}
 
 
@@ -264,7 +261,6 @@ class Loop:
         self._suspects = {place for place in self._suspects if place[0] not in partitions}
 
     def _deadline(self) -> Late:
-        """Return a predicate that becomes true when it is time to poll again, or to stop."""
         end = time.monotonic() + min(WORK_SECONDS, self._settings.budget)
         return lambda: time.monotonic() > end or self._stopping()
 
@@ -314,7 +310,6 @@ class Loop:
         return len(batch.records)
 
     def _commit_batch(self, events: Sequence[Event]) -> Committed:
-        """Handle events together, unless one of them may have crashed the previous process."""
         self._transaction.suspects = events
         if self._crashes.suspects and self._crashes.not_handled(self._session.connection(), events):
             raise CrashedTooOften("a process crashed")
@@ -346,7 +341,6 @@ class Loop:
         self._transaction.add_dead_letter(event, replace(history, attempts=event.attempt), reason)
 
     def _note_failure(self, failure: Failure, size: int) -> None:
-        """Halve the next batch, and single out the events that may have made this one fail."""
         self._size = max(1, min(self._size, size) // 2)
         if failure.kind is FailureKind.OUTAGE:
             self._note_outage(failure.error)

@@ -99,7 +99,6 @@ class Offsets:
         return moves
 
     def marked(self, topic: str, partition: int, offset: int, epoch: int | None = None) -> TopicPartition:
-        """Return an offset to commit, with the id of its topic."""
         mark = _MARK + self.topic_ids.get(topic, "")
         return TopicPartition(topic, partition, offset, mark, -1 if epoch is None else epoch)
 

@@ -78,18 +78,15 @@ class Schedule(Generic[Record, Work]):
             heapq.heappush(self._ready, (entry.number, entry))
 
     def take(self, limit: int, now: float) -> list[Entry[Work]]:
-        """Return up to `limit` events that may run now."""
         while self._later and self._later[0][0] <= now:
             heapq.heappush(self._ready, heapq.heappop(self._later)[1:])
         return [heapq.heappop(self._ready)[1] for _ in range(min(limit, len(self._ready)))]
 
     def postpone(self, entry: Entry[Work], due: float) -> None:
-        """Offer an event again at the time `due`. Later events of its key keep waiting."""
         if entry in self:
             heapq.heappush(self._later, (due, entry.number, entry))
 
     def finish(self, entry: Entry[Work]) -> None:
-        """Forget an event, and let the next one of its key run."""
         if entry not in self:
             return
         progress = self._partitions[entry.partition]
@@ -120,7 +117,6 @@ class Schedule(Generic[Record, Work]):
         return moved
 
     def seconds_until_due(self, now: float, longest: float) -> float:
-        """Return the seconds until `take` has an event, capped at `longest`."""
         if self._ready:
             return 0.0
         return max(0.0, min(longest, self._later[0][0] - now)) if self._later else longest

@@ -29,7 +29,6 @@ class TopicListing:
     """
 
     def __init__(self, kafka: Mapping[str, Any], seconds: float) -> None:
-        """Create the admin client with a request time-out of `seconds`. Raises Failed or LoginFailed."""
         self.where = f"Kafka at {kafka.get('bootstrap.servers')}"
         self.cluster_id = ""  # known after `names`
         self._seconds = seconds

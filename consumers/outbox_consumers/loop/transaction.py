@@ -63,11 +63,6 @@ class EventTransaction:
         self.suspects: Sequence[Event] = ()  # after `apply` has raised: the events that may be the cause
 
     def expect_duplicates(self) -> None:
-        """Make the next insert of event ids into the inbox skip duplicates instead of failing.
-
-        Skipping duplicates is slower. Call this after a rebalance or a failure, because events may then
-        arrive a second time.
-        """
         self._claims.careful = True
 
     def apply(self, events: Sequence[Event], stopping: Callable[[], bool] = bool) -> Committed:
@@ -143,11 +138,6 @@ class EventTransaction:
         self._dead_letters.note_added(event, history, error)
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
-        """Park a failed event, to be retried after `delay` seconds.
-
-        The event's id is added to the inbox in the same transaction. If the inbox already has the id, nothing
-        is parked.
-        """
         with self._session.transaction() as transaction:
             if not self._claims.claim(transaction, [event]):
                 return
@@ -184,7 +174,6 @@ class EventTransaction:
 
 
 def _calls(events: Sequence[Event]) -> Iterator[tuple[Route, Sequence[Event]]]:
-    """Yield each call's handler and events. A batch handler gets consecutive events in one call."""
     start = 0
     while start < len(events):
         route: Route = events[start]._route

@@ -148,7 +148,6 @@ def _attempt(
 
 
 def _delivered(event: Event | OutboxEvent) -> Event:
-    """Return an event of the outbox as a consumer would receive it from its default topic."""
     if isinstance(event, Event):
         return event
     record = record_of(event, f"outbox.event.{event.aggregate_type}")

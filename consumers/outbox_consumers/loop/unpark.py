@@ -137,11 +137,7 @@ class Unparker:
         return route.gives_up(attempts, self._retry)
 
     def _resolve(self, parked: ParkedEvent, event: Event, failure: Failure) -> None:
-        """Schedule another retry for a parked event that failed, or make it a dead letter. Commits.
-
-        `parked` is the stored row. `event` is the event that was tried, which may have been decoded again
-        from that row (see `Parked.identified`).
-        """
+        """Schedule another retry for a parked event that failed, or make it a dead letter. Commits."""
         attempts = parked.history.attempts + (failure.kind is not FailureKind.TRANSIENT)
         # Whatever on_failure its handler has, an event in this table either waits in its queue or becomes a
         # dead letter.

@@ -129,7 +129,6 @@ class Checkpoint:
             self.server, self.marks = server, []
 
     def may_be_renumbered(self, numbering: Sequence[int], last: int) -> bool:
-        """Return whether the sequence, now at `last`, went back, or both it and the table have new files."""
         before = self.numbering
         return last < self.position or (
             bool(before) and before[1] != numbering[1] and before[2] != numbering[2]
@@ -205,7 +204,6 @@ class Checkpoint:
             self.groups.append(Group(Outcome.MISSING, name, reason, at, unlisted=sum(before.offsets)))
 
     def track(self, name: str, topic_id: str, partitions: int) -> None:
-        """Note a topic's id. New partitions are read from their beginning."""
         topic = self.topics[name]
         new = [0] * (partitions - len(topic.offsets))
         topic.id, topic.offsets, topic.trimmed = topic_id, topic.offsets + new, topic.trimmed + new
@@ -285,7 +283,6 @@ class Checkpoint:
 
     @property
     def sought(self) -> PositionSet:
-        """The rows whose records are looked for."""
         return self.in_flight | self.positions(*UNRESOLVED)
 
     def find(self, rows: PositionSet) -> PositionSet:
@@ -302,13 +299,11 @@ class Checkpoint:
             self.record(Outcome.MISSING, name, "", group.positions, at)
 
     def advance(self, name: str, partition: int, offset: int) -> None:
-        """Note that no record before `offset` needs to be read."""
         offsets = self.topics[name].offsets
         self.tally.offsets += max(0, offset - offsets[partition])
         offsets[partition] = max(offset, offsets[partition])
 
     def has_read(self, name: str, mark: Mark) -> bool:
-        """Return whether a topic has been read up to the ends that the mark holds."""
         if name not in mark.ends or name not in self.topics:
             return False
         return all(
@@ -361,7 +356,6 @@ class Checkpoint:
     def write_off(
         self, outcomes: Collection[Outcome], only: PositionSet | None, reason: str, at: float
     ) -> int:
-        """Write off the rows with these outcomes, or `only` some of them, and return their number."""
         count = 0
         for group in [one for one in self.groups if one.outcome in outcomes and one.outcome in UNRESOLVED]:
             rows = group.positions if only is None else group.positions & only

@@ -38,7 +38,6 @@ class Comparison:
 
     @property
     def written(self) -> int:
-        """The number of rows in the range."""
         return len(self._all)
 
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:

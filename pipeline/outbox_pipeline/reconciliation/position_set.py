@@ -107,12 +107,10 @@ class PositionSet:
                 yield number * _BITS + run.start(), number * _BITS + run.end()
 
     def encoded(self) -> str:
-        """Return a compressed text for `decoded`."""
         blocks = (_BLOCK.pack(n, bits.to_bytes(_BITS // 8)) for n, bits in sorted(self.blocks.items()))
         return base64.b64encode(zlib.compress(b"".join(blocks), 1)).decode()
 
     @classmethod
     def decoded(cls, text: str) -> PositionSet:
-        """Return the set that `encoded` has written."""
         blocks = _BLOCK.iter_unpack(zlib.decompress(base64.b64decode(text)))
         return cls({number: int.from_bytes(bits) for number, bits in blocks})

@@ -70,7 +70,6 @@ class RecordForm:
     since: bytes = b""  # if set, records of events that occurred earlier are left out
 
     def key_text(self, key: bytes) -> bytes:
-        """Return a record's key as the text of the row's column."""
         return key if self.key is Encoding.PLAIN else unwrapped(key)
 
 
@@ -264,7 +263,6 @@ class _Reading:
             batch.messages += kept
 
     def finish_partitions(self) -> None:
-        """Note how far each partition has been read, and stop fetching those that are done."""
         for at, offset in self._reached.items():
             if at in self.ends:
                 self._batches[at].next_offset = min(offset, self.ends[at])
@@ -274,6 +272,5 @@ class _Reading:
         self._reached.clear()
 
     def batches(self) -> Batches:
-        """Hand over what has been read since the last call."""
         found, self._batches, self.count = self._batches, defaultdict(RecordIds), 0
         return found

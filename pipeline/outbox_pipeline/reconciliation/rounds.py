@@ -45,7 +45,6 @@ class Routing:
 
     @classmethod
     def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
-        """Derive it from the connector's configuration. Pure."""
         if not definition.has_kafka:
             return cls(RecordForm(HeaderNames.of({}, shape), Encoding.PLAIN, False), "")
         config = render_for_oldest(definition)
@@ -268,7 +267,6 @@ class Round:
             trimmed[at[1]] = min(trimmed[at[1]], max(numbers))
 
     def judge(self, target: Mark) -> None:
-        """Decide the rows that the publisher has passed and that were not found."""
         checkpoint, at = self.checkpoint, self.rows.state.at
         if checkpoint.sought:
             checkpoint.forget(self.rows.dead_letters() & checkpoint.sought)  # they are reported as such

@@ -176,7 +176,6 @@ class Rows:
         return str(self._one("reconcile_read_fingerprint", {"number": number})[0] or "")
 
     def is_ahead_of_sequence(self) -> bool:
-        """Return whether a row has a position that the sequence has not given out."""
         beyond = self.first_after(self.last_position())
         return beyond is not None and beyond > self.last_position()
 
@@ -253,7 +252,6 @@ class Rows:
         return numbers or [], places or []
 
     def id_array(self, ids: Sequence[bytes]) -> str | list[str]:
-        """Return the ids of records as a parameter for an array of the id column's type."""
         if self.shape.id_kind is not IdKind.TEXT:
             return "{" + b",".join(ids).decode() + "}"
         encoding = self.conn.info.encoding  # what the database cannot hold is the id of no row
