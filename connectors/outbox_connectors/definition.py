@@ -121,8 +121,8 @@ class Capture(StrEnum):
     """What is known to flow through the slot. Only an outbox is provisioned, proven and recovered."""
 
     OUTBOX = "outbox"
-    TABLES = "tables"  # whatever a Debezium connector captures; `Definition.outbox` means nothing
-    UNKNOWN = "unknown"  # nothing is known but the slot's name; `connect` and `kafka` mean nothing either
+    TABLES = "tables"  # whatever a Debezium connector captures
+    UNKNOWN = "unknown"  # nothing is known but the slot's name; `connect` and `kafka` are empty
 
 
 @dataclass(frozen=True, slots=True)
@@ -479,7 +479,7 @@ class Definition:
     )
     source: str  # path of the file, for messages
     postgres: Postgres = key(section(Postgres), None, "The database side.")
-    outbox: Outbox = key(section(Outbox), "", "The outbox table.")
+    captured: Outbox | Capture = key(section(Outbox), "", "The outbox table.", name="outbox")
     record: RecordFormat = key(section(RecordFormat), "", "The Kafka record that a row becomes.")
     destination: DestinationSettings = key(
         section(Kafka), None, "The Kafka side.", name="kafka", unless="relay.url"
@@ -488,10 +488,16 @@ class Definition:
     relay: ClassVar[None] = none_if_absent(key(_RELAY, "", "Where `outboxctl relay` publishes."))
     watch: WatchSection = key(section(WatchSection), "", "How the pipeline is watched.")
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
-    capture: Capture = Capture.OUTBOX  # a definition file always describes an outbox
     observed: bool = False  # derived from live servers: nothing may be written there on its behalf
     # The options that make outboxctl use this definition, for the commands that it suggests.
     selected_by: tuple[str, ...] = field(default=(), compare=False)
+
+    @property
+    def outbox(self) -> Outbox:
+        """The outbox. Raises UsageError if there is none; a definition file always describes one."""
+        if isinstance(self.captured, Capture):
+            raise UsageError("this command needs an outbox", where=f"slot {self.postgres.slot}")
+        return self.captured
 
     @property
     def has_kafka(self) -> bool:
@@ -553,9 +559,11 @@ class Definition:
     @property
     def ownership(self) -> Ownership:
         """Which parts of the pipeline are ours."""
-        our_table = self.capture is Capture.OUTBOX and self.outbox.columns is None
+        if isinstance(self.captured, Capture):
+            return Ownership(self.captured, our_connector=False, our_table=False, our_format=False)
+        our_table = self.captured.columns is None
         our_format = our_table and self.record == _STANDARD_FORMAT
-        return Ownership(self.capture, not self.connect.adopted, our_table, our_format)
+        return Ownership(Capture.OUTBOX, not self.connect.adopted, our_table, our_format)
 
     @property
     def heartbeat_table(self) -> TableName:

@@ -85,17 +85,30 @@ def why_no_heartbeat(
     return "" if topic_exists else f"topic {topic} does not exist: connector {name} would wait for it forever"
 
 
-def has_heartbeat_table(definition: Definition) -> bool:
-    """Return whether the pipeline has a heartbeat table, and so can have ticks and canaries.
+def heartbeat_topics(definition: Definition) -> list[str]:
+    """List the topics that `apply` creates for the heartbeat table and for Debezium's own heartbeats.
 
-    Always True for a connector that `apply` created. An adopted connector keeps its own settings, which may
-    leave the table out or fail on its rows.
+    An adopted connector keeps its own settings, which may leave the table out or fail on its rows.
     """
+    topics = []
     if definition.ownership.our_connector:
-        return True
+        for shard in definition.shards:
+            topics.append(shard.heartbeat_topic)
+            if shard.watch.ticker is None:  # with the default topic.heartbeat.prefix
+                topics.append(f"__debezium-heartbeat.{shard.connect.topic_prefix}")
+        return topics
     config = _rendered(definition)
     theirs = definition.heartbeat_table.name in config.get("heartbeat.action.query", "")
-    return not theirs and not why_no_heartbeat(definition, config, topic_exists=True)
+    return (
+        []
+        if theirs or why_no_heartbeat(definition, config, topic_exists=True)
+        else [definition.heartbeat_topic]
+    )
+
+
+def has_heartbeat_table(definition: Definition) -> bool:
+    """Return whether the pipeline has a heartbeat table, and so can have ticks and canaries."""
+    return bool(heartbeat_topics(definition))
 
 
 def _obstacles(definition: Definition, view: View) -> Iterator[str]:

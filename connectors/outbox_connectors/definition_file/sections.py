@@ -54,7 +54,7 @@ def definition_of(tree: Members, source: str) -> Definition:
         pipeline=pipeline,
         source=source,
         postgres=postgres.read(Postgres, database=_database(postgres), login=login),
-        outbox=_outbox(root.section("outbox")),
+        captured=_outbox(root.section("outbox")),
         destination=other or _kafka(root.section("kafka"), adopted or root.section("outbox").has("columns")),
         connect=_connect(connect),
         watch=_watch(root.section("watch")),

@@ -31,7 +31,7 @@ from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.refusals import why_no_topic, why_undeliverable
+from outbox_pipeline.relay.refusals import row_check
 from outbox_pipeline.servers import (
     Connection,
     expired_records,
@@ -233,6 +233,7 @@ def _fail(event_id: str, cause: str) -> None:
 class _RowProducer:
     def __init__(self, rows: RowFormat, undeliverable: Undeliverable) -> None:
         self._rows, self._undeliverable = rows, undeliverable
+        self._check = row_check(rows.definition)
         self._topics = TopicNames(administrator(rows.definition.kafka))
         self._groups, self._singles = self._new_producer(gapless=True), self._new_producer(gapless=False)
 
@@ -264,7 +265,7 @@ class _RowProducer:
         return published
 
     def _record(self, row: Row) -> Record | None:
-        cause = (why_undeliverable if self._rows.definition.ownership.our_format else why_no_topic)(row)
+        cause = self._check(row)
         try:
             if not cause:
                 made = self._rows.record(row)

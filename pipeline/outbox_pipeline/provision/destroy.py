@@ -12,6 +12,7 @@ from functools import partial
 import psycopg
 from psycopg import sql
 
+from outbox_connectors.connector.ownership import heartbeat_topics
 from outbox_connectors.definition import DESTINATIONS, Definition, TableName
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
@@ -117,7 +118,7 @@ def remove_shard(shard: Pipeline) -> None:
     publication is dropped last, because its SQL comment records the progress that an interrupted reshard
     needs to resume.
     """
-    for name in event_topics.heartbeat_topics(shard.definition):
+    for name in heartbeat_topics(shard.definition):
         try:
             event_topics.remove(shard.definition, name)
         except OutboxError as error:

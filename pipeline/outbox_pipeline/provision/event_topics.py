@@ -14,7 +14,7 @@ from typing import Final
 
 from confluent_kafka import KafkaError, KafkaException
 
-from outbox_connectors.connector.ownership import has_heartbeat_table
+from outbox_connectors.connector.ownership import heartbeat_topics
 from outbox_connectors.connector.profile import HEARTBEAT_TOPIC_RETENTION_MS
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
@@ -45,19 +45,8 @@ def specs(definition: Definition) -> tuple[TopicSpec, ...]:
     """List every topic that the pipeline should have, in the order in which they are created."""
     replicas = definition.kafka.defaults.replication_factor
     own = {"retention.ms": str(HEARTBEAT_TOPIC_RETENTION_MS)}
-    found = list(definition.kafka.aggregates.values())
-    if not definition.ownership.our_connector:
-        heartbeats = TopicSpec(definition.heartbeat_topic, 1, replicas, own)
-        return (*found, heartbeats) if has_heartbeat_table(definition) else tuple(found)
-    return (*found, *(TopicSpec(name, 1, replicas, own) for name in heartbeat_topics(definition)))
-
-
-def heartbeat_topics(definition: Definition) -> Iterator[str]:
-    """Yield each connector's topic for the heartbeat table, and the one for Debezium's own heartbeats."""
-    for shard in definition.shards:
-        yield shard.heartbeat_topic
-        if shard.watch.ticker is None:
-            yield f"__debezium-heartbeat.{shard.connect.topic_prefix}"  # the default topic.heartbeat.prefix
+    heartbeats = (TopicSpec(name, 1, replicas, own) for name in heartbeat_topics(definition))
+    return (*definition.kafka.aggregates.values(), *heartbeats)
 
 
 def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = False) -> ObjectPlan:

@@ -282,7 +282,7 @@ class Reconciler:
             conn, shape, _ = self._session
             try:
                 state = read_state(conn, definition, shape)
-                if shape.is_ours or state.sequence:  # otherwise a column may have been added since
+                if definition.ownership.our_table or state.sequence:  # otherwise it may have been added since
                     return Rows(conn, definition, shape, state)
             except psycopg.Error as error:
                 if not postgres.is_lost(error):

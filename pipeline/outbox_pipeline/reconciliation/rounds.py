@@ -111,7 +111,7 @@ class Round:
     rows: Rows
     kafka: KafkaClients | None
     deadline: float
-    observe: OnRecords | None = None  # if set, every record is read
+    on_batch: OnRecords | None = None  # if set, every record is read
     keeps_messages: bool = False
     earlier: Checkpoint | None = None  # of the same rows; it may have read what retention has removed since
     _found: dict[str, int] = field(default_factory=dict)  # the lowest row found in each topic
@@ -188,10 +188,12 @@ class Round:
         if self.kafka and ranges and self._needs_records():
             trimmed = self._skip_trimmed(self.kafka, ranges, target)
             unread = {at: offsets for at, offsets in ranges.items() if offsets}
-            first = not self.rows.shape.is_ours and any(offsets.start == 0 for offsets in unread.values())
+            first = not self.definition.ownership.our_table and any(
+                offsets.start == 0 for offsets in unread.values()
+            )
             keep = self.keeps_messages or bool(trimmed) or first
             reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=keep)
-            with closing(reading), closing(_ahead(reading) if self.observe else reading) as ahead:
+            with closing(reading), closing(_ahead(reading) if self.on_batch else reading) as ahead:
                 for batches in ahead:
                     self._match(batches, trimmed)
                     if not self._needs_records():
@@ -201,7 +203,7 @@ class Round:
                 checkpoint.advance(*at, offsets.stop)
 
     def _needs_records(self) -> bool:
-        return bool(self.observe) or (bool(self.checkpoint.sought) and not self.by_batch_numbers)
+        return bool(self.on_batch) or (bool(self.checkpoint.sought) and not self.by_batch_numbers)
 
     def _skip_trimmed(
         self, kafka: KafkaClients, ranges: dict[Partition, range], target: Mark
@@ -223,7 +225,7 @@ class Round:
         by_topic: defaultdict[str, RecordIds] = defaultdict(RecordIds)
         for at, batch in batches.items():
             if (
-                batch.begins_without_id and not self.rows.shape.is_ours
+                batch.begins_without_id and not self.definition.ownership.our_table
             ):  # a poller's, which cannot be compared
                 self.checkpoint.topics[at[0]].trimmed[at[1]] = self.checkpoint.position
                 trimmed.add(at)
@@ -237,15 +239,15 @@ class Round:
             whole.messages += batch.messages if self.keeps_messages else ()
         for name, batch in by_topic.items():
             sought = self.checkpoint.sought
-            if not batch.ids or not (sought or self.observe):
+            if not batch.ids or not (sought or self.on_batch):
                 continue
-            span = (-EVERYTHING, EVERYTHING) if self.observe else (sought.first, sought.last)
+            span = (-EVERYTHING, EVERYTHING) if self.on_batch else (sought.first, sought.last)
             numbers, places = self._rows_of(name, batch, len(batch.ids), span)
             if found := self.checkpoint.find(PositionSet.of(numbers)):
                 self._found[name] = min(found.first, self._found.get(name, EVERYTHING))
                 self.checkpoint.show_routed(name, self.routing.doubt, self.rows.state.at)
-            if self.observe:
-                self.observe(batch, places)
+            if self.on_batch:
+                self.on_batch(batch, places)
         for at, batch in batches.items():
             self.checkpoint.advance(*at, batch.next_offset)
 

@@ -137,8 +137,7 @@ class Rows:
     @property
     def compares_keys(self) -> bool:
         """Whether a row's key has the same text as its record's."""
-        column = self.shape.live.get(self.shape.columns.get("aggregate_id", ""))
-        plain = self.shape.is_ours or (column is not None and column.base_type in _KEY_TYPES)
+        plain = self.shape.type_of("aggregate_id") in _KEY_TYPES
         return plain and self.conn.info.parameter_status("server_encoding") != "SQL_ASCII"
 
     @property

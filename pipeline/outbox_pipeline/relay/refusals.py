@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from outbox_connectors import record
+from outbox_connectors.definition import Definition
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.errors import Failed
@@ -16,6 +17,11 @@ from outbox_pipeline.servers.destination import UNROUTABLE, BrokenRows, Fault, R
 
 _AGGREGATE_TYPE: Final = re.compile(record.AGGREGATE_TYPE_PATTERN)
 _NEEDED: Final = ("aggregate_type", "aggregate_id", "event_type", "event_version", "occurred_at")
+
+
+def row_check(definition: Definition) -> Callable[[Row], str]:
+    """Return the function that says why a row of this outbox can never be published, or returns ""."""
+    return why_undeliverable if definition.ownership.our_format else why_no_topic
 
 
 def why_undeliverable(row: Row) -> str:
@@ -79,9 +85,8 @@ class RefusalDecision:
     wait: bool = False  # whether to wait before the batch is sent again
 
 
-def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
+def broken(rows: Sequence[Row], why: Callable[[Row], str]) -> BrokenRows | None:
     """Return an error that lists the rows that cannot be converted to records, or None if all are valid."""
-    why = why_undeliverable if contract else why_no_topic
     found = [(at, cause) for at, row in enumerate(rows) if (cause := why(row))]
     return BrokenRows(found) if found else None
 

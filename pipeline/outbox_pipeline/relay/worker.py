@@ -417,7 +417,7 @@ class RelayWorker:
         self._check_and_send(session, owned)
 
     def _check_and_send(self, session: RelaySession, owned: StripePublisher) -> None:
-        broken = refusals.broken(owned.rows, contract=self._definition.ownership.our_format)
+        broken = refusals.broken(owned.rows, refusals.row_check(self._definition))
         if broken:
             self._refused(session, owned, broken)
         elif owned.rows and self._clock() < owned.resume_at:

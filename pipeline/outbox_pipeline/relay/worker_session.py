@@ -281,7 +281,7 @@ def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str
         "pipeline": sql.Literal(names.pipeline),
         "stripes": sql.Literal(stripes),
         "payload_type": sql.SQL("bytea" if binary else "jsonb"),
-        "payload_bytes": size if rows.shape.is_ours else sql.SQL("payload_bytes"),
+        "payload_bytes": size if rows.definition.ownership.our_table else sql.SQL("payload_bytes"),
         "stripe_of": stripe_of(stripes),
     }
 

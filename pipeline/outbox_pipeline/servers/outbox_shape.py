@@ -43,6 +43,10 @@ _LOCAL_TIME: Final = "timestamp without time zone"
 _NUMBERS: Final = ("smallint", "integer", "bigint")
 _TEXTS: Final = ("text", "character varying", "character", "numeric", "citext")
 _AS_TEXT: Final = ("id", "aggregate_type", "aggregate_id", "event_type")  # compared with text values
+_STANDARD: Final = {
+    one.name: TableColumn(one.name, one.sql_type.replace("timestamptz", _TIME), one.nullable)
+    for one in COLUMNS
+}
 _NUMBER: Final = re.compile(rb"-?\d{1,19}")
 
 _ADD_POSITION: Final = (
@@ -89,15 +93,10 @@ class OutboxShape:
     live: Mapping[str, TableColumn] = field(default_factory=dict)
 
     @property
-    def is_ours(self) -> bool:
-        """Whether this is a standard outbox table, not a custom one described by `outbox.columns`."""
-        return not self.live
-
-    @property
     def id_kind(self) -> IdKind:
         """The kind of id that this outbox uses. Raises Refused if the id column's type is unsupported."""
-        kind = self._type("id")
-        if self.is_ours or kind == "uuid":
+        kind = self.type_of("id")
+        if kind == "uuid":
             return IdKind.UUID
         if kind in _NUMBERS:
             return IdKind.NUMBER
@@ -125,7 +124,7 @@ class OutboxShape:
 
     def variant(self, name: LiteralString) -> LiteralString:
         """Return which of the statements NAME and NAME_adopted fits this table."""
-        return name if self.is_ours else f"{name}_adopted"
+        return f"{name}_adopted" if self.live else name
 
     def statement(self, name: LiteralString, **others: sql.Composable) -> sql.Composed:
         """Load a SQL template and fill in this outbox's table and columns."""
@@ -140,7 +139,7 @@ class OutboxShape:
         `headers` column holds the extra values as a JSON array, instead of the event's headers.
         """
         table = table or sql.Identifier(self.table.schema, self.table.name)
-        if self.is_ours and not texts:
+        if not self.live and not texts:
             return table
         query = self.statement("rows_by_contract_names", table=table, texts=column_list(texts))
         return sql.SQL("({})").format(query)
@@ -164,11 +163,11 @@ class OutboxShape:
                     where=f"table {self.table}",
                     remedy=_ADD_POSITION if name == "position" else choose,
                 )
-        wrong = self._type("occurred_at") not in (_TIME, _LOCAL_TIME)
-        if "occurred_at" in names and not self.is_ours and wrong:
+        wrong = self.type_of("occurred_at") not in (_TIME, _LOCAL_TIME)
+        if "occurred_at" in names and wrong:
             raise Refused(
                 f"{command} needs the time of an event, but column {self.columns['occurred_at']} is of type "
-                f"{self._type('occurred_at')}",
+                f"{self.type_of('occurred_at')}",
                 where=f"table {self.table}",
                 remedy="set outbox.columns.occurred_at to a column of type timestamptz or timestamp",
             )
@@ -178,8 +177,9 @@ class OutboxShape:
             return sql.SQL("get_byte(uuid_send({id}), 6) >> 4 = 7").format(id=column)
         return sql.SQL("true" if self.id_kind is IdKind.NUMBER else "false")
 
-    def _type(self, name: str) -> str:
-        return _base_type(self.live, self.columns.get(name))
+    def type_of(self, name: str) -> str:
+        """Return the base type of the column with this standard name, or "" if the table lacks it."""
+        return _base_type(self.live or _STANDARD, self.columns.get(name))
 
     def _read(self, name: LiteralString) -> sql.Composable:
         column = self.columns.get(name)
@@ -188,9 +188,9 @@ class OutboxShape:
         found: sql.Composable = sql.SQL(name)
         if column != name:
             found = beside_parameters(sql.Identifier(column))
-        if name == "occurred_at" and self._type(name) == _LOCAL_TIME:
+        if name == "occurred_at" and self.type_of(name) == _LOCAL_TIME:
             return sql.SQL("({time} AT TIME ZONE 'UTC')").format(time=found)
-        is_text = self.is_ours or self._type(name) in ("text", "character varying")
+        is_text = self.type_of(name) in ("text", "character varying")
         if name in _AS_TEXT and not is_text and (name != "id" or self.id_kind is IdKind.TEXT):
             return sql.SQL("CAST({column} AS text)").format(column=found)
         return found

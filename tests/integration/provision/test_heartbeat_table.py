@@ -99,7 +99,7 @@ def test_another_table_of_that_name_is_not_used(place: Site) -> None:
 
 def test_a_name_that_postgresql_would_shorten_is_refused(place: Site) -> None:
     section = place.definition.outbox
-    long = replace(place.definition, outbox=replace(section, table=replace(section.table, name="o" * 54)))
+    long = replace(place.definition, captured=replace(section, table=replace(section.table, name="o" * 54)))
     with place.admin() as conn:
         assert "longer than 63 bytes" in planned(conn, long).why
 

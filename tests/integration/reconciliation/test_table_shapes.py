@@ -29,7 +29,7 @@ def adopted(by_hand: HandPublished, id_type: LiteralString) -> Definition:
     outbox = replace(by_hand.definition.outbox, table=TableName("public", "Events"), columns=columns)
     with by_hand.relayed.connect() as conn:
         conn.execute(auxiliary_tables.ddl(outbox.table, "checkpoint")[0])
-    return replace(by_hand.definition, outbox=outbox)
+    return replace(by_hand.definition, captured=outbox)
 
 
 def write(by_hand: HandPublished, count: int) -> list[tuple[str, str, str]]:

@@ -180,7 +180,7 @@ def test_statements_on_the_outbox_are_understood_with_other_columns(site: Site, 
             tables.read(conn, table), outbox, catalog.read_rights(conn, table.schema), TODAY
         ).sql:
             conn.execute(statement)
-        rows = row_format.read(conn, replace(site.definition, outbox=outbox))
+        rows = row_format.read(conn, replace(site.definition, captured=outbox))
         for statement in relay_ddl(rows):
             conn.execute(statement)
         queries |= {name: _of_relay(name, rows) for name in RELAY_QUERIES if f"{name}_adopted" not in NAMES}
@@ -198,7 +198,7 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
             conn.execute('CREATE SCHEMA "App"')
             conn.execute(create)
             outbox = replace(definition.outbox, table=table, columns=OutboxColumns(**columns))
-            definition = replace(definition, outbox=outbox)
+            definition = replace(definition, captured=outbox)
         else:
             for statement in relay_ddl(row_format.read(conn, definition)):
                 conn.execute(statement)

@@ -158,7 +158,7 @@ class Observer:
         config = {**connector.stored, "slot.name": slot, "database.dbname": database}
         return replace(
             base,
-            capture=Capture.TABLES,
+            captured=Capture.TABLES,
             source=f"/{access.connect.url}/{connector.name}",
             postgres=replace(base.postgres, login=login, publication=view.get("publication.name")),
             connect=replace(access.connect, connector=connector.name, config=config, adopted=True),
@@ -246,7 +246,7 @@ def _bare(name: str, admin: str, slot: str, database: str) -> Definition:
     return replace(
         base,
         pipeline=re.sub(r"[^a-z0-9]+", "_", name.lower())[:56],
-        capture=Capture.UNKNOWN,
+        captured=Capture.UNKNOWN,
         observed=True,
         postgres=replace(
             base.postgres, admin=Secret(admin), database=database, login=login, slot=slot, failover=False

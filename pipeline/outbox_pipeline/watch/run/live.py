@@ -138,7 +138,7 @@ class _WatchedShard:
         self._relayed = False  # written by the thread that samples
         self.tick_seconds = interval.total_seconds() if options.tick and interval else 0.0  # 0: no ticks
         self.ticks = heartbeat.Ticks()
-        self.latency = LatencyProbe(definition.heartbeat_topic)
+        self.latency = LatencyProbe(definition.heartbeat_topic if definition.watch.ticker else "")
         self.sampler = Sampler.of(definition, reconciliation, store=options.store)
         past = history.load(self._history_file) if self._history_file else history.History()
         memory = GapMemory(definition, store=options.store)

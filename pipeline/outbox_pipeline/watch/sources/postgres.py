@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cache
 from math import inf
-from typing import Any, Final, LiteralString
+from typing import Any, Final
 
 import psycopg
 from psycopg import errors
@@ -187,10 +187,9 @@ class PostgresSource:
                     pipeline.sync()
                 self._relay.send_contents(conn, self._shape, trusted=self._trusted, readable=self._readable)
                 pipeline.sync()
-                if self._readable and (self._has_events or self._shape.is_ours):
-                    oldest.execute(
-                        self._of_table("watch_oldest_event", "watch_oldest_event_adopted"), prepare=True
-                    )
+                if self._readable and (self._has_events or not self._shape.live):
+                    query = self._shape.statement(self._shape.variant("watch_oldest_event"))
+                    oldest.execute(outbox_shape.without_parameters(query), prepare=True)
         except HARMLESS as error:
             self._may_list_wal = self._readable = False
             self._relay.forget()
@@ -242,12 +241,6 @@ class PostgresSource:
 
     def _open_gaps(self) -> composed.Composed:
         return composed.SQL(sql.get("gap_read_open")).format(gap=gap_table.name_of(self._table))
-
-    def _of_table(self, statement: LiteralString, adopted: LiteralString) -> composed.SQL | composed.Composed:
-        if self._shape.is_ours:
-            table = composed.Identifier(self._table.schema, self._table.name)
-            return composed.SQL(sql.get(statement)).format(table=table)
-        return outbox_shape.without_parameters(self._shape.statement(adopted))
 
 
 def _completed(sample: PostgresSample, wal: Any, oldest: Any) -> PostgresSample:

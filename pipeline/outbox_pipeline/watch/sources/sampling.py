@@ -120,7 +120,7 @@ def names_of(definition: Definition) -> WatchedNames:
         database=definition.postgres.database,
         slot=definition.postgres.slot,
         publication=definition.postgres.publication,
-        table=str(definition.outbox.table),
+        table="",
         connector=definition.connect.connector,
         connector_user="",
         groups=definition.watch.groups,
@@ -128,9 +128,10 @@ def names_of(definition: Definition) -> WatchedNames:
         failover=definition.postgres.failover,
         destination=destination_of(definition).names(),
         shard=definition.shard,
-        key_column=shard_layout.key_of(definition),
         target=CommandTarget.of(definition),
     )
+    if definition.ownership.has_outbox:
+        names = replace(names, table=str(definition.outbox.table), key_column=shard_layout.key_of(definition))
     if not definition.has_kafka:
         return names
     return replace(
@@ -205,7 +206,7 @@ class Sampler:
         `reconciliation` belongs to the whole pipeline, and the caller closes it. With `store=False`, records
         that expired unread are not remembered.
         """
-        names, outbox = names_of(definition), definition.outbox
+        names = names_of(definition)
 
         def connect() -> psycopg.Connection[TupleRow]:
             return postgres.connect(
@@ -216,7 +217,7 @@ class Sampler:
             of_connect = ConnectSource(definition.connect) if names.connector and not only_postgres else None
             of_kafka = KafkaSource(definition.kafka, ()) if of_connect and definition.kafka.client else None
             return cls(names, TablesSource(connect, definition.connect.config), of_connect, of_kafka)
-        of_connect, of_kafka, expiries = None, None, None
+        outbox, of_connect, of_kafka, expiries = definition.outbox, None, None, None
         if definition.has_kafka and not only_postgres:
             of_connect = ConnectSource(definition.connect)
             of_kafka = KafkaSource(definition.kafka, names.groups, heartbeat_topic=definition.heartbeat_topic)
