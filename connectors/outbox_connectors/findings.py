@@ -56,7 +56,6 @@ class NextStep:
 
     @property
     def command_line(self) -> str:
-        """All commands as one line for a shell."""
         return " && ".join(self.commands)
 
     def labelled(self) -> list[tuple[str, str]]:
@@ -64,7 +63,6 @@ class NextStep:
         return [(label, text) for label, text in (("do", self.advice), ("run", self.command_line)) if text]
 
     def document(self) -> dict[str, object]:
-        """Return the step as a JSON document."""
         return {"advice": self.advice, "commands": list(self.commands)}
 
 
@@ -94,7 +92,6 @@ class Finding:
     any_format: bool = False
 
     def document(self) -> dict[str, object]:
-        """Return the finding as JSON, in the one shape that every command prints."""
         return {
             "code": self.code,
             "severity": self.severity.value,

@@ -55,9 +55,6 @@ def check(
 
     Pass `own_format=True` if the connector uses a custom record format on purpose. The advice is then
     adapted, so that following it does not change the records.
-
-    The result also lists harmless differences from this project's settings. These findings have the kind
-    `differs` and the severity `ok`.
     """
     view = View(config, debezium, postgres_major, table)
     found = [finding for rule in _RULES for finding in rule(view)]
@@ -110,10 +107,7 @@ _OF_MESSAGES: Final = frozenset(("excluded_ticks", "no_heartbeat", "foreign_mess
 
 
 def _about_a_reference(finding: Finding, view: View) -> bool:
-    """Return whether a finding concerns a property whose value is a `${provider:...}` reference.
-
-    Only a Connect worker can resolve such a value, so the finding may be wrong.
-    """
+    """Only a Connect worker can resolve such a value, so the finding may be wrong."""
     for key in view.references:
         if key in finding.assumes:
             return True
@@ -127,7 +121,6 @@ def _about_a_reference(finding: Finding, view: View) -> bool:
 
 
 def _references(view: View) -> Iterator[Finding]:
-    """Yield a finding that reports how many `${provider:...}` values could not be checked."""
     if view.references:
         count = sum(holds_reference(text) for text in view.config.values())
         words = "values are references and were" if count > 1 else "value is a reference and was"

@@ -129,11 +129,7 @@ def as_difference(finding: Finding) -> Finding:
 
 
 def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple[Finding, ...]:
-    """Select the findings to print.
-
-    Some findings only report a harmless difference between a connector's settings and the ones that
-    this project uses. These findings are left out unless `everything` is true.
-    """
+    """Select the findings to print."""
     return tuple(found for found in findings if everything or found.kind is not FindingKind.DIFFERS)
 
 
@@ -302,11 +298,7 @@ def has_standard_columns(view: View) -> bool:
 
 
 def adapt_remedy(finding: Finding, view: View) -> Finding:
-    """Adjust a finding for a connector that does not use this project's record format.
-
-    If the usual remedy would be risky for such a connector, the finding advises the user to investigate
-    first.
-    """
+    """Adjust a finding for a connector that does not use this project's record format."""
     if finding.any_format:
         return finding
     if _only_differs(finding, view):
@@ -320,7 +312,6 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
 
 
 def _only_differs(finding: Finding, view: View) -> bool:
-    """Return whether `finding` reports only a harmless difference from this project's settings."""
     if finding.kind is FindingKind.LOSES_EVENTS:
         return False
     if finding.code == "publication_autocreate":

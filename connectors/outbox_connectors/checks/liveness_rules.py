@@ -73,7 +73,6 @@ def _often(view: View) -> Iterator[Finding]:
 
 
 def _nothing_moves(view: View) -> Iterator[Finding]:
-    """Yield a finding if nothing can advance the replication slot while the outbox is idle."""
     if view.heartbeats or view.names_heartbeat_table:
         return
     if view.get("message.prefix.exclude.list") not in ("", ALL_PREFIXES):

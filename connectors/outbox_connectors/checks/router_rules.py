@@ -265,7 +265,6 @@ _ASK_TYPE: Final = (
 
 
 def _payload_type(view: View) -> str:
-    """Return the SQL type of the live table's payload column, or an empty string if it is unknown."""
     if view.table is None or not view.routers:
         return ""
     live = view.table.column(_option(view, view.routers[0], "table.field.event.payload") or "payload")
@@ -308,7 +307,6 @@ def _value_converter(view: View) -> Iterator[Finding]:
 
 
 def _bytea(shown: str, converter: str) -> Iterator[Finding]:
-    """Yield a finding if the value converter would corrupt or re-encode a bytea payload."""
     if converter == STRING_CONVERTER:
         cause = f"{shown} cannot write a bytea payload unchanged"
         kind = FindingKind.LOSES_EVENTS

@@ -392,8 +392,6 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
     """Yield a warning if a remote database is accessed with an sslmode weaker than verify-full.
 
     A host name without a dot is assumed to be a container on the same machine, and gets no warning.
-
-    `prefix` is prepended to the setting names in the warning.
     """
     if mode.lower() != "verify-full" and ("." in host or ":" in host) and not is_local(host):
         cause = (

@@ -46,7 +46,6 @@ class CapturedTable:
     partitions: tuple[str, ...] = ()  # those that hold rows, as schema.table
 
     def column(self, name: str) -> TableColumn | None:
-        """Find a column by name."""
         return next((column for column in self.columns if column.name == name), None)
 
 
@@ -84,11 +83,9 @@ class View:
             return default
 
     def true(self, key: str, *, default: bool = False) -> bool:
-        """Return whether a property is true."""
         return self.get(key, str(default)).lower() == "true"
 
     def names(self, key: str) -> tuple[str, ...]:
-        """Return the entries of a comma-separated list."""
         return _entries(self.config.get(key, ""))
 
     def older_than(self, version: Version) -> bool:
@@ -108,7 +105,6 @@ class View:
 
     @property
     def heartbeats(self) -> bool:
-        """Return whether the connector sends heartbeats of its own."""
         return self.number("heartbeat.interval.ms", 0) > 0
 
     @property

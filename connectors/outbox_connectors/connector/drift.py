@@ -52,10 +52,6 @@ class Drift:
 def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) -> tuple[Drift, ...]:
     """Find changed connector settings that could lose events or silently stop the pipeline.
 
-    `live` is the connector's current configuration. It is compared with the configuration that
-    `outboxctl apply` would set, including the overrides in `connect.config`. Differences that affect
-    the routing of events are listed first.
-
     Two kinds of value are never reported:
 
     - A value that `apply` would set for the oldest or the newest supported Debezium version.
@@ -126,7 +122,6 @@ def _corrected_by_adoption(keys: list[str], live: Mapping[str, str]) -> tuple[st
 
 
 def _filters(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift]:
-    """Yield a Drift for each unexpected list of operations, tables or columns that can filter out events."""
     if "c" in (skipped := live.get(_SKIPPED, "")).lower().replace(" ", "").split(","):
         yield Drift(_SKIPPED, skipped, wanted.get(_SKIPPED), True, "Every event is an insert.")
     for key, value in live.items():

@@ -1,7 +1,6 @@
 """Answer two questions about a live connector by examining its configuration. Performs no I/O.
 
-1. Did `outboxctl apply` create the connector? Kafka Connect does not record this. The answer is
-   inferred by comparing key properties, such as the slot name, with the values `apply` would set.
+1. Did `outboxctl apply` create the connector? Kafka Connect does not record this.
 2. Is it safe to write to the heartbeat table? A connector that is not configured for its rows may ignore
    them, fail, or stop delivering events.
 """
@@ -37,11 +36,7 @@ _BYTES_ONLY: Final = (
 
 
 def foreign_properties(definition: Definition, live: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the names of the identifying properties in which a live connector differs from the definition.
-
-    The identifying properties are the connector class, database, topic prefix, slot, publication, tables and
-    excluded logical messages. Any difference suggests that `apply` did not create the connector.
-    """
+    """Return the names of the identifying properties in which a live connector differs from the definition."""
     wanted = _rendered(definition)
     return tuple(key for key in IDENTIFYING if live.get(key, "") != wanted.get(key, ""))
 
@@ -144,8 +139,5 @@ def _transforms(view: View, alias: str, topic: str) -> bool:
 
 
 def _rendered(definition: Definition) -> dict[str, str]:
-    """Render the configuration that `apply` would give the connector.
-
-    Any server versions will do here, because the properties that this module compares do not depend on them.
-    """
+    """Any server versions will do here, because the properties that this module compares do not depend on them."""
     return profile.render(definition, debezium=profile.OLDEST, postgres_major=18)

@@ -1,9 +1,4 @@
-"""Render a connector's configuration from a pipeline definition.
-
-`event_router.yaml` lists the connector properties and explains why each is set. This module
-selects the properties that apply to the given Debezium and PostgreSQL versions, and fills in
-their values.
-"""
+"""Render a connector's configuration from a definition and `event_router.yaml`."""
 
 from __future__ import annotations
 
@@ -80,10 +75,7 @@ FIXES_COPY_PAGES: Final = Version(3, 7, 1)
 
 @dataclass(frozen=True, slots=True)
 class Property:
-    """One entry of `event_router.yaml`: a connector property, its value and the reason for that value.
-
-    The comment at the top of that file explains each field.
-    """
+    """One entry of `event_router.yaml`: a connector property, its value and the reason for that value."""
 
     key: str
     value: str
@@ -97,12 +89,7 @@ class Property:
     routes: bool = False
 
     def applies(self, form: str, payload: str, debezium: Version) -> bool:
-        """Return whether a connector with the given settings and Debezium version needs this property.
-
-        `form` says how the replication slot is advanced while the outbox is idle. "ticker" means that
-        `outboxctl watch` sends ticks. "heartbeat" means that Debezium uses its own heartbeats.
-        `payload` is the type of the payload column.
-        """
+        """Return whether a connector with the given settings and Debezium version needs this property."""
         if self.form not in ("", form) or self.payload not in ("", payload):
             return False
         if self.since and debezium < Version.parse(self.since):
@@ -132,10 +119,7 @@ def properties() -> tuple[Property, ...]:
 
 
 def render(definition: Definition, *, debezium: Version, postgres_major: int) -> dict[str, str]:
-    """Build the complete Debezium connector configuration from the definition.
-
-    Properties that the definition sets under `connect.config` take precedence over generated ones.
-    """
+    """Build the complete Debezium connector configuration from the definition."""
     parts = _parts(definition, debezium, postgres_major)
     chosen = {prop.key: value for prop, value in parts.chosen} | dict(parts.of_format)
     chosen = {key: value for key, value in chosen.items() if value}
@@ -143,10 +127,7 @@ def render(definition: Definition, *, debezium: Version, postgres_major: int) ->
 
 
 def render_for_oldest(definition: Definition) -> dict[str, str]:
-    """Render the connector configuration for the oldest supported Debezium and PostgreSQL versions.
-
-    Use this to look up version-independent settings, such as header names and the record format.
-    """
+    """Render the connector configuration for the oldest supported Debezium and PostgreSQL versions."""
     return render(definition, debezium=OLDEST, postgres_major=OLDEST_POSTGRES)
 
 
@@ -238,12 +219,6 @@ def pattern(name: str) -> str:
 
 
 def _topic_creation(definition: Definition) -> dict[str, str]:
-    """Render the `topic.creation.*` properties, which tell Kafka Connect how to create missing topics.
-
-    The properties define default topic settings, and groups of topics that override the defaults. One
-    group is for the topics of heartbeats. There is also a group for each
-    aggregate type that has its own topic settings.
-    """
     defaults = definition.kafka.defaults
     config = {f"topic.creation.default.{key}": value for key, value in defaults.config.items()}
     heartbeats = [pattern(definition.heartbeat_topic)]

@@ -32,12 +32,8 @@ DEFAULT_ROUTE: Final = "outbox.event.${routedByValue}"
 def headers_of(definition: Definition) -> tuple[Placement, ...]:
     """Return the columns that become record headers, each with its header name, in order.
 
-    The first rule that applies decides:
-
-    1. If the definition sets `record.headers`, that list is returned.
-    2. A standard outbox table gets all the standard headers.
-    3. A custom table gets the standard headers whose columns are named in `outbox.columns`. Other columns may
-       not exist, and the EventRouter fails on a missing column.
+    A custom table gets the standard headers whose columns are named in `outbox.columns`. Other columns may
+    not exist, and the EventRouter fails on a missing column.
 
     The `id` header is not included, because the EventRouter always adds it.
     """

@@ -39,10 +39,7 @@ class _NotExpandable(ValueError):
 
 
 def dumps(value: Any) -> str:
-    """Serialize a value to JSON exactly as Kafka Connect's JsonConverter does.
-
-    It adds no spaces, writes floats in Java's notation, and escapes characters such as emoji.
-    """
+    """Serialize a value to JSON exactly as Kafka Connect's JsonConverter does."""
     if isinstance(value, str):
         return f'"{_ESCAPED.sub(_escape, value)}"'
     if isinstance(value, dict):

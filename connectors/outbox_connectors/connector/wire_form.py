@@ -103,11 +103,7 @@ def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
 
 
 def placements(view: View, alias: str) -> Iterator[tuple[str, str, str]]:
-    """Parse the EventRouter option `table.fields.additional.placement` into (column, place, name) tuples.
-
-    For example, `type:header:eventType` copies the column `type` to a header named `eventType`. Malformed
-    entries are skipped. `alias` is the router's name in `transforms`.
-    """
+    """Parse the EventRouter option `table.fields.additional.placement` into (column, place, name) tuples."""
     entries = view.names(f"transforms.{alias}.table.fields.additional.placement")
     return filter(None, map(parse_placement, entries))
 

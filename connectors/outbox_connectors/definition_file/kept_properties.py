@@ -35,10 +35,6 @@ def with_values(definition: Definition) -> Definition:
 def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> dict[str, str]:
     """Return a connector's configuration with its expected differences from the definition removed.
 
-    `stored` is the configuration in Kafka Connect. `keep` lists the properties that are expected to differ.
-    In the result, these properties have the definition's values. A property is omitted if the definition has
-    no value for it.
-
     `keep` also records the value that Connect should hold. If Connect holds another value, the result
     retains that value, so that a comparison reveals the change. Changes to secrets cannot be detected.
     """
@@ -54,9 +50,7 @@ def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> di
 def to_store(
     wanted: Mapping[str, str], keep: Mapping[str, KeptProperty], secrets: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the connector configuration to send to Kafka Connect, based on `wanted`.
-
-    Each property in `keep` is restored to its original form: a reference, a plaintext secret, or unset.
+    """Return the configuration to send to Kafka Connect, with kept properties in their original form.
 
     If a property's value in `wanted` differs from the definition, the change is taken as deliberate.
     That property is not restored.

@@ -270,9 +270,7 @@ def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> 
 
 
 def _unique_names(definition: Definition) -> Iterator[tuple[str, str]]:
-    """Yield the names that no other definition may use, as (name, server) pairs.
-
-    A slot name must be unique on its PostgreSQL server, and a connector name on its Connect cluster. The
+    """A slot name must be unique on its PostgreSQL server, and a connector name on its Connect cluster. The
     pipeline name must be unique everywhere, so its server is an empty string.
     """
     yield f"pipeline {definition.pipeline}", ""
@@ -297,7 +295,6 @@ class MissingVariable(KeyError):
 
     @property
     def name(self) -> str:
-        """The name of the variable."""
         return str(self.args[0])
 
 

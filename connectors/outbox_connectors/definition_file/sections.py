@@ -88,10 +88,7 @@ def shard_obstacle(definition: Definition) -> tuple[str, str] | None:
 
 
 def _without_connector(root: Section, found: Definition) -> Definition:
-    """Validate a definition without Kafka, and return it with its Kafka-only settings cleared.
-
-    Raises DefinitionError if it uses connector shards, custom columns or a custom record format.
-    """
+    """Validate a definition without Kafka, and return it with its Kafka-only settings cleared."""
     if found.postgres.shards > 1:
         remedy = "remove it; the relay's stripes are set by outboxctl relay --init --stripes"
         raise root.section("postgres").fault("shards", "applies only to connectors", remedy)

@@ -45,7 +45,6 @@ def missing_acl(operation: str, resource: str, where: str = "") -> AccessDenied:
 
 
 def _without_counters(message: str) -> str:
-    """Return a message in one line, without librdkafka's counters and thread names."""
     words = message.partition(" (after ")[0]
     head, separator, tail = words.partition("]: ")
     return " ".join((tail if separator and head.startswith("[") else words).split())

@@ -64,10 +64,7 @@ def shares_sessions(
 
 
 def _is_ready(socket: int, event: int, timeout_seconds: float | None) -> bool:
-    """Wait until a socket is ready for `event`, and return False on timeout.
-
-    Uses a selector because select.select() fails in a process with more than 1,024 open files.
-    """
+    """Uses a selector because select.select() fails in a process with more than 1,024 open files."""
     with selectors.DefaultSelector() as selector:
         selector.register(socket, event)
         return bool(selector.select(timeout_seconds))
@@ -130,8 +127,6 @@ _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[
 
 def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise: str = "") -> Unreachable:
     """Build a one-line Unreachable error from libpq's message about a failed connection.
-
-    If the message is not recognised, `otherwise` is used as the remedy.
 
     `dsn` is the name of the setting that holds the connection string, such as "postgres.admin". `database` is
     the name of the setting that holds the database name.

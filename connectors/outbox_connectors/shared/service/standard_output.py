@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
 
 class _Outlet(io.FileIO):
-    """A raw file for stdout or stderr that discards output once the reading end has been closed."""
-
     reader_gone = False
 
     def write(self, data: ReadableBuffer, /) -> int:

@@ -1,7 +1,4 @@
-"""Run child processes: start them, restart them after a crash, and stop them together at the end.
-
-Each caller provides a `Work` implementation.
-"""
+"""Run child processes: start them, restart them after a crash, and stop them together at the end."""
 
 from __future__ import annotations
 
@@ -37,14 +34,10 @@ class ProcessExit:
 
 
 class Work(Protocol):
-    """The callbacks that a Supervisor uses to start and stop children and handle their messages and exits."""
+    """A Supervisor's callbacks. An OutboxError from `receive` or `handle_exit` stops all processes."""
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
-        """Return `(function, arguments)` for a new child process to run.
-
-        The supervisor calls this method each time it starts a child. `place` is the child's name.
-        `channel` is the child's end of the pipe to the supervisor.
-        """
+        """Return `(function, arguments)` for a new child process to run."""
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
         """Ask a process to finish its current work and exit.
@@ -53,16 +46,10 @@ class Work(Protocol):
         """
 
     def receive(self, place: str, message: object) -> None:
-        """Handle a message from the child process whose name is `place`.
-
-        An implementation can raise an OutboxError to make the supervisor stop all child processes.
-        """
+        """Handle a message from the child process whose name is `place`."""
 
     def handle_exit(self, ended: ProcessExit) -> bool:
-        """Handle the exit of a child process, and return True if the process should be restarted.
-
-        An implementation can raise an OutboxError to make the supervisor stop all processes.
-        """
+        """Handle the exit of a child process, and return True if the process should be restarted."""
 
     def report(self, place: str, text: str) -> None:
         """Print or log a supervisor message about the process named `place`."""
@@ -76,10 +63,7 @@ class Wakeup(Protocol):
         """The file descriptor, which becomes readable when the supervisor should wake up."""
 
     def wait(self, seconds: float) -> bool:
-        """Consume a pending wake-up signal, waiting up to `seconds` for one to arrive.
-
-        The supervisor always passes 0, so its calls never block.
-        """
+        """Consume a pending wake-up signal, waiting up to `seconds` for one to arrive."""
 
 
 @dataclass(slots=True)
@@ -159,10 +143,6 @@ class Supervisor:
         member.process, member.channel, member.started = process, ours, now
 
     def _handle_events(self, seconds: float, wakeup: Wakeup | None = None, *, stopping: bool = False) -> None:
-        """Wait until a child process sends a message or exits, then handle all messages and exits.
-
-        The wait also ends after `seconds`, or when `wakeup` is triggered.
-        """
         awaited: list[Connection | int] = [] if wakeup is None else [wakeup.readable]
         for member in self._members:
             awaited += [member.process.sentinel] if member.process else []

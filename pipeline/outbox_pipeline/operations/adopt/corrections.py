@@ -81,12 +81,7 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
 
 
 def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
-    """Yield the codes of the configuration problems that are unsafe to fix on this connector.
-
-    A fix is unsafe if it could break the connector or its consumers. For example, one fix turns off
-    transaction metadata. That fix is unsafe if the connector has already written to the transaction
-    topic, because a consumer may depend on the topic.
-    """
+    """Yield the codes of the configuration problems that are unsafe to fix on this connector."""
     if len(survey.captured) > 1 and not survey.connector.option("predicate"):
         yield "errors_tolerance"  # its router fails on the rows of the other tables
     name = survey.connector.view.get("topic.transaction") or "transaction"
@@ -102,10 +97,7 @@ def corrected(config: Mapping[str, str], corrections: list[Correction]) -> dict[
 
 
 def has_own_heartbeat(survey: Survey) -> bool:
-    """Return whether the connector has heartbeats enabled and `heartbeat.action.query` set.
-
-    With both settings, the connector keeps its slot advancing even when no events are written.
-    """
+    """Return whether the connector has heartbeats enabled and `heartbeat.action.query` set."""
     return survey.connector.view.heartbeats and "heartbeat.action.query" in survey.connector.config
 
 
@@ -165,7 +157,6 @@ def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correct
 
 
 def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
-    """Yield a correction if the connector captures every logical message, and has never published one."""
     config = survey.connector.config
     filtered = config.get("message.prefix.include.list") or config.get(EXCLUDED)
     supported = survey.debezium is not None and survey.debezium >= profile.OLDEST

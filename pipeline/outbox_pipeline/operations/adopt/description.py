@@ -235,13 +235,7 @@ def _topics(survey: Survey) -> Tree:
 
 
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
-    """Build the `connect.config` and `connect.keep` sections of the new definition file.
-
-    - `config` holds the properties that are wrong or missing in `draft`. It also holds the corrections
-      in `needed`.
-    - `keep` lists the properties that `outboxctl apply` must not change: plain-text secrets, `${...}`
-      references, and properties that the existing connector leaves unset.
-    """
+    """Build the `connect.config` and `connect.keep` sections of the new definition file."""
     rendered = profile.render_for_oldest(draft)
     stored = corrections.corrected(survey.connector.stored, needed)
     wanted = corrections.corrected(survey.connector.config, needed)

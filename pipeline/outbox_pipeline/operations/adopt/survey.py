@@ -48,7 +48,6 @@ class ExistingConnector:
 
     @property
     def view(self) -> View:
-        """A read-only view of the configuration, with typed accessors."""
         return View(self.config)
 
     @property
@@ -67,10 +66,7 @@ class ExistingConnector:
 
     @property
     def columns(self) -> dict[str, str]:
-        """The table columns that the connector's Event Router reads, keyed by the contract's names.
-
-        For example, with Debezium's defaults, "aggregate_id" maps to "aggregateid".
-        """
+        """The table columns that the connector's Event Router reads, keyed by the contract's names."""
         return {name: self.option(option) or default for name, (option, default) in COLUMN_OPTIONS.items()}
 
     def option(self, name: str) -> str:

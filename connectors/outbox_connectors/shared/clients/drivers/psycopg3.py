@@ -25,14 +25,11 @@ class PackedIdsDumper(Dumper):
     oid = _UUID_ARRAY_OID
 
     def dump(self, obj: PackedIds) -> bytes:
-        """Return the bytes unchanged, since they are already in PostgreSQL's binary format."""
         return obj
 
 
 @dataclass
 class _State(Generic[C]):
-    """The state of a psycopg connection of either kind."""
-
     connection: C
 
     @property
