@@ -552,11 +552,6 @@ class Definition:
         return f"{self.shard}: {text}" if self.shard else text
 
     @property
-    def capture_name(self) -> str:
-        """The pipeline's name, followed by a suffix such as `-1of4` if this definition describes a shard."""
-        return f"{self.pipeline}-{self.shard.suffix}" if self.shard else self.pipeline
-
-    @property
     def ownership(self) -> Ownership:
         """Which parts of the pipeline are ours."""
         if isinstance(self.captured, Capture):

@@ -61,10 +61,6 @@ _ESCAPED: Final = re.compile(r"\\(.)")
 _PLAIN: Final = r"\1"
 
 
-def _option(view: View, alias: str, key: str) -> str:
-    return view.get(f"transforms.{alias}.{key}")
-
-
 def _no_router(view: View) -> Iterator[Finding]:
     if not view.routers:
         cause = (
@@ -104,7 +100,7 @@ def _unknown_keys(view: View) -> Iterator[Finding]:
 
 def _predicate(view: View) -> Iterator[Finding]:
     for alias in view.routers:
-        name = _option(view, alias, "predicate")
+        name = view.option(alias, "predicate")
         if not name:
             several = len(view.names("table.include.list")) > 1 or view.get("signal.data.collection")
             severity = C if several else W
@@ -188,11 +184,11 @@ def _other_place(entry: str, place: str) -> Iterator[Finding]:
 def _enums(view: View) -> Iterator[Finding]:
     for alias in view.routers:
         for key, words in _ENUMS.items():
-            value = _option(view, alias, key)
+            value = view.option(alias, key)
             if value and value.lower() not in words:
                 cause = f"transforms.{alias}.{key}={value} makes the task fail at startup"
                 yield mistake("router_value", C, cause, nearest(value, words))
-        behavior = _option(view, alias, "table.op.invalid.behavior") or "warn"
+        behavior = view.option(alias, "table.op.invalid.behavior") or "warn"
         if behavior.lower() in ("warn", "error"):
             cause = "an UPDATE of an outbox row is only logged and then ignored"
             remedy = f"set transforms.{alias}.table.op.invalid.behavior=fatal"
@@ -201,7 +197,7 @@ def _enums(view: View) -> Iterator[Finding]:
 
 def _routing(view: View) -> Iterator[Finding]:
     for alias in view.routers:
-        regex = _option(view, alias, "route.topic.regex") or "(?<routedByValue>.*)"
+        regex = view.option(alias, "route.topic.regex") or "(?<routedByValue>.*)"
         known = matches(regex, "order")
         if known is None:
             cause = f"route.topic.regex={regex} is not a regular expression, which fails the task"
@@ -212,13 +208,13 @@ def _routing(view: View) -> Iterator[Finding]:
                 "topic named after their type"
             )
             yield mistake("route_regex", W, cause, "remove it", kind=FindingKind.DIFFERS)
-        replacement = _option(view, alias, "route.topic.replacement")
+        replacement = view.option(alias, "route.topic.replacement")
         for group in re.findall(r"\$\{(\w+)\}", replacement):
             if f"(?<{group}>" not in regex:
                 cause = f"route.topic.replacement uses {group}, which route.topic.regex does not define"
                 yield mistake("route_regex", C, cause, "use ${routedByValue}")
         for column, (key, default) in COLUMN_OPTIONS.items():
-            value = _option(view, alias, key) or default
+            value = view.option(alias, key) or default
             if value != column:
                 cause = f"{key} is {value}, but this project's column is {column}"
                 remedy = f"set transforms.{alias}.{key}={column}"
@@ -227,11 +223,11 @@ def _routing(view: View) -> Iterator[Finding]:
 
 def _shapes(view: View) -> Iterator[Finding]:
     for alias in view.routers:
-        if _option(view, alias, "table.expand.json.payload").lower() == "true":
+        if view.option(alias, "table.expand.json.payload").lower() == "true":
             cause = "table.expand.json.payload drops null members and empty arrays, and fails on mixed arrays"
             remedy = "remove it: the jsonb text is then sent unchanged"
             yield mistake("expand_json", C, cause, remedy)
-        column = _option(view, alias, "table.field.event.timestamp")
+        column = view.option(alias, "table.field.event.timestamp")
         live = view.table.column(column) if view.table and column else None
         if (column == "occurred_at" and view.table is None) or (
             live is not None and "with time zone" in live.sql_type
@@ -267,7 +263,7 @@ _ASK_TYPE: Final = (
 def _payload_type(view: View) -> str:
     if view.table is None or not view.routers:
         return ""
-    live = view.table.column(_option(view, view.routers[0], "table.field.event.payload") or "payload")
+    live = view.table.column(view.option(view.routers[0], "table.field.event.payload") or "payload")
     return live.sql_type.partition("(")[0] if live else ""
 
 
@@ -321,7 +317,7 @@ def _bytea(shown: str, converter: str) -> Iterator[Finding]:
 
 
 def _sets_contract(view: View) -> bool:
-    return any(_option(view, alias, "route.by.field") == "aggregate_type" for alias in view.routers)
+    return any(view.option(alias, "route.by.field") == "aggregate_type" for alias in view.routers)
 
 
 RULES: Final = (

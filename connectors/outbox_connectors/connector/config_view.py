@@ -75,6 +75,10 @@ class View:
         value = self.config.get(key, default).strip()
         return "" if holds_reference(value) else value
 
+    def option(self, alias: str, name: str) -> str:
+        """Return an option of the transformation `alias`."""
+        return self.get(f"transforms.{alias}.{name}")
+
     def number(self, key: str, default: int) -> int:
         """Return a property as an integer, or the default if it is absent or not a number."""
         try:

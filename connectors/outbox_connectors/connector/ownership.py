@@ -36,7 +36,7 @@ _BYTES_ONLY: Final = (
 
 
 def foreign_properties(definition: Definition, live: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the names of the identifying properties in which a live connector differs from the definition."""
+    """Return the identifying properties in which a live connector differs from the definition."""
     wanted = _rendered(definition)
     return tuple(key for key in IDENTIFYING if live.get(key, "") != wanted.get(key, ""))
 
@@ -139,5 +139,5 @@ def _transforms(view: View, alias: str, topic: str) -> bool:
 
 
 def _rendered(definition: Definition) -> dict[str, str]:
-    """Any server versions will do here, because the properties that this module compares do not depend on them."""
+    """Any server versions will do: the properties that this module compares do not depend on them."""
     return profile.render(definition, debezium=profile.OLDEST, postgres_major=18)

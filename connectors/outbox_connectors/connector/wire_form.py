@@ -96,7 +96,7 @@ def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
     view = View(config)
     names = []
     for alias in view.routers:
-        if column == (_option(view, alias, "table.field.event.id") or "id"):
+        if column == (view.option(alias, "table.field.event.id") or "id"):
             names.append("id")
         names += [name for of, place, name in placements(view, alias) if (of, place) == (column, "header")]
     return tuple(dict.fromkeys((*names, column)))
@@ -121,10 +121,10 @@ def topic_template(view: View, alias: str) -> str | None:
 
     Returns None if the routing cannot be expressed as a `kafka.topic` template.
     """
-    group = _EVERY_TYPE.fullmatch(_option(view, alias, "route.topic.regex") or "(?<routedByValue>.*)")
+    group = _EVERY_TYPE.fullmatch(view.option(alias, "route.topic.regex") or "(?<routedByValue>.*)")
     if group is None:
         return None
-    replacement = _option(view, alias, "route.topic.replacement") or DEFAULT_ROUTE
+    replacement = view.option(alias, "route.topic.replacement") or DEFAULT_ROUTE
     template = re.sub(rf"\$[01]|\$\{{{group[1]}\}}", "{aggregate_type}", replacement, count=1)
     return None if "$" in template else template
 
@@ -179,10 +179,10 @@ def _chain(view: View, _: Definition) -> _Found:
 
 def _predicate(view: View, definition: Definition) -> _Found:
     for alias in view.routers:
-        name = _option(view, alias, "predicate")
+        name = view.option(alias, "predicate")
         if not name:
             continue
-        if _option(view, alias, "negate").lower() == "true":
+        if view.option(alias, "negate").lower() == "true":
             yield f"transforms.{alias}.negate", "rows of the outbox are not routed"
         key = f"predicates.{name}.pattern"
         topic = f"{view.get('topic.prefix')}.{definition.outbox.table}"
@@ -203,7 +203,7 @@ _OTHER_COLUMN: Final = {
 def _router(view: View, definition: Definition) -> _Found:
     for alias in view.routers:
         for name, default, wanted, changes in _expected_options(definition):
-            value = _option(view, alias, name) or default
+            value = view.option(alias, name) or default
             if (value.lower() if default in ("true", "false", "ignore") else value) != wanted:
                 yield f"transforms.{alias}.{name}", changes
         yield from _placed(view, alias, definition)
@@ -410,12 +410,8 @@ def _decides(view: View, key: str) -> bool:
     if key.startswith("transforms."):
         return key.split(".")[1] in view.names("transforms")
     if key.startswith("predicates."):
-        return key.split(".")[1] in [_option(view, alias, "predicate") for alias in view.routers]
+        return key.split(".")[1] in [view.option(alias, "predicate") for alias in view.routers]
     return not _harmless(key)
-
-
-def _option(view: View, alias: str, name: str) -> str:
-    return view.get(f"transforms.{alias}.{name}")
 
 
 def _deviation(view: View, key: str, changes: str) -> Deviation:

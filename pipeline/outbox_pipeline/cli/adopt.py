@@ -16,10 +16,7 @@ from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.output import Lines, Result
 from outbox_pipeline.connect import registration
 from outbox_pipeline.operations.adopt import adoption, report
-from outbox_pipeline.operations.adopt.access import access_from
-from outbox_pipeline.operations.adopt.description import (
-    AdoptionChoices,
-)
+from outbox_pipeline.operations.adopt.description import AdoptionChoices, access_from
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 
 _URL_OR_TABLE = "give --url, or --table if no connector reads the outbox"

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from outbox_connectors.connector.ownership import foreign_properties, why_foreign, why_no_heartbeat
 from outbox_connectors.connector.profile import Version, render
+from outbox_connectors.definition import Capture, Ownership
+from outbox_connectors.errors import UsageError
 from unit.connectors.definitions import definition
 
 DEFINITION = definition()
@@ -56,3 +60,24 @@ def test_a_foreign_connector_is_named_by_what_differs() -> None:
     live = {**OURS, "slot.name": "debezium", "topic.prefix": "theirs"}
     assert foreign_properties(DEFINITION, live) == ("topic.prefix", "slot.name")
     assert "its topic.prefix is theirs" in why_foreign(DEFINITION, live)
+
+
+@pytest.mark.parametrize(
+    ("extra", "connector", "table", "record"),
+    [
+        ("", True, True, True),
+        ("connect: {adopted: true}", False, True, True),
+        ("outbox: {columns: {id: id}}", True, False, False),
+        ("record: {value: json}", True, True, False),
+    ],
+)
+def test_what_a_file_says_is_ours(extra: str, connector: bool, table: bool, record: bool) -> None:
+    assert definition(extra).ownership == Ownership(Capture.OUTBOX, connector, table, record)
+
+
+@pytest.mark.parametrize("capture", [Capture.TABLES, Capture.UNKNOWN])
+def test_without_an_outbox_nothing_is_ours_and_no_table_stands_in(capture: Capture) -> None:
+    observed = replace(DEFINITION, captured=capture)
+    assert observed.ownership == Ownership(capture, False, False, False)
+    with pytest.raises(UsageError, match="needs an outbox"):
+        str(observed.heartbeat_table)

@@ -12,11 +12,11 @@ from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations.adopt import polled_table, report, survey
-from outbox_pipeline.operations.adopt.access import ServerAccess
 from outbox_pipeline.operations.adopt.description import (
     ADMIN_VARIABLE,
     AdoptionChoices,
     Description,
+    ServerAccess,
     describe,
 )
 from outbox_pipeline.operations.adopt.report import AdoptionReport

@@ -1,31 +1,192 @@
-"""Build a definition file from what `outboxctl adopt` has found out about an existing pipeline.
-
-Performs no I/O.
-"""
+"""Write the definition file of an existing pipeline, as commented YAML without secrets."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+import textwrap
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
+from urllib.parse import unquote, urlsplit
 
+from outbox_connectors import value_types
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.record_format import ROUTER, encoding_of
 from outbox_connectors.connector.router_records import CONTEXT
 from outbox_connectors.connector.wire_form import placed_in
-from outbox_connectors.definition import Definition, Encoding, ManagedBy, Payload
+from outbox_connectors.definition import (
+    Connect,
+    ConnectAuth,
+    Definition,
+    Encoding,
+    Kafka,
+    ManagedBy,
+    Payload,
+    TableName,
+)
 from outbox_connectors.definition_file import loading
 from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
+from outbox_connectors.definition_file.starting_file import scalar
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
-from outbox_connectors.shared.text.masking import holds_reference, is_literal_secret, refers_to_provider
-from outbox_pipeline.operations.adopt import corrections, definition_text
+from outbox_connectors.shared.clients import kafka_refusals
+from outbox_connectors.shared.text.masking import (
+    PROVIDER_REFERENCE,
+    Secret,
+    holds_reference,
+    is_literal_secret,
+    refers_to_provider,
+)
+from outbox_pipeline.errors import UsageError
+from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.corrections import Correction
-from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, Survey
 from outbox_pipeline.servers.topic_reader import topic_pattern
+
+Tree = dict[str, Any]
+
+_COMMENTS: Final = {
+    "pipeline": "Written by outboxctl adopt. Next: outboxctl plan, then outboxctl apply.",
+    "postgres.admin": "A libpq connection string. Empty: libpq's own PGHOST, PGUSER and so on.",
+    "postgres.connector": "How Kafka Connect reaches the database, taken from the connector.",
+    "outbox.owner": "The table's current owner. A role listed here is trusted: its triggers may run with the "
+    "rights of postgres.admin.",
+    "outbox.columns": "From the Event Router's options. event_type and occurred_at are guessed by name.",
+    "outbox.add_position": "relay, switch and recover need to sort the rows, by a numeric id or by this "
+    "column. Adding it rewrites the table.",
+    "outbox.add_constraints": "Reject new rows that Kafka cannot store; such a row stops the connector.",
+    "record": "The format of the records that consumers receive today. apply refuses to change it.",
+    "kafka.aggregates": "The existing topics that hold events.",
+    "connect.keep": "Properties that apply leaves as they are: unset ones, literal secrets and references.",
+    "connect.config": "The connector's other properties, kept as they are unless marked as unsafe.",
+    "watch.ticker": "How often outboxctl watch sends a tick that advances the slot; off: it sends none.",
+}
+_VARIABLE_START: Final = re.compile(rf"(?!{PROVIDER_REFERENCE.pattern})\$\{{")
+
+
+@dataclass(frozen=True, slots=True)
+class Variable:
+    """A reference to an environment variable in the definition file."""
+
+    name: str
+    default: str | None = None
+
+
+def write(
+    tree: Tree, corrections: Sequence[Correction] = (), comments: Mapping[str, str] | None = None
+) -> str:
+    """Render a definition file as YAML, with a comment that explains each corrected property.
+
+    `comments` replace the usual ones, by the dotted name of the key.
+    """
+    reasons = {
+        f"connect.config.{key}": f"Unsafe, apply corrects it: {one.cause}."
+        for one in corrections
+        for key in one.properties
+    }
+    shown = {**_COMMENTS, **reasons, **(comments or {})}
+    sections = ("\n".join(_lines(key, value, (), shown)) for key, value in tree.items())
+    return "\n\n".join(sections) + "\n"
+
+
+def _lines(key: str, value: Any, parents: tuple[str, ...], comments: Mapping[str, str]) -> Iterator[str]:
+    indent, path = "  " * len(parents), (*parents, key)
+    comment = "".join(char if char.isprintable() else " " for char in comments.get(".".join(path), ""))
+    yield from (f"{indent}# {line}" for line in textwrap.wrap(comment, 100))
+    if isinstance(value, dict) and value:
+        yield f"{indent}{scalar(key)}:"
+        for name, member in value.items():
+            yield from _lines(name, member, path, comments)
+    else:
+        yield f"{indent}{scalar(key)}: {_value(value)}"
+
+
+def _value(value: Any) -> str:
+    if isinstance(value, Variable):
+        return scalar(
+            f"${{{value.name}}}" if value.default is None else f"${{{value.name}:-{value.default}}}"
+        )
+    if isinstance(value, list):
+        return f"[{', '.join(map(_value, value))}]"
+    return scalar(_VARIABLE_START.sub("$${", value)) if isinstance(value, str) else json.dumps(value)
+
+
+@dataclass(frozen=True, slots=True)
+class ServerAccess:
+    """The connection settings for Kafka Connect and Kafka, in two forms.
+
+    `connect` and `kafka` contain the real secrets and are used to open connections.
+
+    `keys` holds the same settings for writing to the definition file. In `keys`, each secret is
+    replaced by a reference to an environment variable. `secrets` maps the name of each variable to its
+    secret.
+    """
+
+    connect: Connect
+    kafka: Kafka
+    keys: Tree
+    secrets: Mapping[str, str] = field(repr=False)
+
+
+def server_access(url: str | None, bootstrap: str | None, properties: Path | None) -> ServerAccess:
+    """Build the client settings from a Connect URL, Kafka bootstrap servers and a Kafka properties file.
+
+    The URL can include credentials. The bootstrap server defaults to port 9092 on Connect's host. Without a
+    URL, `keys` has no section `connect`. Raises UsageError for invalid input.
+    """
+    if url and (remedy := value_types.is_base_url(url)):
+        raise UsageError("the address of Kafka Connect is not usable", remedy=remedy)
+    parts = urlsplit((url or "").rstrip("/"))
+    address = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    auth = ConnectAuth(unquote(parts.username or ""), Secret(unquote(parts.password or "")))
+    client = {
+        "bootstrap.servers": f"{parts.hostname or 'localhost'}:9092",
+        **(_read_properties(properties) if properties else {}),
+    }
+    if bootstrap:
+        client["bootstrap.servers"] = bootstrap
+    if (found := kafka_refusals.find_problem(client)) is not None:
+        raise UsageError(f"{found.key} {found.problem}", where=str(properties), remedy=found.remedy)
+    secrets: dict[str, str] = {}
+
+    def written(system: str, key: str, value: str) -> str | Variable:
+        if not is_literal_secret(key, value):
+            return value
+        name = re.sub(r"\W", "_", f"OUTBOX_{system}_{key}").upper()
+        secrets[name] = value
+        return Variable(name)
+
+    login = {"user": auth.user, "password": written("connect", "password", auth.password.value)}
+    keys: Tree = {
+        "kafka": {"client": {key: written("kafka", key, value) for key, value in client.items()}},
+        **({"connect": {"url": address, **({"auth": login} if auth.user else {})}} if url else {}),
+    }
+    kafka = Kafka(client, ANY_TOPIC)
+    return ServerAccess(Connect(url=address, auth=auth), kafka, keys, secrets)
+
+
+def access_from(
+    environ: Mapping[str, str], url: str | None, bootstrap: str | None = None, properties: Path | None = None
+) -> ServerAccess:
+    """Return `server_access`, with what is not given taken from the environment."""
+    file = properties or environ.get("OUTBOX_KAFKA_CONFIG")
+    return server_access(
+        url or environ.get("OUTBOX_CONNECT_URL"),
+        bootstrap or environ.get("OUTBOX_KAFKA_BOOTSTRAP"),
+        Path(file) if file else None,
+    )
+
+
+def _read_properties(path: Path) -> dict[str, str]:
+    try:
+        lines = [line.strip() for line in path.read_text("utf-8").splitlines()]
+    except (OSError, UnicodeDecodeError):
+        raise UsageError("cannot be read as text", where=str(path)) from None
+    pairs = (line.partition("=") for line in lines if line and not line.startswith("#"))
+    return {key.strip(): value.strip() for key, _, value in pairs}
+
 
 ADMIN_VARIABLE: Final = "OUTBOX_PG_ADMIN"
 # Common names for columns that the Event Router's options do not identify, lowercase and without separators.
@@ -78,12 +239,12 @@ def describe(survey: Survey, choices: AdoptionChoices, environ: Mapping[str, str
         return loading.loads(text, source=f"definition of {survey.connector.name}", environ=environ)
 
     tree = _tree(survey, choices)
-    draft = load(definition_text.write(tree))
+    draft = load(write(tree))
     needed = corrections.needed(survey, draft) if choices.correct else []
     tree["connect"] |= _remaining_properties(survey, draft, needed)
     ticks = not (corrections.why_no_heartbeat_table(survey, draft) or corrections.has_own_heartbeat(survey))
     tree["watch"] = {"ticker": "10s" if ticks and choices.correct else "off"}
-    text = definition_text.write(tree, needed)
+    text = write(tree, needed)
     return Description(text, load(text), needed)
 
 
@@ -91,7 +252,7 @@ def _tree(survey: Survey, choices: AdoptionChoices) -> Tree:
     connector, view = survey.connector, survey.connector.view
     alias = view.routers[0]
     return {
-        "pipeline": choices.pipeline or re.sub(r"[^a-z0-9]+", "_", connector.name.lower())[:56],
+        "pipeline": choices.pipeline or pipeline_name(connector.name),
         "postgres": {
             "admin": Variable(ADMIN_VARIABLE, ""),
             "connector": _login(survey),
@@ -99,14 +260,9 @@ def _tree(survey: Survey, choices: AdoptionChoices) -> Tree:
             "publication": view.get("publication.name"),
             "failover": survey.failover_slot,
         },
-        "outbox": {
-            "table": str(survey.table_name),
-            **({"owner": survey.untrusted_owner} if survey.untrusted_owner else {}),
-            "payload": Payload.BYTEA if _is_binary(survey) else Payload.JSONB,
-            "columns": _columns(survey),
-            "add_position": choices.add_position,
-            "add_constraints": choices.add_constraints,
-        },
+        "outbox": outbox_keys(
+            survey.table_name, survey.untrusted_owner, _is_binary(survey), _columns(survey), choices
+        ),
         "record": _record(survey),
         "kafka": {**choices.access["kafka"], **_topics(survey)},
         "connect": {
@@ -117,6 +273,25 @@ def _tree(survey: Survey, choices: AdoptionChoices) -> Tree:
             "adopted": True,
             "config": {} if alias == "outbox" else {"transforms": alias, f"transforms.{alias}.type": ROUTER},
         },
+    }
+
+
+def pipeline_name(name: str) -> str:
+    """Derive a valid name of a pipeline from any name."""
+    return re.sub(r"[^a-z0-9]+", "_", name.lower())[:56]
+
+
+def outbox_keys(
+    table: TableName, owner: str, binary: bool, columns: Mapping[str, str], choices: AdoptionChoices
+) -> Tree:
+    """Build the section `outbox` for an existing table."""
+    return {
+        "table": str(table),
+        **({"owner": owner} if owner else {}),
+        "payload": Payload.BYTEA if binary else Payload.JSONB,
+        "columns": columns,
+        "add_position": choices.add_position,
+        "add_constraints": choices.add_constraints,
     }
 
 

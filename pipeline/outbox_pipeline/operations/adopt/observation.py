@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -22,8 +21,14 @@ from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import OutboxError, Unreachable, UsageError
 from outbox_pipeline.operations.adopt import survey
-from outbox_pipeline.operations.adopt.access import ServerAccess, access_from
-from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE, AdoptionChoices, describe
+from outbox_pipeline.operations.adopt.description import (
+    ADMIN_VARIABLE,
+    AdoptionChoices,
+    ServerAccess,
+    access_from,
+    describe,
+    pipeline_name,
+)
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
 from outbox_pipeline.servers import Say, catalog, postgres, time_limits
 from outbox_pipeline.servers.shell_commands import POSSIBLE
@@ -245,7 +250,7 @@ def _bare(name: str, admin: str, slot: str, database: str) -> Definition:
     login = replace(base.postgres.connector, database=database, user="")
     return replace(
         base,
-        pipeline=re.sub(r"[^a-z0-9]+", "_", name.lower())[:56],
+        pipeline=pipeline_name(name),
         captured=Capture.UNKNOWN,
         observed=True,
         postgres=replace(

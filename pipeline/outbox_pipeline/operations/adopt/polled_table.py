@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.record_format import headers_of
-from outbox_connectors.definition import Definition, Payload, TableName
+from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.definition_file import loading
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import COLUMNS
 from outbox_pipeline.errors import Refused, UsageError
-from outbox_pipeline.operations.adopt import definition_text
-from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
 from outbox_pipeline.operations.adopt.description import (
     ADMIN_VARIABLE,
     TIME_COLUMNS,
     TYPE_COLUMNS,
     AdoptionChoices,
     Description,
+    Tree,
+    Variable,
     column_named,
+    outbox_keys,
+    pipeline_name,
+    write,
 )
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, untrusted_owner
@@ -68,25 +70,18 @@ def describe(
         remedy = f"set PGDATABASE or {ADMIN_VARIABLE}; if a connector reads the table, add --connector NAME"
         raise UsageError(problem, where=f"table {table}", remedy=remedy)
     columns = _columns(table, live, given)
-    pipeline = choices.pipeline or re.sub(r"[^a-z0-9]+", "_", conn.info.dbname.lower())[:56]
+    pipeline = choices.pipeline or pipeline_name(conn.info.dbname)
     names_topic = column_named([live[columns["aggregate_type"]]], _TOPIC_COLUMNS)
-    owner = untrusted_owner(conn, table)
+    binary = live[columns["payload"]].base_type == "bytea"
     tree: Tree = {
         "pipeline": pipeline,
         "postgres": {"admin": Variable(ADMIN_VARIABLE, ""), "connector": _login(conn, pipeline)},
-        "outbox": {
-            "table": str(table),
-            **({"owner": owner} if owner else {}),
-            "payload": Payload.BYTEA if live[columns["payload"]].base_type == "bytea" else Payload.JSONB,
-            "columns": columns,
-            "add_position": choices.add_position,
-            "add_constraints": choices.add_constraints,
-        },
+        "outbox": outbox_keys(table, untrusted_owner(conn, table), binary, columns, choices),
         **choices.access,
     }
     default = ANY_TOPIC if names_topic else f"outbox.event.{ANY_TOPIC}"
     tree["kafka"] = {**tree["kafka"], "topic": topic or default}
-    text = definition_text.write(tree, comments=_COMMENTS)
+    text = write(tree, comments=_COMMENTS)
     return Description(text, loading.loads(text, source=f"definition of {table}", environ=environ), [])
 
 
