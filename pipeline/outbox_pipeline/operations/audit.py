@@ -63,7 +63,6 @@ class AuditReport:
 
     @property
     def exit_code(self) -> ExitCode:
-        """Return CRITICAL if an event was not delivered or not applied, WARNING if that is not known."""
         if self.missing or self.unapplied:
             return ExitCode.CRITICAL
         return ExitCode.WARNING if self.unknown or self.gaps else ExitCode.OK
@@ -181,10 +180,7 @@ def _report(found: Comparison) -> AuditReport:
 
 
 def _remember(pipeline: Pipeline, report: AuditReport) -> int:
-    """Bring the checkpoint to what the audit found, and count its missing events without a row.
-
-    What the checkpoint cannot hold becomes a gap.
-    """
+    """Bring the checkpoint to what the audit found, and count its missing events without a row."""
     conn, definition = pipeline.conn, pipeline.definition
     lost = report.missing - report.in_flight
     with Reconciler(definition, lock_holder=conn.info.backend_pid) as reconciler:

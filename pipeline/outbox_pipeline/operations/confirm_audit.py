@@ -46,11 +46,7 @@ def audit_confirms(
 ) -> AuditReport:
     """Audit a pipeline without Kafka, and return the report. Changes nothing.
 
-    An event counts as missing if the broker has not confirmed it after `settle_seconds`. `types` lists the
-    event types that the consumer of `inbox` handles; empty means all.
-
-    Raises Failed if the relay is not set up. Raises UsageError if `inbox` is given but the relay has no
-    history table, which is where the confirmed events are read from.
+    `types` lists the event types that the consumer of `inbox` handles; empty means all.
     """
     conn, definition = pipeline.conn, pipeline.definition
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)

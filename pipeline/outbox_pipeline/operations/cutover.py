@@ -39,8 +39,7 @@ def establish(
     The function blocks writes to the outbox and advances the slots to the end of the WAL. Writes stay
     blocked while it waits for open outbox transactions (see `table_locks`), plus a few tens of milliseconds.
 
-    The callback `note` is called with that position before writes are unblocked. It can
-    store the position in the same transaction.
+    The callback `note` is called with that position before writes are unblocked.
 
     If `check` is given, it is called once the position is fixed and writes are unblocked. The slots still
     hold what would be skipped, and are advanced only if it returns.
@@ -113,8 +112,8 @@ def block_writers(pipeline: Pipeline) -> None:
 def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | None], bool]) -> None:
     """Start the pipeline's connectors, and wait until a canary reaches Kafka.
 
-    A stopped or paused connector resumes from its stored offset. If `outdated` returns True for that
-    offset, the connector resumes from the position of its replication slot instead.
+    If `outdated` returns True for that offset, the connector resumes from the position of its replication
+    slot instead.
     """
     resumed = [resume(shard, outdated) for shard in pipeline.shards]
     if not all(resumed):
@@ -151,7 +150,7 @@ def _start_at_slot(pipeline: Pipeline) -> None:
 def refuse_operator(definition: Definition) -> None:
     """Raise Refused if a Kubernetes operator manages the connector.
 
-    Call this before stopping the connector temporarily. An operator would restart it too early.
+    An operator would restart it too early.
     """
     if definition.connect.managed_by is ManagedBy.OPERATOR:
         raise Refused(
@@ -180,9 +179,7 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
     connector's task has closed its producer. Success therefore guarantees that the connector will send
     no more records. A STOPPED status and an inactive slot are not enough to guarantee this.
 
-    If the connector does not exist, this function only waits for the slot. It is safe to call twice.
-
-    Raises Failed if it has not finished within time_limits.SLOT_DETACH seconds.
+    It is safe to call twice.
     """
     client, name = shard.client, shard.connector
     registered = client.config(name) is not None

@@ -122,7 +122,6 @@ def publish(
 
 
 def _create_topics(definition: Definition, rows: list[OutboxRow], say: Say) -> None:
-    """Create the topics that the publisher would have created for these rows."""
     kafka = definition.kafka
     names = topics.TopicNames(administrator(kafka))
     named = {one.name: one for one in kafka.aggregates.values()}

@@ -74,12 +74,6 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
 
     `now` must come from `read_clock`, and `conn` must be in autocommit mode. Interrupted and concurrent
     runs are safe.
-
-    Raises Unreachable if a server does not respond. Raises Refused in these cases:
-
-    - An old snapshot would prevent vacuuming.
-    - A foreign key refers to the outbox.
-    - None of the old rows is known to be delivered.
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not dry_run:
@@ -143,7 +137,6 @@ class _Run:
     def over_old(
         self, name: LiteralString, table: str, moment: sql.Composable, pages: Pages
     ) -> tuple[int, int]:
-        """Run a statement on the old rows in some pages of a table, and return its two numbers."""
         place = self.names.qualified(table)
         query = self.shape.statement(name, table=place, moment=moment, deletable=self.deletable)
         ((first, second),) = self.pipeline.conn.execute(query, {**pages, "before": self.before})
@@ -192,7 +185,6 @@ def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, i
 
 
 def _drop(run: _Run, name: str, size: int) -> None:
-    """Drop a partition if all of its rows may be deleted and no row was added during the check."""
     table = {"partition": run.names.qualified(name)}
     count, deletable = run.over_old("prune_count", name, run.occurred_at, EVERY_ROW)
     if deletable < count:
@@ -241,10 +233,7 @@ def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
 
 
 def _check_snapshots(run: _Run) -> None:
-    """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows.
-
-    Raises Refused if this run has not removed anything yet.
-    """
+    """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows."""
     here = (
         one
         for one in catalog.read_transactions(run.pipeline.conn)

@@ -95,10 +95,7 @@ class RecoveryPlan:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryResult:
-    """The result of a recovery: how many events were published, and the audit afterwards.
-
-    `dead_letters` maps the id of each row that was set aside to the reason.
-    """
+    """The result of a recovery: how many events were published, and the audit afterwards."""
 
     plan: RecoveryPlan
     published: int
@@ -119,12 +116,7 @@ class RecoveryResult:
 
 
 def plan(pipeline: Pipeline) -> RecoveryPlan:
-    """Diagnose every shard and return the recovery plan for the pipeline. Changes nothing.
-
-    Raises Refused if a relay keeps no published rows, another client is reading the slot, the record
-    format differs from the definition's, or a prerequisite is missing. Raises Unreachable if a server does
-    not respond.
-    """
+    """Diagnose every shard and return the recovery plan for the pipeline. Changes nothing."""
     conn, definition = pipeline.conn, pipeline.definition
     if publisher.read_current(conn, definition) is Publisher.RELAY:
         return _with_missing_events(pipeline, _relay_plan(conn, definition))
@@ -161,10 +153,7 @@ def _with_missing_events(pipeline: Pipeline, found: RecoveryPlan) -> RecoveryPla
 
 
 def diagnose(pipeline: Pipeline) -> RecoveryPlan:
-    """Examine one replication slot and its connector, and return a plan to repair them.
-
-    Raises Refused if they have a problem that `outboxctl recover` cannot fix.
-    """
+    """Examine one replication slot and its connector, and return a plan to repair them."""
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     name = definition.connect.connector
     config = client.config(name)
@@ -198,11 +187,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
 
 
 def _refuse_to_skip_slot(definition: Definition, cause: str, reason: str) -> None:
-    """Raise Refused if there is a `reason` why skipping the slot's unread changes could lose events.
-
-    A recovery advances the slot and publishes the skipped events from the outbox table. That is safe only if
-    the table has everything that the connector would have published.
-    """
+    """Raise Refused if there is a `reason` why skipping the slot's unread changes could lose events."""
     if reason:
         raise Refused(
             f"{cause}. A recovery skips the slot's unread changes and publishes them from the outbox table "
@@ -278,8 +263,6 @@ def recover(
     published in order. Each missing event takes about 400 bytes of memory.
 
     `since` leaves out the events before that time, and `delivered_until` the rows up to that position.
-
-    Raises Failed, Refused or Unreachable.
     """
     conn, definition, say = pipeline.conn, pipeline.definition, _without_repetitions(pipeline.say)
     pipeline = replace(pipeline, say=say)
@@ -335,7 +318,6 @@ def preview(
 
 
 def _skip_slot(shard: Pipeline, found: RecoveryPlan) -> int:
-    """Repair the slot of a stopped connector, advance it past all rows, and return their last position."""
 
     def check() -> None:
         # An event without a row may have been written since the plan looked at the slot.

@@ -90,13 +90,11 @@ def replay(
 ) -> int:
     """Republish the selected events in outbox order, and return how many were published.
 
-    Sends at most `rate` events per second. Before publishing, logs the user, selection, time and reason in
-    the table `<outbox>_replay`.
+    Before publishing, logs the user, selection, time and reason in the table `<outbox>_replay`.
 
-    Raises UsageError if the selection or reason is empty, Refused if the connector's record format differs
-    from the definition's, and Unreachable if a server does not respond. Raises Failed if Kafka rejects an
-    event, in which case earlier events remain published. With `undeliverable`, a row that is itself at fault
-    is passed to that function instead, and the rows after it are published.
+    Raises Failed if Kafka rejects an event, in which case earlier events remain published. With
+    `undeliverable`, a row that is itself at fault is passed to that function instead, and the rows after it
+    are published.
     """
     conn, definition = pipeline.conn, pipeline.definition
     if selection.ids is not None and not selection.ids:
@@ -289,10 +287,7 @@ class _RowProducer:
 
 
 def _send(producer: Producer, records: Sequence[Record]) -> tuple[set[int], KafkaError | None]:
-    """Send records; return the indexes of the acknowledged ones, and the first error that was reported.
-
-    Raises Failed if Kafka does not answer.
-    """
+    """Send records; return the indexes of the acknowledged ones, and the first error that was reported."""
     accepted: set[int] = set()
     errors: list[KafkaError] = []
 

@@ -27,11 +27,7 @@ def write(pipeline: Pipeline, event: OutboxEvent, table: OutboxTable | None = No
 def to_custom_table(
     pipeline: Pipeline, event: OutboxEvent, *, own_id: bool, dry_run: bool
 ) -> tuple[str, dict[str, object]]:
-    """Commit `event` to an outbox with custom columns, and return the table's name and the row.
-
-    Raises UsageError if the user chose the id (`own_id`) but the table generates numeric ones. Raises Refused
-    if a NOT NULL column would get no value.
-    """
+    """Commit `event` to an outbox with custom columns, and return the table's name and the row."""
     shape = outbox_shape.read(pipeline.conn, pipeline.definition.outbox)
     table = _mapping(pipeline, shape, own_id=own_id)
     values = parameters(event, table)

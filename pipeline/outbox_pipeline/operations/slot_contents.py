@@ -21,11 +21,7 @@ from outbox_pipeline.servers.topic_reader import topic_pattern
 
 
 def why_table_is_not_enough(pipeline: Pipeline) -> str:
-    """Return the reason why the connector's records cannot be rebuilt from the outbox table, or "".
-
-    For a connector that `apply` created, the result is always "". Changes nothing. Raises Refused or
-    Unreachable.
-    """
+    """Return the reason why the connector's records cannot be rebuilt from the outbox table, or ""."""
     definition = pipeline.definition
     if definition.ownership.our_connector:
         return ""

@@ -68,10 +68,7 @@ class Spool:
         buffer.clear()
 
     def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
-        """Yield the stored entries as one list per bucket.
-
-        Each list is in insertion order. You can still add entries after reading.
-        """
+        """Yield the stored entries as one list per bucket."""
         for number, file in enumerate(self._files):
             data = (file.read_bytes() if file.exists() else b"") + self._buffers[number]
             yield [data[at : at + width] for at in range(0, len(data), width)]
@@ -93,7 +90,6 @@ class ExpectedEvents:
     pairs: Spool  # an id in the inbox, followed by the id in the outbox
 
     def add(self, records: Sequence[tuple[Message, bytes]]) -> None:
-        """Add events that the audit should find in the consumer's inbox."""
         pairs = [stored + one for message, one in records for stored in self.inbox_ids(message, one)]
         self.pairs.add(pairs)
         self.ids.add(pair[ID_BYTES:] for pair in pairs)
@@ -101,8 +97,7 @@ class ExpectedEvents:
     def compare(self, inbox: Spool) -> Iterator[tuple[set[bytes], set[bytes]]]:
         """Check which of the expected events the consumer has applied. `inbox` holds the ids in its inbox.
 
-        Yields pairs of sets: (outbox ids of applied events, outbox ids of the other events). To save memory,
-        each pair covers only a portion of the events.
+        Yields pairs of sets: (outbox ids of applied events, outbox ids of the other events).
         """
         with temporary_spool() as applied:
             for pairs, stored in zip(

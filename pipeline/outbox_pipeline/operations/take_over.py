@@ -46,9 +46,7 @@ class RowCounts:
 def plan(pipeline: Pipeline, condition: str) -> RowCounts | None:
     """Count the rows that `condition` calls published, and the others. Changes nothing.
 
-    Returns None if the relay has taken over with this condition. Raises UsageError if PostgreSQL rejects the
-    condition, and Failed if the relay is not set up. Raises Refused if the condition is NULL for a row, the
-    table has a publisher already, or a foreign key refers to it.
+    Returns None if the relay has taken over with this condition.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape, where = outbox_shape.read(conn, definition.outbox), f"table {definition.outbox.table}"
@@ -103,7 +101,6 @@ def take_over(pipeline: Pipeline, condition: str) -> RowCounts | None:
 def _refuse_other_condition(
     conn: Connection, definition: Definition, shape: OutboxShape, condition: str
 ) -> None:
-    """Raise Refused, with the way back, unless the relay has taken over with exactly this condition."""
     reason, names = publisher.read_reason(conn, definition), relay_names(definition)
     if reason == _REASON + condition:
         return

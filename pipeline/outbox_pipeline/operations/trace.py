@@ -85,7 +85,6 @@ class Trace:
 
     @property
     def written_at(self) -> datetime | None:
-        """The time in a UUIDv7, else the time of the row."""
         return _time_in(self.packed_id, self.id) or (self.row.occurred_at if self.row else None)
 
 

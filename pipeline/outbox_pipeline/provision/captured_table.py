@@ -16,8 +16,7 @@ from outbox_pipeline.servers.positions import publication_of
 def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
     """Describe the single table that matches the connector's table.include.list.
 
-    Returns None unless exactly one table matches. Also returns None if the setting is a ConfigProvider
-    reference, which only the Connect worker can resolve. Reads only the catalogs.
+    Also returns None if the setting is a ConfigProvider reference, which only the Connect worker can resolve.
     """
     include = config.get("table.include.list", "")
     found = _passing_filters(conn, config) if include.strip() and not holds_reference(include) else []

@@ -67,7 +67,7 @@ def plan(
 ) -> ObjectPlan:
     """Compare a connector's live configuration with the wanted one, and return the plan for it. Pure.
 
-    The plan masks secret values. References such as `${env:PASSWORD}` reveal nothing and are shown.
+    The plan masks secret values.
     """
     statement = json.dumps({key: shown(key, value) for key, value in wanted.items()}, indent=2)
     if live is None:
@@ -143,11 +143,7 @@ def compare_registered(pipeline: Pipeline) -> ObjectPlan:
 
 
 def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
-    """Mark the plan as blocked if it would change what a working connector reads or writes.
-
-    `outboxctl apply` refuses a blocked plan, which protects connectors that were not created from this
-    definition.
-    """
+    """Mark the plan as blocked if it would change what a working connector reads or writes."""
     if not keys:
         return planned
     others = f" and {len(keys) - 1} more properties" if len(keys) > 1 else ""
@@ -164,9 +160,6 @@ def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
 
 def check(pipeline: Pipeline, *, logs_in: bool) -> None:
     """Raise an error if `register` would fail. Changes nothing.
-
-    Raises Refused if updating the connector would restart it at a moment when that could lose rows. Raises
-    Failed if Kafka Connect finds the configuration invalid.
 
     To validate the configuration, Connect logs in to the database with the connector's role. If that role is
     not ready yet, pass `logs_in=False` to skip the validation.
@@ -187,8 +180,8 @@ def check(pipeline: Pipeline, *, logs_in: bool) -> None:
 def check_start(pipeline: Pipeline) -> None:
     """Raise Refused if it is unsafe for `apply` to start or restart the existing connector.
 
-    A start is unsafe if the connector would fail or skip events. A slot that has not been created yet is no
-    obstacle, because `apply` creates it before the connector starts.
+    A slot that has not been created yet is no obstacle, because `apply` creates it before the connector
+    starts.
     """
     client, definition = pipeline.client, pipeline.definition
     name = definition.connect.connector
@@ -205,8 +198,7 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
 
     Without `start`, a new connector is created in the state STOPPED.
 
-    Does not wait for the task to start. Raises Failed, without changing anything, if Kafka Connect rejects
-    the configuration. Raises Refused if the update would trigger a restart that could lose rows.
+    Does not wait for the task to start.
     """
     client, definition = pipeline.client, pipeline.definition
     name, wanted = pipeline.connector, wanted_config(pipeline)
@@ -237,10 +229,7 @@ def wanted_config(pipeline: Pipeline) -> dict[str, str]:
 
 
 def refuse_undone(pipeline: Pipeline, wanted: Mapping[str, str]) -> dict[str, str]:
-    """Check that the connector's live configuration still matches `wanted`, and return it.
-
-    Raises Failed if another client deleted the connector or replaced its configuration since `register`.
-    """
+    """Check that the connector's live configuration still matches `wanted`, and return it."""
     name = pipeline.connector
     live = pipeline.client.config(name)
     if live is None:
@@ -291,7 +280,6 @@ def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> s
 
 
 def _missing_acls(definition: Definition) -> tuple[str, ...]:
-    """Return a warning if no ACL lets the connector's task begin a transaction, or if that is not known."""
     anything: Any = None  # as documented; the library's annotation allows only text
     allowed = AclBindingFilter(
         *(ResourceType.TRANSACTIONAL_ID, anything, ResourcePatternType.ANY, anything, anything),

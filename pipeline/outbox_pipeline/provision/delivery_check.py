@@ -30,10 +30,7 @@ POLL_SECONDS = 0.5
 
 @dataclass(frozen=True, slots=True)
 class DeliveryCheck:
-    """The timings of a successful delivery check.
-
-    `steady_seconds` is how long the check waited for the connector's task to run stably.
-    """
+    """The timings of a successful delivery check."""
 
     steady_seconds: float
     canary_seconds: float | None  # None: an adopted connector that captures no canary
@@ -59,8 +56,7 @@ def check_delivery(
     all tasks must be stable at the same time, and the highest canary latency is returned.
 
     Raises Failed immediately if a task is FAILED, or if another client, such as a Kubernetes operator, has
-    deleted or reconfigured the connector. Also raises Failed, with the last observed state, if a task is not
-    stable after `timeout_seconds`.
+    deleted or reconfigured the connector.
     """
     started = time.monotonic()
     shards = [(one, debezium_connector.wanted_config(one)) for one in pipeline.shards]

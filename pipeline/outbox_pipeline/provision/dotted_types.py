@@ -33,8 +33,8 @@ def with_check(
     """Return `planned`, the plan of the outbox table, with the constraint added or extended if necessary.
 
     The constraint lists the dotted types of `kafka.aggregates` and those that the table has or allows
-    already, so that no type that works is taken from the application. Reads the whole table if the
-    constraint has to change. An adopted table and an outbox without Kafka get no constraint.
+    already, so that no type that works is taken from the application. Reads the whole table if the constraint
+    has to change.
     """
     if planned.state is State.BLOCKED or not _needs_check(definition):
         return planned

@@ -215,11 +215,7 @@ def _described(definition: Definition, names: Sequence[str]) -> tuple[TopicState
 
 
 def replica_findings(cluster: ClusterTopics) -> Iterator[Finding]:
-    """Yield warnings about topics that cannot tolerate the failure of one broker.
-
-    A topic is reported if it has only one replica, or if writes succeed only while all its replicas are in
-    sync.
-    """
+    """Yield warnings about topics that cannot tolerate the failure of one broker."""
     for code, states, content, setting in (
         ("topic_one_replica", cluster.of_pipeline, "events", "replication_factor in the definition"),
         (

@@ -126,7 +126,6 @@ class WantedIndex:
         return plan(parts, sql.Identifier(self.column), brin=self.brin)
 
     def on_new_table(self) -> tuple[sql.Composed, ...]:
-        """Return the statements that create the index on an empty table."""
         return self.plan([of_new_table(self.table, self.name)]).sql
 
 

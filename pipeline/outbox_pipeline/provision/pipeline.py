@@ -142,11 +142,7 @@ def monitoring_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
-    """Yield a provisioning step for each topic.
-
-    The first call to any step's `plan` fetches the state of all topics at once. Planning a topic a second
-    time fetches only that topic.
-    """
+    """Yield a provisioning step for each topic."""
     wanted = {spec.name: spec for spec in event_topics.specs(definition)}
     described: dict[str, TopicState | None] = {}
     fresh = True
@@ -185,9 +181,6 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 
     PostgreSQL, Kafka and Connect are queried concurrently, so that their time-outs do not add up. If
     Kafka or Connect does not answer, the plan marks that service's objects as blocked and `unseen`.
-
-    If the shards that exist in PostgreSQL differ from those in the definition, no change is safe. The
-    plan then reports only this mismatch.
     """
     if other := server.other_layout(pipeline.conn, pipeline.definition):
         return Plan((other,))
@@ -203,10 +196,7 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 
 
 def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[ObjectPlan, ...]:
-    """Plan the steps for one remote system, either Kafka or Kafka Connect.
-
-    After the first Unreachable error, no more requests are sent.
-    """
+    """Plan the steps for one remote system, either Kafka or Kafka Connect."""
     found: list[ObjectPlan] = []
     silent: Unreachable | None = None
     for step in steps_to_apply:
@@ -229,8 +219,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     If a relay is publishing the outbox or the preliminary checks fail (see `check`), an error is raised
     before anything is changed.
 
-    If a step fails, its error is raised and earlier changes are kept. Run `apply` again to continue from that
-    step.
+    If a step fails, its error is raised and earlier changes are kept.
     """
     definition = pipeline.definition
     with pipeline.locked():
@@ -285,8 +274,7 @@ def apply_slots_and_topics(pipeline: Pipeline) -> None:
 def apply_postgres(pipeline: Pipeline) -> Plan:
     """Create only the objects in PostgreSQL: role, tables, grants, publication, slot.
 
-    Apart from that it works like `apply`. `conn` must be in autocommit mode and connected to the connector's
-    database.
+    `conn` must be in autocommit mode and connected to the connector's database.
     """
     with pipeline.locked():
         shard_layout.refuse_other(pipeline.conn, pipeline.definition)
@@ -312,14 +300,8 @@ def check(
 ) -> None:
     """Raise an error if `apply` would be unable to finish. Changes nothing.
 
-    - `error` is raised if `apply` cannot create or change some objects. The message lists them all. A paused
-      or stopped connector is ignored, and so is any object for which `repaired_before` returns True. Use that
-      for objects that the caller will repair before it calls `apply`.
-    - Refused is raised if `apply` would overwrite a working connector that was not created from this
-      definition, or would restart the connector at a moment when that could lose rows.
-    - Failed is raised if Kafka Connect rejects the connector's configuration. Connect needs the table and the
-      connector's role to validate it, so this check is skipped until they are ready.
-    - Unreachable is raised if a server does not answer.
+    `error` is raised if `apply` cannot create or change some objects. A paused or stopped connector is
+    ignored, and so is any object for which `repaired_before` returns True.
     """
     definition = pipeline.definition
     found = compare(pipeline, add_partitions=add_partitions)
@@ -351,7 +333,7 @@ def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Fai
 def _apply_step(step: ProvisioningStep, say: Say) -> ObjectPlan:
     """Create or update one object, and verify that it then matches the definition.
 
-    Returns the plan from before the change. Raises Failed if the object cannot be changed or still differs.
+    Returns the plan from before the change.
     """
     found = step.plan()
     title = f"{found.kind} {found.name}"
@@ -406,7 +388,7 @@ def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
 def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Execute the statements of `indexes.plan` for an index of the outbox table, one at a time.
 
-    Raises Failed if a transaction stays open for OPEN_TRANSACTIONS_SECONDS. A second run continues.
+    A second run continues.
     """
     if any(map(indexes.is_concurrent, planned.sql)):
         pipeline.say(f"index {planned.name}: building it concurrently, which waits for open transactions")
@@ -440,8 +422,7 @@ def _after_open_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[
 def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Create the slot, or enable failover on an existing slot.
 
-    PostgreSQL creates a slot only after all open write transactions have ended. If one of them keeps it
-    waiting for more than OPEN_TRANSACTIONS_SECONDS, Failed is raised and names the oldest transaction.
+    PostgreSQL creates a slot only after all open write transactions have ended.
     """
     conn = pipeline.conn
     if planned.state is State.DIFFERENT:

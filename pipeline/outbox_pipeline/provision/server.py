@@ -38,7 +38,6 @@ class LiveServer:
         return None if found is None else str(found["value"])
 
     def number(self, setting: str) -> int | None:
-        """Return a numeric setting in its unit (`pg_settings.unit`); None if it is absent."""
         text = self.text(setting)
         return None if text is None else int(text)
 

@@ -92,10 +92,7 @@ def block_renamed(conn: Connection, definition: Definition) -> ObjectPlan | None
 
 
 def refuse_referenced(conn: Connection, table: TableName) -> None:
-    """Raise Refused if a foreign key refers to the table. Call this before removing rows from it.
-
-    Removing a row would fail, or would delete or change the rows that refer to it.
-    """
+    """Raise Refused if a foreign key refers to the table. Call this before removing rows from it."""
     name = {"table": identifier(table).as_string(None)}
     for schema, other, key in conn.execute(statements.get("read_foreign_key_to_table"), name):
         raise Refused(
@@ -129,9 +126,6 @@ def plan(
     require_spare: bool = False,
 ) -> ObjectPlan:
     """Compare the outbox table with the definition and plan the changes it needs. Performs no I/O.
-
-    `taken` lists the days that already have rows in the default partition. Daily partitions can no
-    longer be created for those days.
 
     Daily partitions are created DAYS_AHEAD days in advance. Every midnight, one more partition becomes
     due, and it is missing until maintenance next runs. If only that partition is missing, the table
