@@ -18,7 +18,7 @@ from outbox_pipeline.operations.audit import MAX_LISTED
 @click.option(
     "--rate",
     type=FiniteRange(min=1),
-    default=recover.RATE,
+    default=missing_rows.RATE,
     show_default=True,
     help="Maximum number of events to publish per second.",
 )

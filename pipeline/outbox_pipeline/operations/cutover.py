@@ -123,8 +123,7 @@ def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | N
 
 def resume(shard: Pipeline, outdated: Callable[[SourceOffset | None], bool]) -> bool:
     """Resume the connector if it is stopped or paused, and return whether it was resumed."""
-    client = shard.client
-    name = shard.connector
+    client, name = shard.client, shard.connector
     status = client.status(name) if client.config(name) is not None else None
     if status is None or status.state not in HALTED:
         return False

@@ -56,7 +56,6 @@ from outbox_pipeline.servers.positions import RECOVER, RECOVERABLE
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.relay_names import relay_names
 
-RATE = missing_rows.RATE
 # A working connector confirms within this time: Connect stores offsets, and then Debezium confirms them,
 # every offset.flush.interval.ms, which is 60 s by default.
 SETTLE_SECONDS = 150.0
@@ -254,7 +253,7 @@ def recover(
     *,
     since: datetime | None = None,
     delivered_until: int | None = None,
-    rate: float = RATE,
+    rate: float = missing_rows.RATE,
     settle_seconds: float = SETTLE_SECONDS,
 ) -> RecoveryResult:
     """Repair the pipeline and publish the outbox events that are missing from Kafka.

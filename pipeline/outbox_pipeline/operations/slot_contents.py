@@ -12,8 +12,7 @@ from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import captured_table
-from outbox_pipeline.provision import tables as outbox_tables
+from outbox_pipeline.provision import captured_table, tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection, record_sample, row_format
 from outbox_pipeline.servers.relay_names import relay_names
@@ -33,20 +32,17 @@ def why_table_is_not_enough(pipeline: Pipeline) -> str:
 
 def _why_records_have_no_rows(pipeline: Pipeline) -> str:
     """Compare the newest records with the table; an application that deletes its rows at once fails this."""
-    conn, definition = pipeline.conn, pipeline.definition
-    used = filter(
-        topic_pattern(definition.kafka.topic).fullmatch,
-        pipeline.client.used_topics(definition.connect.connector),
-    )
+    conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
+    used = filter(topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(pipeline.connector))
     sample = record_sample.newest(
         definition.kafka, {*used, *(spec.name for spec in definition.kafka.aggregates.values())}
     )
     if not sample:
         return "the connector's topics are empty, so its record format cannot be checked against a row"
     names = relay_names(definition)
-    tables = [names.outbox, names.history] if relay_objects.read(conn, names).history else [names.outbox]
+    kept = [names.outbox, names.history] if relay_objects.read(conn, names).history else [names.outbox]
     rows = row_format.read(conn, definition)
-    return record_sample.compare(conn, rows, sample, [names.qualified(table) for table in tables]).problem
+    return record_sample.compare(conn, rows, sample, [names.qualified(table) for table in kept]).problem
 
 
 def why_rows_are_missing(pipeline: Pipeline) -> str:
@@ -56,14 +52,14 @@ def why_rows_are_missing(pipeline: Pipeline) -> str:
     Any other table is judged by the connector's newest records.
     """
     conn, definition = pipeline.conn, pipeline.definition
-    live = outbox_tables.read(conn, definition.outbox.table)
+    live = tables.read(conn, definition.outbox.table)
     if live is not None and not _has_id_first(conn, definition):
         return _why_records_have_no_rows(pipeline)
     return why_slot_has_more(conn, definition)
 
 
 def _has_id_first(conn: Connection, definition: Definition) -> bool:
-    live = outbox_tables.read(conn, definition.outbox.table)
+    live = tables.read(conn, definition.outbox.table)
     return live is not None and definition.ownership.our_table and live.columns[0]["name"] == "id"
 
 
@@ -71,9 +67,10 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str:
     """Name an event in the idle slot of a standard table that has no row, or return ""."""
     if not _has_id_first(conn, definition):
         return ""
-    table, postgres = outbox_tables.identifier(definition.outbox.table), definition.postgres
+    table = tables.identifier(definition.outbox.table)
     query = statements.compose("peek_removed_event", table=table)
-    values = {"slot": postgres.slot, "publication": postgres.publication, "table": table.as_string(conn)}
+    slot, publication = definition.postgres.slot, definition.postgres.publication
+    values = {"slot": slot, "publication": publication, "table": table.as_string(conn)}
     try:
         row = conn.execute(query, values).fetchone()
     except psycopg.errors.ObjectInUse:

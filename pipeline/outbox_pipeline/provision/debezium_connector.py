@@ -60,10 +60,7 @@ _LEADER: Final = "connect-cluster-"
 
 
 def plan(
-    live: Mapping[str, str] | None,
-    status: ConnectorStatus | None,
-    wanted: Mapping[str, str],
-    name: str,
+    live: Mapping[str, str] | None, status: ConnectorStatus | None, wanted: Mapping[str, str], name: str
 ) -> ObjectPlan:
     """Compare a connector's live configuration with the wanted one, and return the plan for it. Pure.
 

@@ -96,13 +96,6 @@ def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = Fal
     )
 
 
-def apply(definition: Definition, planned: ObjectPlan) -> None:
-    """Create or change one topic of the definition as planned. Raises Failed or Unreachable."""
-    create_or_alter(
-        definition.kafka, next(spec for spec in specs(definition) if spec.name == planned.name), planned
-    )
-
-
 def create_or_alter(kafka: Kafka, spec: TopicSpec, planned: ObjectPlan) -> None:
     """Create or change a topic as planned. Raises Failed or Unreachable."""
     if planned.state is State.MISSING:

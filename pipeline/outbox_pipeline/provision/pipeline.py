@@ -154,10 +154,9 @@ def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[Provi
             fresh = False
         return event_topics.plan(described.pop(name), wanted[name], add_partitions=add_partitions)
 
-    for name in wanted:
-        yield ProvisioningStep(
-            event_topics.KIND, name, partial(plan_topic, name), partial(event_topics.apply, definition)
-        )
+    for name, spec in wanted.items():
+        change = partial(event_topics.create_or_alter, definition.kafka, spec)
+        yield ProvisioningStep(event_topics.KIND, name, partial(plan_topic, name), change)
 
 
 def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
@@ -221,7 +220,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 
     If a step fails, its error is raised and earlier changes are kept.
     """
-    definition = pipeline.definition
+    definition, say = pipeline.definition, pipeline.say
     with pipeline.locked():
         for step in upgrade_steps(pipeline):
             _apply_step(step, pipeline.say)
@@ -232,9 +231,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         steps_to_apply = steps(pipeline, add_partitions=add_partitions)
         left = partial(debezium_connector.is_left_to_operator, definition)
         done = Plan(
-            tuple(
-                step.plan() if left(step.kind) else _apply_step(step, pipeline.say) for step in steps_to_apply
-            )
+            tuple(step.plan() if left(step.kind) else _apply_step(step, say) for step in steps_to_apply)
         )
         # Until the operator has corrected it, an adopted connector might capture the gap table too.
         if not awaits_operator(definition, done):
@@ -364,11 +361,10 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
     problem = error.diag.message_primary or " ".join(str(error).split())
     if isinstance(error, psycopg.OperationalError) and error.sqlstate is None:
         return Unreachable(f"the connection broke: {problem}", where=where, remedy=_CONTINUE)
-    remedy = _CONTINUE
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
         remedy = "run with a role that has the privilege, or let a DBA run the output of outboxctl plan --sql"
         return AccessDenied(problem, where=where, remedy=remedy)
-    return Failed(problem, where=where, remedy=remedy)
+    return Failed(problem, where=where, remedy=_CONTINUE)
 
 
 def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
