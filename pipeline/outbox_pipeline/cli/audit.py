@@ -17,7 +17,7 @@ from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consu
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import Lines, Result
 from outbox_pipeline.operations import audit
-from outbox_pipeline.operations.confirm_audit import audit_confirms
+from outbox_pipeline.operations.audit import audit_confirms
 from outbox_pipeline.servers import postgres, trust
 
 SHOWN = 20

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from binascii import unhexlify
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -17,6 +17,7 @@ import psycopg
 
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, spool
 from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, temporary_spool
@@ -26,6 +27,7 @@ from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, comp
 from outbox_pipeline.reconciliation.records import RecordIds
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.servers import Connection, gap_table, outbox_shape, publisher
+from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.gap_table import EVENTS_MISSING, Gap
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
@@ -34,6 +36,11 @@ from outbox_pipeline.servers.relay_names import internal_topics, relay_names
 POLL_SECONDS = 0.5
 _MAY_NOT_WRITE = (psycopg.errors.InsufficientPrivilege, psycopg.errors.ReadOnlySqlTransaction)
 MAX_LISTED: Final = 10_000
+_LIMITS = (
+    "the audit does not read {title}'s {holder}s: an event counts as delivered once {title} has confirmed "
+    "and routed it, and duplicates are not detected; rows that the relay has deleted are not counted"
+)
+_ARCHIVE = "run outboxctl relay --init --archive, then the relay with --mode archive"
 
 
 @dataclass(slots=True)
@@ -284,3 +291,69 @@ def id_texts(conn: Connection, shape: OutboxShape, packed: Sequence[bytes]) -> l
     """Return packed ids as the id column has them. Text ids are looked up by a scan of the outbox."""
     known = outbox_shape.texts(conn, shape, packed) if shape.id_kind is IdKind.TEXT else {}
     return [outbox_shape.id_text(shape.id_kind, one, known) for one in packed]
+
+
+def audit_confirms(
+    pipeline: Pipeline,
+    *,
+    since: datetime | None,
+    inbox: InboxTable | None,
+    types: Sequence[str],
+    settle_seconds: float,
+) -> AuditReport:
+    """Audit a pipeline without Kafka, and return the report. Changes nothing.
+
+    Only PostgreSQL is read, because reading a queue would consume its messages. A row that is still in the
+    outbox, or is a dead letter, counts as missing.
+
+    `types` lists the event types that the consumer of `inbox` handles; empty means all.
+    """
+    conn, definition = pipeline.conn, pipeline.definition
+    names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
+    live = relay_objects.read(conn, names)
+    if not live.dead_letter:
+        raise Failed(f"outbox {shape.table} is not set up for a relay", remedy="run outboxctl apply")
+    if inbox and not live.history:
+        raise UsageError("--inbox needs the published rows, but the relay deletes them", remedy=_ARCHIVE)
+    limits = _LIMITS.format(
+        title=definition.destination.title, holder=destination_of(definition).names().holder
+    )
+    unpublished = [names.qualified(names.outbox), names.qualified(names.dead_letter)]
+    tables = [*unpublished, names.qualified(names.history)] if live.history else unpublished
+    with temporary_spool() as written, temporary_spool() as handled:
+        spool.read_events(conn, shape, tables, since, (), written)
+        if inbox:
+            spool.read_events(conn, shape, tables, since, types, handled)
+        deadline = time.monotonic() + settle_seconds
+        while True:
+            report = AuditReport(limits=limits)
+            with temporary_spool() as waiting:
+                spool.read_events(conn, shape, unpublished, since, (), waiting)
+                report.missing_ids = id_texts(conn, shape, _count_waiting(report, written, waiting))
+                if inbox:
+                    count_applied(conn, shape, report, _applied(inbox, written, waiting, handled))
+            if not report.exit_code or time.monotonic() >= deadline:
+                return report
+            time.sleep(POLL_SECONDS)
+
+
+def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[bytes]:
+    listed: list[bytes] = []
+    for rows, left in zip(map(set, written.buckets()), map(set, waiting.buckets()), strict=True):
+        report.written += len(rows)
+        report.missing += len(rows & left)
+        listed += sorted(rows & left)[: MAX_LISTED - len(listed)]
+    report.delivered = report.written - report.missing
+    return listed
+
+
+def _applied(
+    inbox: InboxTable, written: Spool, waiting: Spool, handled: Spool
+) -> Iterator[tuple[set[bytes], set[bytes]]]:
+    """Yield pairs of sets: the delivered ids that are in the inbox, and those that are not."""
+    with temporary_spool() as stored:
+        spool.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
+        buckets = (map(set, spool.buckets()) for spool in (written, waiting, handled, stored))
+        for rows, left, wanted, claimed in zip(*buckets, strict=True):
+            expected = (rows - left) & wanted
+            yield expected & claimed, expected - claimed

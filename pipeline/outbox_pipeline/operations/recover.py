@@ -32,7 +32,7 @@ from outbox_pipeline.connect import offsets, registration, restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit, cutover, missing_rows, slot_contents, switch
+from outbox_pipeline.operations import audit, cutover, missing_rows, switch
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import auxiliary, preflight, tables
@@ -164,7 +164,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
     status = client.status(name) if config is not None else None
     stopped, reason = None, ""
     if not broken and status is not None and status.failed:
-        reason = slot_contents.why_rows_are_missing(pipeline)
+        reason = cutover.why_rows_are_missing(pipeline)
         stopped = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
     if not (broken or stopped) and restart_guard.drops_slot(config):
         stopped = Finding("slot_drop_on_stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
@@ -172,7 +172,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
     if not broken and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
         worst, broken = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause), True
     if stopped is not None:
-        reason = reason or slot_contents.why_table_is_not_enough(pipeline)
+        reason = reason or cutover.why_table_is_not_enough(pipeline)
         _refuse_to_skip_slot(definition, stopped.cause, reason)
         worst, broken = stopped, True
     if broken:
@@ -320,7 +320,7 @@ def _skip_slot(shard: Pipeline, found: RecoveryPlan) -> int:
 
     def check() -> None:
         # An event without a row may have been written since the plan looked at the slot.
-        if reason := slot_contents.why_slot_has_more(shard.conn, shard.definition):
+        if reason := cutover.why_slot_has_more(shard.conn, shard.definition):
             cutover.resume(shard, _is_unfinished)
             _refuse_to_skip_slot(shard.definition, found.cause, reason)
 

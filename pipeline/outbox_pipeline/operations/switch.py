@@ -34,7 +34,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import cutover, delivery, slot_contents
+from outbox_pipeline.operations import cutover, delivery
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.reconciliation import Comparison, compare
@@ -114,7 +114,7 @@ def check_to_relay(pipeline: Pipeline) -> None:
     registration.refuse_other_form(definition, pipeline.client)
     _preflight(pipeline)
     replaces = publisher.read_current(pipeline.conn, definition) is not Publisher.RELAY
-    if replaces and (reason := slot_contents.why_table_is_not_enough(pipeline)):
+    if replaces and (reason := cutover.why_table_is_not_enough(pipeline)):
         raise Refused(
             f"a relay cannot replace this connector: {reason}",
             where=f"connector {definition.connect.connector}",

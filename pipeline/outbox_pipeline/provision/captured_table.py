@@ -1,16 +1,31 @@
-"""Find and describe the tables that a connector is configured to capture, heartbeat tables aside."""
+"""Describe the tables that a connector captures, and find what goes wrong if they are ordinary tables.
+
+Each remedy is followed by tests/integration/adopt/test_table_connectors.py.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
 
-from outbox_connectors.connector.config_view import CapturedTable, TableColumn, passes_filters
+from psycopg import sql
+
+from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View, passes_filters
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.masking import holds_reference
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import Connection, catalog
+from outbox_pipeline.servers.captured_tables import CapturedTables, SourceTable
 from outbox_pipeline.servers.positions import publication_of
+from outbox_pipeline.servers.shell_commands import psql
+
+HEARTBEAT: Final = "public.debezium_heartbeat"
+_SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE
+_MOST_TABLES: Final = 20  # in one command
+_SOURCE: Final = "measured on Debezium 3.7.1.Final"
 
 
 def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
@@ -72,3 +87,181 @@ def _tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
     """List each table with its partition root or itself, and whether it holds rows of its own."""
     found = conn.execute(statements.get("list_tables"))
     return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in found]
+
+
+def findings(live: CapturedTables) -> Iterator[Finding]:
+    """Yield the findings about a connector's tables, publication and heartbeat."""
+    view = View(live.config)
+    yield from _replica_identity(live)
+    if "ReselectColumnsPostProcessor" not in "".join(live.config.values()):
+        yield from _toast(live)
+    if not any(key.startswith(("table.", "schema.")) for key in view.references):
+        yield from _include_list(live, view)
+        yield from _partitions(live)
+    if not any(key.startswith("heartbeat.") for key in view.references):
+        yield from _heartbeat(live, view)
+
+
+def _replica_identity(live: CapturedTables) -> Iterator[Finding]:
+    concerned = [one for one in live.tables if one.published] if live.publication else live.captured
+    lacking = [one for one in concerned if one.holds_rows and not one.has_identity]
+    if not lacking or not live.sends_old_rows:
+        return
+    effect = (
+        f"publication {live.publication} makes every UPDATE and DELETE there fail"
+        if live.publication
+        else "the connector cannot tell which row was updated or deleted"
+    )
+    yield Finding(
+        "no_replica_identity",
+        Severity.CRITICAL,
+        f"no replica identity on {_names(lacking)}: {effect}",
+        NextStep(
+            "add a primary key, or let the whole row identify it",
+            (psql(_SHORT_WAIT, *_full_identity(lacking[:_MOST_TABLES])),),
+        ),
+        "PostgreSQL docs, Publication",
+        kind=FindingKind.STOPS if live.publication else FindingKind.LOSES_EVENTS,
+    )
+
+
+def _toast(live: CapturedTables) -> Iterator[Finding]:
+    large = [
+        one for one in live.captured if one.has_toasted_values and one.has_identity and not one.full_identity
+    ]
+    if large and live.sends_old_rows:
+        yield Finding(
+            "toast_placeholders",
+            Severity.WARNING,
+            f"large values are stored out of line in {_names(large)}: after an UPDATE that leaves them "
+            "unchanged, consumers get __debezium_unavailable_value in their place",
+            NextStep(
+                "log the whole old row, which makes each UPDATE write more WAL",
+                (psql(_SHORT_WAIT, *_full_identity(large[:_MOST_TABLES])),),
+            ),
+            _SOURCE,
+            kind=FindingKind.LOSES_EVENTS,
+        )
+
+
+def _include_list(live: CapturedTables, view: View) -> Iterator[Finding]:
+    for entry in view.names("table.include.list"):
+        if not any(passes_filters({"table.include.list": entry}, one.name) for one in live.tables):
+            cause = f"table.include.list has {entry}, which matches no logged table"
+            step = NextStep("correct it: an entry is a regular expression for the whole of schema.table")
+            yield Finding("no_such_table", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.STOPS)
+    if live.publication is None or live.all_tables:
+        return
+    if not live.publication_exists:
+        cause = f"publication {live.publication} does not exist: no change is delivered"
+        step = NextStep("create it for the captured tables; changes made without it need a new snapshot")
+        yield Finding("publication_missing", Severity.CRITICAL, cause, step, _SOURCE, kind=FindingKind.STOPS)
+        return
+    listed = view.get("table.include.list") not in ("", ".*") or view.get("schema.include.list")
+    absent = [one for one in live.tables if not one.published and passes_filters(live.config, one.name)]
+    absent = [one for one in absent if one.root == one.name or one.root not in {o.name for o in absent}]
+    absent = [one for one in absent if not all(leaf.published for leaf in _leaves(live, one))][:_MOST_TABLES]
+    if listed and absent:
+        # Publishing a table without a replica identity would make its UPDATEs fail.
+        lacking = [leaf for one in absent for leaf in _leaves(live, one) if not leaf.has_identity]
+        add = f"{_alter(live)} ADD TABLE {', '.join(one.quoted for one in absent)}"
+        together = "; ".join((*_full_identity(lacking), add))
+        yield Finding(
+            "not_published",
+            Severity.CRITICAL,
+            f"the connector asks for {_names(absent)}, but publication {live.publication} lacks that: no "
+            "change arrives, and no error is reported",
+            NextStep("publish it; earlier changes need a snapshot", (psql(_SHORT_WAIT, together),)),
+            _SOURCE,
+            kind=FindingKind.LOSES_EVENTS,
+        )
+    unwanted = [one for one in live.tables if one.published and one.root == one.name and one.holds_rows]
+    if unwanted := [one for one in unwanted if not live.is_wanted(one) and one.name != HEARTBEAT]:
+        cause = f"publication {live.publication} has {_names(unwanted)}, whose changes the connector discards"
+        step = NextStep(
+            "add it to table.include.list, or drop it from the publication if nobody else reads it"
+        )
+        yield Finding("not_included", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.SLOW)
+
+
+def _partitions(live: CapturedTables) -> Iterator[Finding]:
+    if live.via_root:
+        return
+    by_own_name = [one for one in live.captured if one.root != one.name]
+    for root in (one for one in live.tables if one.root == one.name and not one.holds_rows):
+        leaves = [one for one in _leaves(live, root) if live.is_sent(one)]
+        if not leaves or not passes_filters(live.config, root.name):
+            continue
+        lost = not all(map(live.is_wanted, leaves))
+        effect = "the connector discards them" if lost else "each partition has a topic of its own"
+        step = NextStep(
+            "let table.include.list match the partitions, and route them with ByLogicalTableRouter"
+        )
+        if live.publication and not by_own_name:  # otherwise the change would move records to other topics
+            command = psql(f"{_alter(live)} SET (publish_via_partition_root = true)")
+            step = NextStep(
+                "unless others read this publication, send them under the root's name", (command,)
+            )
+        yield Finding(
+            "partition_root",
+            Severity.CRITICAL if lost else Severity.WARNING,
+            f"changes of {root.name} are sent under the names of its partitions, without "
+            f"publish_via_partition_root: {effect}",
+            step,
+            _SOURCE,
+            kind=FindingKind.LOSES_EVENTS if lost else None,
+        )
+
+
+def _heartbeat(live: CapturedTables, view: View) -> Iterator[Finding]:
+    query = view.get("heartbeat.action.query").lower().replace('"', "")
+    words = {word.rpartition(".")[2] for word in query.replace("(", " ").split()}
+    sent = (one.name.partition(".")[2].lower() for one in live.tables if live.is_sent(one))
+    if view.heartbeats and ("pg_logical_emit_message" in words or not words.isdisjoint(sent)):
+        return
+    why = (
+        "its heartbeat query writes to no published table"
+        if view.heartbeats and query
+        else "it has no heartbeat query that runs"
+    )
+    user = sql.Identifier(view.get("database.user") or "debezium").as_string(None)
+    statements = [
+        f"CREATE TABLE IF NOT EXISTS {HEARTBEAT} (id int PRIMARY KEY, at timestamptz NOT NULL)",
+        "INSERT INTO public.debezium_heartbeat VALUES (1, now()) ON CONFLICT DO NOTHING",
+        f"GRANT SELECT, UPDATE ON {HEARTBEAT} TO {user}",
+    ]
+    if (
+        live.publication_exists
+        and not live.all_tables
+        and not any(one.name == HEARTBEAT and one.published for one in live.tables)
+    ):
+        statements.append(f"{_alter(live)} ADD TABLE {HEARTBEAT}")
+    yield Finding(
+        "no_heartbeat",
+        Severity.WARNING,
+        f"the connector's slot does not advance while its tables are quiet and others are written: {why}",
+        NextStep(
+            'afterwards set heartbeat.interval.ms="10000" and heartbeat.action.query="UPDATE '
+            'public.debezium_heartbeat SET at = now()". Add the table to the include list, if there is one. '
+            "Its topic and __debezium-heartbeat.<topic.prefix> must exist, or be created on demand",
+            (psql(*statements),),
+        ),
+        _SOURCE,
+        kind=FindingKind.STOPS,
+    )
+
+
+def _leaves(live: CapturedTables, table: SourceTable) -> list[SourceTable]:
+    return [one for one in live.tables if one.holds_rows and table.name in (one.name, one.root)]
+
+
+def _alter(live: CapturedTables) -> str:
+    return f"ALTER PUBLICATION {sql.Identifier(live.publication or '').as_string(None)}"
+
+
+def _full_identity(tables: Sequence[SourceTable]) -> list[str]:
+    return [f"ALTER TABLE {one.quoted} REPLICA IDENTITY FULL" for one in tables]
+
+
+def _names(tables: Sequence[SourceTable]) -> str:
+    return some_of([one.name for one in tables])

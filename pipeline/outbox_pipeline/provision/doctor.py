@@ -30,7 +30,6 @@ from outbox_pipeline.provision import (
     publications,
     role_reach,
     server,
-    table_capture,
 )
 from outbox_pipeline.servers import (
     Connection,
@@ -165,11 +164,11 @@ def _of_tables(definition: Definition) -> Iterator[Finding]:
     config, name = definition.connect.config, definition.connect.connector
     with ConnectClient(definition.connect) as client:
         of_config = checks.check(config, debezium=client.debezium_version(), own_format=True)
-        yield from (one for one in of_config if one.code != "heartbeat_query_unused")  # see table_capture
+        yield from (one for one in of_config if one.code != "heartbeat_query_unused")  # see captured_table
         yield from _status_findings(client.status(name))
         with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
             yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
-            yield from table_capture.findings(captured_tables.read(conn, config))
+            yield from captured_table.findings(captured_tables.read(conn, config))
             positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=())
     yield from (one for one in offsets.verdicts(positions) if one.severity is not Severity.OK)
 

@@ -23,7 +23,6 @@ from outbox_pipeline.provision import (
     debezium_connector,
     dotted_types,
     event_topics,
-    former_names,
     indexes,
     message_rights,
     monitoring,
@@ -107,7 +106,7 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
 def upgrade_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     """Yield the step that brings the database of an earlier version up to date, if it is one."""
     if publisher.is_outdated(pipeline.conn, pipeline.definition):
-        yield _sql_step(pipeline, former_names.KIND, pipeline.definition.outbox.table, former_names.plan)
+        yield _sql_step(pipeline, auxiliary.NAMES, pipeline.definition.outbox.table, auxiliary.plan_renames)
 
 
 def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:

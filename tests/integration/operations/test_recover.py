@@ -15,7 +15,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.record import EventFields
 from outbox_pipeline import handle, outbox
 from outbox_pipeline.connect.registration import is_working
-from outbox_pipeline.operations import audit, cutover, missing_rows, recover, slot_contents
+from outbox_pipeline.operations import audit, cutover, missing_rows, recover
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers import topics
 from outbox_pipeline.servers.topic_reader import arrival
@@ -191,7 +191,7 @@ def test_nor_is_it_skipped_if_the_table_has_custom_columns(pipeline: Pipeline) -
     names = ("id", "aggregate_type", "aggregate_id", "event_type", "payload", "occurred_at", "position")
     custom = pipeline.changed(outbox={"columns": {name: name for name in names}}).site.definition
     with pipeline.site.admin() as conn, pipeline.client() as client:
-        assert slot_contents.why_rows_are_missing(handle.Pipeline(conn, custom, get_client=lambda: client))
+        assert cutover.why_rows_are_missing(handle.Pipeline(conn, custom, get_client=lambda: client))
 
 
 def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
