@@ -51,7 +51,7 @@ def establish(
     The function blocks writes to the outbox and advances the slots to the end of the WAL. Writes stay
     blocked while it waits for open outbox transactions (see `table_locks`), plus a few tens of milliseconds.
 
-    The callback `note` is called with that position before writes are unblocked.
+    The callback `note` is called with that position before writes are unblocked, in the same transaction.
 
     If `check` is given, it is called once the position is fixed and writes are unblocked. The slots still
     hold what would be skipped, and are advanced only if it returns.
@@ -124,8 +124,7 @@ def block_writers(pipeline: Pipeline) -> None:
 def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | None], bool]) -> None:
     """Start the pipeline's connectors, and wait until a canary reaches Kafka.
 
-    If `outdated` returns True for that offset, the connector resumes from the position of its replication
-    slot instead.
+    A connector whose stored offset is `outdated` resumes from the position of its slot instead.
     """
     resumed = [resume(shard, outdated) for shard in pipeline.shards]
     if not all(resumed):
@@ -159,10 +158,7 @@ def _start_at_slot(pipeline: Pipeline) -> None:
 
 
 def refuse_operator(definition: Definition) -> None:
-    """Raise Refused if a Kubernetes operator manages the connector.
-
-    An operator would restart it too early.
-    """
+    """Raise Refused if a Kubernetes operator manages the connector: it would restart it too early."""
     if definition.connect.managed_by is ManagedBy.OPERATOR:
         raise Refused(
             "this command stops and starts the connector, which a Kubernetes operator manages",

@@ -76,8 +76,8 @@ class SwitchResult:
 def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> SwitchResult:
     """Switch the outbox from the connector to the relay. The relay must be started separately.
 
-    Most rows are moved while the connector is still running, so that delivery pauses only briefly. The switch
-    works even if the slot was dropped or the database was restored.
+    Most rows are moved to the history while the connector is still running, so that delivery pauses only
+    briefly. The switch works even if the slot was dropped or the database was restored.
 
     Raises Refused if it is not known whether a row was delivered, for example because its record may have
     expired. All rows up to the position `delivered_until` are treated as delivered.
@@ -108,7 +108,7 @@ def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> Switc
 
 
 def check_to_relay(pipeline: Pipeline) -> None:
-    """Check that the relay can take over from the connector."""
+    """Check that the relay can take over from the connector. Changes nothing."""
     definition = pipeline.definition
     _check_relay(pipeline)
     registration.refuse_other_form(definition, pipeline.client)

@@ -31,7 +31,7 @@ _SOURCE: Final = "measured on Debezium 3.7.1.Final"
 def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
     """Describe the single table that matches the connector's table.include.list.
 
-    Also returns None if the setting is a ConfigProvider reference, which only the Connect worker can resolve.
+    Returns None if the setting is a ConfigProvider reference, which only the Connect worker can resolve.
     """
     include = config.get("table.include.list", "")
     found = _passing_filters(conn, config) if include.strip() and not holds_reference(include) else []
