@@ -17,7 +17,6 @@ import requests
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import topics
-from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.watch.thresholds import MIB
 from support import group_offsets
 from support.fault_causes import (
@@ -523,7 +522,7 @@ def relay_killed(p: OperatedPipeline, follow: Follow) -> None:
 def worker_takes_no_stripe(p: OperatedPipeline, follow: Follow) -> None:
     p.kill("relay")
     p.lower(relay_unowned=2.0)
-    with closing(RelaySession.open(p.definition, relay_names(p.definition), 4)) as stuck:
+    with closing(RelaySession.open(p.definition, 4)) as stuck:
         assert stuck.try_enter()
         stuck.conn.execute("SET idle_session_timeout = 0")
         follow()

@@ -281,7 +281,7 @@ class _RowProducer:
         the other kind reliably says why a record was refused.
         """
         definition = self._rows.definition
-        config = producer_config(definition, relay_names(definition), 0, transactions=False)
+        config = producer_config(definition, 0, transactions=False)
         config |= {"enable.gapless.guarantee": gapless, "max.in.flight.requests.per.connection": 1}
         return new_client(Producer, config)
 

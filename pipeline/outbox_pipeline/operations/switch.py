@@ -331,7 +331,7 @@ def _relay_remaining(pipeline: Pipeline, until: int) -> int:
     stripes = relay_objects.current_options(pipeline.conn, definition).stripes
     settings = RelaySettings(until_empty=True, mode=Mode.ARCHIVE)
     worker = RelayWorker(
-        definition, names, stripes, settings, say=pipeline.say, waiter=Waiter(), stop=Event(), until=until
+        definition, stripes, settings, say=pipeline.say, waiter=Waiter(), stop=Event(), until=until
     )
     published_rows = worker.run().published
     _refuse_waiting_rows(pipeline, "switch_count_left", until=until)

@@ -62,9 +62,7 @@ def run(
     waiter = waiter or Waiter()
     if settings.workers > 1:
         return supervise(definition, stripes, settings, say=say, stop=stop, waiter=waiter, listen=listen)
-    worker = RelayWorker(
-        definition, relay_names(definition), stripes, settings, say=say, waiter=waiter, stop=stop
-    )
+    worker = RelayWorker(definition, stripes, settings, say=say, waiter=waiter, stop=stop)
     shown = MonitoredRelay(definition.pipeline, 1, lambda: (worker.report,))
     with serving_relay(shown, listen, say):
         return worker.run()

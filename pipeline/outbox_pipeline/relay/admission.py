@@ -49,6 +49,11 @@ SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a swi
 START_TIMEOUT_SECONDS: Final = 30.0  # Kafka timeout at relay startup
 SESSION_TIMEOUT_SECONDS: Final = 5.0  # Kafka timeout on reconnect, kept short so a worker can stop promptly
 _SET_UP: Final = "run outboxctl relay --init"
+TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
+_FROM_POLLER = (
+    "stop whatever has published them, then run outboxctl switch --to relay --published CONDITION, with a "
+    'condition such as "published_at IS NOT NULL", or false for no row (docs/how-to/replace-a-poller.md)'
+)
 
 
 def check_start(conn: Connection, definition: Definition, settings: RelaySettings) -> int:
@@ -92,13 +97,7 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
 
 
 def open_session(
-    definition: Definition,
-    names: RelayNames,
-    stripes: int,
-    *,
-    transactions: bool,
-    waiter: Waiter,
-    stop: Event,
+    definition: Definition, stripes: int, *, transactions: bool, waiter: Waiter, stop: Event
 ) -> RelaySession | None:
     """Open a database session and register it as a relay worker.
 
@@ -109,9 +108,9 @@ def open_session(
     publish rows a second time, which can happen when a database failover has lost the latest commits.
     Other failures raise Unreachable or psycopg.Error.
     """
-    destination = destination_of(definition)
+    destination, names = destination_of(definition), relay_names(definition)
     published = destination.last_published(stripes, SESSION_TIMEOUT_SECONDS, transactions=transactions)
-    session = RelaySession.open(definition, names, stripes)
+    session = RelaySession.open(definition, stripes)
     try:
         while not session.try_enter():
             if stop.is_set():
@@ -186,13 +185,6 @@ def _check_table(conn: Connection, definition: Definition) -> None:
         raise Failed(planned.why, where=f"table {planned.name}", remedy=planned.remedy)
 
 
-TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
-_FROM_POLLER = (
-    "stop whatever has published them, then run outboxctl switch --to relay --published CONDITION, with a "
-    'condition such as "published_at IS NOT NULL", or false for no row (docs/how-to/replace-a-poller.md)'
-)
-
-
 def admit_relay(conn: Connection, definition: Definition, *, restored: bool = False) -> None:
     """Record in the database that the relay now publishes the outbox, if that is safe.
 
@@ -221,12 +213,8 @@ def admit_relay(conn: Connection, definition: Definition, *, restored: bool = Fa
     empty = publisher.outbox_is_empty(conn, definition)
     if not empty:
         _prove_unpublished(conn, definition, found, restored)
-    publisher.write(
-        conn,
-        definition,
-        Publisher.RELAY,
-        "outbox is empty" if empty else "none of the rows is in Kafka",
-    )
+    why = "outbox is empty" if empty else "none of the rows is in Kafka"
+    publisher.write(conn, definition, Publisher.RELAY, why)
 
 
 def _prove_unpublished(

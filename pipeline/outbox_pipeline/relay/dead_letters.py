@@ -115,7 +115,5 @@ def _exists(conn: Connection, definition: Definition) -> bool:
 
 def _statement(conn: Connection, definition: Definition, name: LiteralString) -> sql.Composed:
     rows = RowFormat(definition, outbox_shape.read(conn, definition.outbox))
-    places = identifiers(
-        relay_names(definition), rows, DEFAULT_STRIPES
-    )  # none of these statements has stripes
+    places = identifiers(relay_names(definition), rows, DEFAULT_STRIPES)  # these statements have no stripes
     return sql.SQL(statements.get(name)).format(**places)

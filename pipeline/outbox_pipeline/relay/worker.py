@@ -36,7 +36,6 @@ from outbox_pipeline.servers.destination import (
     UnconfirmedBatch,
     destination_of,
 )
-from outbox_pipeline.servers.relay_names import RelayNames
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers
 START_SECONDS: Final = 5.0  # startup period in which all configured workers are assumed to be running
@@ -54,33 +53,24 @@ class RelayWorker:
     def __init__(
         self,
         definition: Definition,
-        names: RelayNames,
         stripes: int,
         settings: RelaySettings,
         *,
         say: Say,
         waiter: Waiter,
         stop: Event,
-        clock: Callable[[], float] = time.monotonic,
-        rng: random.Random | None = None,
-        until: int | None = None,
+        until: int | None = None,  # ignore rows after this position, for `outboxctl switch`
     ) -> None:
-        """Create a worker.
-
-        `until` makes the worker ignore rows after that outbox position, for `outboxctl switch`.
-        """
         self._until = until
         self.report = WorkerReport()
         self.counters = self.report.counters
         self._definition = definition
-        self._names = names
         self._stripes = stripes
         self._settings = settings
         self._say = say
         self._waiter = waiter
         self._stop = stop
-        self._clock = clock
-        self._rng = rng or random.Random()
+        self._rng = random.Random()
         self._mine: dict[int, StripePublisher] = {}
         self._unwritable = UnwritableTopics()
         self._polling_delay = PollingDelay()
@@ -99,7 +89,7 @@ class RelayWorker:
             return self._run()
 
     def _run(self) -> RelayCounters:
-        self._started = self._clock()
+        self._started = time.monotonic()
         failures = 0
         while not self._stop.is_set():
             try:
@@ -109,14 +99,14 @@ class RelayWorker:
                 continue
             if session is None:
                 break
-            began, done = self._clock(), self.counters.batches
+            began, done = time.monotonic(), self.counters.batches
             try:
                 if self._work(session):
                     break
             except psycopg.Error as error:
                 if postgres.is_refused(error):
                     raise postgres.failure(error) from error
-                if self.counters.batches > done or self._clock() - began > LONGEST_BACKOFF_SECONDS:
+                if self.counters.batches > done or time.monotonic() - began > LONGEST_BACKOFF_SECONDS:
                     failures = 0
                 failures = self._back_off(failures, f"lost the session with PostgreSQL: {error}")
             finally:
@@ -126,7 +116,7 @@ class RelayWorker:
         return self.counters
 
     def _open(self) -> RelaySession | None:
-        place = (self._definition, self._names, self._stripes)
+        place = (self._definition, self._stripes)
         if self._until is not None:
             session = RelaySession.open(*place)
             session.until = self._until
@@ -139,14 +129,14 @@ class RelayWorker:
             self._say(" ".join(why.split()))
         self._waiter.watch(None)
         failures += 1
-        deadline = self._clock() + backoff.delay(
+        deadline = time.monotonic() + backoff.delay(
             failures,
             FIRST_BACKOFF_SECONDS,
             LONGEST_BACKOFF_SECONDS,
             jitter=BACKOFF_JITTER,
             random=self._rng.random(),
         )
-        while not self._stop.is_set() and (left := deadline - self._clock()) > 0:
+        while not self._stop.is_set() and (left := deadline - time.monotonic()) > 0:
             self.report.came_round_at = time.monotonic()
             self._waiter.wait(left)
         return failures
@@ -159,10 +149,7 @@ class RelayWorker:
         self._waiter.watch(None)
         for owned in list(self._mine.values()):
             owned.producer.abandoned.set()
-            self._forget(owned.stripe)
-
-    def _forget(self, stripe: int) -> None:
-        self._mine.pop(stripe).producer.release()
+            self._mine.pop(owned.stripe).producer.release()
 
     # -- the loop ------------------------------------------------------------------------------------
 
@@ -176,16 +163,16 @@ class RelayWorker:
             self.report.database = True
             self._collect(session)
             if self._stop.is_set():
-                grace_ends = grace_ends or self._clock() + GRACE_SECONDS
+                grace_ends = grace_ends or time.monotonic() + GRACE_SECONDS
                 for owned in self._mine.values():
                     owned.to_release = True
-            elif self._clock() >= self._next_rebalance:
+            elif time.monotonic() >= self._next_rebalance:
                 self._rebalance(session)
-            if session.notified() or self._clock() >= self._next_read:
+            if session.notified() or time.monotonic() >= self._next_read:
                 self._find_stripes_with_rows(session)
             self._advance(session)
             self._raise_scan_starts(session)
-            if grace_ends is not None and (not self._mine or self._clock() >= grace_ends):
+            if grace_ends is not None and (not self._mine or time.monotonic() >= grace_ends):
                 return True
             if self._settings.until_empty and self._empty(session):
                 return True
@@ -200,10 +187,10 @@ class RelayWorker:
             return 0.0
         if self._stop.is_set():
             return 0.1
-        return min(moments) - self._clock()
+        return min(moments) - time.monotonic()
 
     def _rebalance(self, session: RelaySession) -> None:
-        now = self._clock()
+        now = time.monotonic()
         self._next_rebalance = now + REBALANCE_SECONDS * self._rng.uniform(0.8, 1.0)
         seen = session.workers()
         if seen.slot and self._until is None:
@@ -279,7 +266,7 @@ class RelayWorker:
         if isinstance(error, UnconfirmedBatch):
             self.counters.refused += 1
             owned.attempts = error.attempts_to_count(owned.attempts)
-        owned.pause(self._clock())
+        owned.pause(time.monotonic())
 
     def _succeeded(self, session: RelaySession, owned: StripePublisher, answer: int | None) -> None:
         if owned.phase is Phase.TAKING:
@@ -333,12 +320,12 @@ class RelayWorker:
                 session.note(owned.stripe, n, decision.rows)
         if decision.unwritable:
             self._say(f"{decision.unwritable}: {error.problem}; its rows wait, the others are published")
-            self._unwritable.pause(decision.unwritable, self._clock())
+            self._unwritable.pause(decision.unwritable, time.monotonic())
         if decision.rows is not None:
             owned.rows = list(decision.rows)
         owned.search = decision.search
         if decision.wait:
-            owned.pause(self._clock())
+            owned.pause(time.monotonic())
         if error.spent or not owned.producer.survives_refusal:
             self._replace_producer(session, owned, Fenced(error.problem))
         elif not decision.wait:
@@ -356,18 +343,18 @@ class RelayWorker:
     def _find_stripes_with_rows(self, session: RelaySession) -> None:
         """Poll the idle stripes with one query, flag those that have rows, and schedule the next poll."""
         ready = [c.stripe for c in self._mine.values() if c.phase is Phase.READY and not c.may_have_rows]
-        found = session.waiting(ready, self._unwritable.now(self._clock())) if ready else frozenset()
+        found = session.waiting(ready, self._unwritable.now(time.monotonic())) if ready else frozenset()
         for stripe in found:
             self._mine[stripe].may_have_rows = True
         if found:
             self._polling_delay.found()
         else:
             self._polling_delay.missed()
-        self._next_read = self._clock() + self._polling_delay.seconds
+        self._next_read = time.monotonic() + self._polling_delay.seconds
 
     def _advance(self, session: RelaySession) -> None:
         """Send the next batch for each ready stripe, or release the stripe if it is marked for release."""
-        now = self._clock()
+        now = time.monotonic()
         for owned in list(self._mine.values()):
             if owned.phase is Phase.PAUSING and owned.to_release and owned.producer.hands_over_unsent:
                 owned.phase = Phase.READY  # the next owner sends the batch
@@ -386,17 +373,17 @@ class RelayWorker:
         Does nothing unless RAISE_SECONDS have passed and RAISE_ROWS rows have been published since the last
         advance.
         """
-        if self.counters.published >= self._raise_at and self._clock() >= self._next_raise:
-            session.raise_scan_starts(self._mine, self._clock())
+        if self.counters.published >= self._raise_at and time.monotonic() >= self._next_raise:
+            session.raise_scan_starts(self._mine, time.monotonic())
             self._raise_at = self.counters.published + RAISE_ROWS
-            self._next_raise = self._clock() + RAISE_SECONDS
+            self._next_raise = time.monotonic() + RAISE_SECONDS
 
     def _release(self, session: RelaySession, owned: StripePublisher) -> None:
         published = owned.progress.published
         if published is not None:
             session.clear(owned.stripe, published, self._settings.mode)
         session.release_stripe(owned.stripe)
-        self._forget(owned.stripe)
+        self._mine.pop(owned.stripe).producer.release()
 
     def _read(self, session: RelaySession, owned: StripePublisher) -> None:
         progress = owned.progress
@@ -406,7 +393,7 @@ class RelayWorker:
             n,
             owned.search.limit(self._settings.batch),
             published=progress.published,
-            unwritable=self._unwritable.now(self._clock()),
+            unwritable=self._unwritable.now(time.monotonic()),
             mode=self._settings.mode,
         )
         owned.may_have_rows = False
@@ -420,7 +407,7 @@ class RelayWorker:
         broken = refusals.broken(owned.rows, refusals.row_check(self._definition))
         if broken:
             self._refused(session, owned, broken)
-        elif owned.rows and self._clock() < owned.resume_at:
+        elif owned.rows and time.monotonic() < owned.resume_at:
             owned.phase = Phase.PAUSING  # the previous producer's backoff has not ended
         else:
             self._send(session, owned)
@@ -434,7 +421,7 @@ class RelayWorker:
             c.phase is not Phase.READY or c.may_have_rows or c.progress.published for c in self._mine.values()
         ):
             return False
-        unwritable = self._unwritable.now(self._clock())
+        unwritable = self._unwritable.now(time.monotonic())
         if session.waiting(range(self._stripes), unwritable):
             return False
         if unwritable and session.waiting(range(self._stripes), ()):

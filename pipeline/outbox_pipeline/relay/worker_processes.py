@@ -33,7 +33,6 @@ from outbox_pipeline.relay.settings import RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.servers import Say
-from outbox_pipeline.servers.relay_names import relay_names
 
 # More than a batch has. With Python's 700, collecting takes a third of the time to build its records.
 COLLECTION_OBJECTS: Final = 100_000
@@ -167,9 +166,7 @@ def _work(definition: Definition, stripes: int, settings: RelaySettings, channel
 
     send_to_parent(STARTED)
     Thread(target=listen, daemon=True).start()
-    worker = RelayWorker(
-        definition, relay_names(definition), stripes, settings, say=send_to_parent, waiter=waiter, stop=stop
-    )
+    worker = RelayWorker(definition, stripes, settings, say=send_to_parent, waiter=waiter, stop=stop)
     reporter = Thread(target=report, daemon=True)
     reporter.start()
     try:

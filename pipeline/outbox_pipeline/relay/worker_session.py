@@ -29,7 +29,7 @@ from outbox_pipeline.servers.outbox_shape import (
     column_list,
     without_parameters,
 )
-from outbox_pipeline.servers.relay_names import RelayNames, stripe_of
+from outbox_pipeline.servers.relay_names import RelayNames, relay_names, stripe_of
 from outbox_pipeline.servers.row_format import RowFormat
 
 LAST_POSITION = 2**63 - 1
@@ -37,44 +37,37 @@ LAST_POSITION = 2**63 - 1
 
 @dataclass(frozen=True, slots=True)
 class WorkersSeen:
-    """The state of a relay's workers, as one worker reads it from PostgreSQL.
-
-    `workers` is the number of workers. `held` contains the stripes that any worker owns, and `mine` those
-    that this worker owns. `slot` is True if the connector's replication slot exists, a sign that a connector
-    may be publishing the same outbox.
-    """
+    """The state of a relay's workers, as one worker reads it from PostgreSQL."""
 
     workers: int
-    held: frozenset[int]
+    held: frozenset[int]  # the stripes that any worker owns
     mine: frozenset[int]
-    slot: bool = False
+    slot: bool = False  # the connector's slot exists, so it may be publishing the same outbox
 
 
 class RelaySession:
     """One relay worker's connection to PostgreSQL. Its methods may raise psycopg errors."""
 
-    def __init__(self, conn: Connection, names: RelayNames, rows: RowFormat, stripes: int) -> None:
+    def __init__(self, conn: Connection, rows: RowFormat, stripes: int) -> None:
         self.row_format = rows
         self.conn = conn
         self.until = LAST_POSITION  # this worker does not publish rows after this position
-        self.slot = ""  # the slot through which a connector would read this outbox
-        self._names = names
-        self._placeholders = identifiers(names, rows, stripes)
+        self._names = relay_names(rows.definition)
+        self._placeholders = identifiers(self._names, rows, stripes)
         self._composed: dict[str, bytes] = {}
         self.has_notification = True  # rows may have been written before LISTEN
         self._starts = ScanStarts()
         conn.add_notify_handler(self._on_notify)  # for notifications that arrive with a query's result
 
     @classmethod
-    def open(cls, definition: Definition, names: RelayNames, stripes: int) -> RelaySession:
+    def open(cls, definition: Definition, stripes: int) -> RelaySession:
         """Connect, configure the session and LISTEN. Raises Unreachable."""
         conn = postgres.as_admin(definition, f"outboxctl relay {definition.pipeline}")
         try:
-            session = cls(conn, names, row_format.read(conn, definition), stripes)
-            session.slot = definition.postgres.slot
+            session = cls(conn, row_format.read(conn, definition), stripes)
             conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})
             conn.execute(session._statement("relay_listen"))
-            mark = {"lock": names.lock, "destination": definition.destination.name}
+            mark = {"lock": session._names.lock, "destination": definition.destination.name}
             conn.execute(statements.get("relay_mark_destination"), mark)
         except BaseException:
             conn.close()
@@ -118,7 +111,7 @@ class RelaySession:
     def workers(self) -> WorkersSeen:
         """Read the number of workers and which stripes have an owner."""
         with self.conn.cursor(row_factory=args_row(_workers_seen)) as cursor:
-            asked = {"lock": self._names.lock, "slot": self.slot}
+            asked = {"lock": self._names.lock, "slot": self.row_format.definition.postgres.slot}
             found = cursor.execute(statements.get("relay_read_workers"), asked).fetchone()
         return found or WorkersSeen(0, frozenset(), frozenset())
 

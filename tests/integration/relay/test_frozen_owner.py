@@ -13,14 +13,13 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline.relay.settings import Mode
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import postgres
-from outbox_pipeline.servers.relay_names import relay_names
 from support.waiting import until
 
 
 @pytest.mark.slow
 def test_a_session_that_is_silent_is_ended_but_not_behind_a_flush(relayed: Relayed) -> None:
     """A Flush stops the clock of idle_session_timeout; a pipeline of psycopg ends with one now and then."""
-    session = RelaySession.open(relayed.definition, relay_names(relayed.definition), 4)
+    session = RelaySession.open(relayed.definition, 4)
     flushed, plain = relayed.connect(), relayed.connect()
     everybody = (flushed, plain, session.conn)  # the one whose clock stands still comes first
     try:
@@ -50,7 +49,7 @@ def test_a_session_that_cannot_be_set_up_is_closed(relayed: Relayed, monkeypatch
 
     monkeypatch.setattr(postgres, "as_admin", as_admin)
     with pytest.raises(psycopg.errors.InFailedSqlTransaction):
-        RelaySession.open(relayed.definition, relay_names(relayed.definition), 4)
+        RelaySession.open(relayed.definition, 4)
     assert [conn.closed for conn in opened] == [True]
 
 

@@ -25,7 +25,6 @@ from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import Mode
 from outbox_pipeline.relay.worker_session import LAST_POSITION, RelaySession
-from outbox_pipeline.servers.relay_names import relay_names
 from support.run_length import sized
 
 HOURS = sized(6, 24)
@@ -37,7 +36,7 @@ class Reader:
     """A worker's session that publishes nowhere: what it read counts as published."""
 
     def __init__(self, relayed: Relayed) -> None:
-        self.session = RelaySession.open(relayed.definition, relay_names(relayed.definition), STRIPES)
+        self.session = RelaySession.open(relayed.definition, STRIPES)
         self.published: dict[int, int | None] = {}
         self.last: dict[int, int] = {}
         for stripe in range(STRIPES):

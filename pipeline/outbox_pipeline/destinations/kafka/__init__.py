@@ -86,8 +86,7 @@ class KafkaDestination(Destination):
         _check_rights(self.definition, name)
 
     def last_published(self, stripes: int, seconds: float, *, transactions: bool) -> dict[int, int]:
-        names = relay_names(self.definition)
-        return progress.last_published(self.definition, names, stripes, seconds) if transactions else {}
+        return progress.last_published(self.definition, stripes, seconds) if transactions else {}
 
     def count_published(self, conn: Connection) -> int:
         from outbox_pipeline.relay import admission

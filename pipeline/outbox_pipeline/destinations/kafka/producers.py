@@ -17,7 +17,7 @@ from typing import Any, Final
 from confluent_kafka import KafkaError, KafkaException, Producer
 
 from outbox_connectors.connector.router_records import NoRecord
-from outbox_connectors.definition import Definition, Kafka, TopicSpec
+from outbox_connectors.definition import Definition, Kafka
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES, MAX_TOPIC, Record, Row
 from outbox_pipeline.destinations.kafka.progress import (
     CALL_SECONDS,
@@ -30,7 +30,7 @@ from outbox_pipeline.errors import AccessDenied, Failed
 from outbox_pipeline.servers import destination, topics
 from outbox_pipeline.servers.destination import Abandoned, Fault, Fenced, RefusedBatch
 from outbox_pipeline.servers.kafka import client_settings, new_client
-from outbox_pipeline.servers.relay_names import RelayNames, relay_names
+from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.row_format import RowFormat
 
 # A call that has not returned after this time is abandoned. Each call has a time-out of CALL_SECONDS, so
@@ -78,9 +78,7 @@ def size_of(made: Record) -> int:
     return len(made.key or b"") + len(made.value or b"") + headers + _FRAME_BYTES
 
 
-def producer_config(
-    definition: Definition, names: RelayNames, stripe: int, *, transactions: bool
-) -> dict[str, Any]:
+def producer_config(definition: Definition, stripe: int, *, transactions: bool) -> dict[str, Any]:
     """Return librdkafka's properties for the producer of a stripe.
 
     The definition's `kafka.client` can override the defaults, except those that affect ordering or
@@ -106,7 +104,7 @@ def producer_config(
     if transactions:
         # The open transaction of a crashed relay blocks read_committed readers for this time.
         config["transaction.timeout.ms"] = TRANSACTION_TIMEOUT_MS
-        config["transactional.id"] = names.transactional_id(stripe)
+        config["transactional.id"] = relay_names(definition).transactional_id(stripe)
     else:
         # Without a time-out no record can fail while later ones are delivered, which would break the order.
         config["message.timeout.ms"] = 0
@@ -151,7 +149,8 @@ class TopicLimits:
         try:
             found = topics.inspect(kafka, [name])[name]
             if found is None:
-                topics.create(kafka, [self._spec(name)])
+                known = {spec.name: spec for spec in kafka.aggregates.values()}
+                topics.create(kafka, [known.get(name) or replace(kafka.defaults, name=name)])
                 found = topics.inspect(kafka, [name])[name]
         except AccessDenied as error:
             raise RefusedBatch(Fault.TOPIC, f"{error.problem}; {error.remedy}", at) from error
@@ -159,16 +158,9 @@ class TopicLimits:
             raise RefusedBatch(Fault.TOPIC, error.problem, at) from error
         if found is None:
             raise RefusedBatch(Fault.TOPIC, "was created but does not exist any more", at)
-        compressed = {kafka.client.get(key) for key in ("compression.type", "compression.codec")} - {
-            None,
-            "none",
-        }
+        codecs = {kafka.client.get(key) for key in ("compression.type", "compression.codec")}
+        compressed = codecs - {None, "none"}
         return None if compressed else int(found.config.get("max.message.bytes", DEFAULT_TOPIC_LIMIT_BYTES))
-
-    def _spec(self, name: str) -> TopicSpec:
-        kafka = self.kafka
-        known = {spec.name: spec for spec in kafka.aggregates.values()}
-        return known.get(name) or replace(kafka.defaults, name=name)
 
 
 def _records(rows: Sequence[Row], row_format: RowFormat, limits: TopicLimits) -> list[Record]:
@@ -212,9 +204,9 @@ class StripeProducer(destination.Producer):
 
     def __init__(self, stripe: int, row_format: RowFormat, limits: TopicLimits) -> None:
         super().__init__()
-        definition, names = row_format.definition, relay_names(row_format.definition)
-        self._producer = new_client(Producer, producer_config(definition, names, stripe, transactions=True))
-        self._progress, self._topic = progress_config(definition, names), names.progress_topic
+        definition = row_format.definition
+        self._producer = new_client(Producer, producer_config(definition, stripe, transactions=True))
+        self._progress, self._topic = progress_config(definition), relay_names(definition).progress_topic
         self._stripe, self._row_format, self._limits = stripe, row_format, limits
         self._calling_since: float | None = None
 
@@ -327,8 +319,9 @@ class PlainProducer(destination.Producer):
 
     def __init__(self, stripe: int, row_format: RowFormat, limits: TopicLimits) -> None:
         super().__init__()
-        definition, names = row_format.definition, relay_names(row_format.definition)
-        self._producer = new_client(Producer, producer_config(definition, names, stripe, transactions=False))
+        self._producer = new_client(
+            Producer, producer_config(row_format.definition, stripe, transactions=False)
+        )
         self._row_format, self._limits = row_format, limits
         self._failed: list[tuple[int, KafkaError]] = []
 

@@ -22,7 +22,7 @@ from outbox_connectors.shared.clients.watermarks import watermarks
 from outbox_pipeline.errors import AccessDenied, Unreachable
 from outbox_pipeline.servers.destination import Abandoned
 from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS, client_settings, new_client, unreachable
-from outbox_pipeline.servers.relay_names import RelayNames
+from outbox_pipeline.servers.relay_names import relay_names
 
 # The longest pause between two attempts to reach a broker; the client's default of 10 s would extend outages.
 RECONNECT_MS: Final = 1000
@@ -43,14 +43,14 @@ _MISSING: Final = frozenset(
 )
 
 
-def progress_config(definition: Definition, names: RelayNames) -> dict[str, Any]:
+def progress_config(definition: Definition) -> dict[str, Any]:
     """Return the Kafka consumer configuration for reading the relay's progress topic."""
     return {
         **DEFAULT_SETTINGS,
         "reconnect.backoff.max.ms": RECONNECT_MS,
         "fetch.wait.max.ms": 10,
         **client_settings(definition.kafka),
-        "group.id": names.group,  # librdkafka requires one
+        "group.id": relay_names(definition).group,  # librdkafka requires one
         "enable.auto.commit": False,
         "enable.partition.eof": True,
         "isolation.level": "read_committed",
@@ -159,23 +159,22 @@ def _last_between(
     raise Abandoned("the worker has stopped waiting")
 
 
-def last_published(
-    definition: Definition, names: RelayNames, stripes: int, timeout_seconds: float
-) -> dict[int, int]:
+def last_published(definition: Definition, stripes: int, timeout_seconds: float) -> dict[int, int]:
     """Return {stripe: number of its last committed batch}, read from the relay's progress topic in Kafka.
 
     A stripe without a committed batch is left out. Raises Unreachable.
     """
     servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
-    consumer = new_client(Consumer, progress_config(definition, names))
+    consumer = new_client(Consumer, progress_config(definition))
+    topic = relay_names(definition).progress_topic
     try:
         searches = {}
         for stripe in range(stripes):
-            low, end = watermarks(consumer, names.progress_topic, stripe, timeout_seconds)
+            low, end = watermarks(consumer, topic, stripe, timeout_seconds)
             searches[stripe] = search_starts(low, end)
         found: dict[int, int] = {}
         while tails := [
-            TopicPartition(names.progress_topic, stripe, begin)
+            TopicPartition(topic, stripe, begin)
             for stripe, starts in searches.items()
             if stripe not in found and (begin := next(starts, None)) is not None
         ]:

@@ -62,8 +62,9 @@ class RabbitMQDestination(Destination):
         from outbox_pipeline.destinations.rabbitmq import client
 
         broker = self._broker
+        declare = partial(client.call, broker, client.ExchangeClient.declare)
         yield ProvisioningStep(
-            client.KIND, broker.exchange, partial(client.plan, broker), lambda _: client.declare(broker)
+            client.KIND, broker.exchange, partial(client.plan, broker), lambda _: declare()
         )
 
     def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterator[tuple[str, str, RemovalStep]]:
@@ -71,8 +72,9 @@ class RabbitMQDestination(Destination):
         _require_pika()
         from outbox_pipeline.destinations.rabbitmq import client
 
-        step = RemovalStep(partial(client.plan_removal, self._broker), partial(client.delete, self._broker))
-        yield client.KIND, self._broker.exchange, step
+        broker = self._broker
+        delete = partial(client.call, broker, client.ExchangeClient.delete)
+        yield client.KIND, broker.exchange, RemovalStep(partial(client.plan_removal, broker), delete)
 
     def admit(self, stripes: int, *, transactions: bool) -> None:
         _require_pika()

@@ -318,26 +318,19 @@ def plan(broker: RabbitMQ) -> ObjectPlan:
     return ObjectPlan(KIND, name, State.PRESENT)
 
 
-def declare(broker: RabbitMQ) -> None:
-    """Create the exchange. Raises Unreachable."""
+def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
+    """Call a method of `ExchangeClient` on a connection of its own."""
     with closing(ExchangeClient(broker)) as client:
-        client.declare()
+        action(client)
 
 
 def plan_removal(broker: RabbitMQ) -> Removal:
     """Plan to delete the exchange if `apply` declares it. Raises Unreachable."""
     try:
-        with closing(ExchangeClient(broker)) as client:
-            client.require()
+        call(broker, ExchangeClient.require)
     except ExchangeMissing:
         return removal_of(KIND, broker.exchange, exists=False)
     return removal_of(KIND, broker.exchange, True, "" if broker.declare else "apply did not create it")
-
-
-def delete(broker: RabbitMQ) -> None:
-    """Delete the exchange. Raises StillUsed or Unreachable."""
-    with closing(ExchangeClient(broker)) as client:
-        client.delete()
 
 
 def require_writable(broker: RabbitMQ) -> None:
