@@ -112,10 +112,7 @@ def outcome_of(result: AttemptResult, attempts: int, policy: DeliveryPolicy) -> 
 
 
 def retry_after_seconds(header: str, now: float, longest: float) -> float:
-    """Parse a `Retry-After` header into a delay of between 0 and `longest` seconds.
-
-    The header can be a number of seconds or a date. Returns 0 if it is malformed.
-    """
+    """Parse a `Retry-After` header into a delay of between 0 and `longest` seconds."""
     if header.isdecimal():
         return min(float(header), longest)
     try:

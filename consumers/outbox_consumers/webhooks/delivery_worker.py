@@ -79,7 +79,6 @@ class DeliveryAttempt:
 
     @property
     def number(self) -> int:
-        """The number of this attempt, starting at 1."""
         return self.job.attempts + 1
 
     def log_row(self, conn: psycopg.Connection[Any]) -> dict[str, object]:
@@ -202,10 +201,7 @@ class DeliveryCounts:
 
 
 class MonitoredDeliveries(MonitoredWorker):
-    """The health and metrics of a webhook delivery worker.
-
-    `status` is a function that returns each endpoint's state and backlog. It is called at every scrape.
-    """
+    """The health and metrics of a webhook delivery worker."""
 
     def __init__(
         self,
@@ -308,7 +304,6 @@ class DeliveryWorker(RegisteredWorker):
         return new == SORT_AT_ONCE or len(taken) == START_AT_ONCE
 
     def _on_end(self, endpoint: str, job: LeasedJob, result: AttemptResult) -> None:
-        """Hand a finished request's result from the HTTP client thread to the worker thread."""
         self._ended.put((endpoint, job, result))
         self.renewal.wake()
 

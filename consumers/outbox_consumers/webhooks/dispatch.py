@@ -196,7 +196,6 @@ class FanOut:
         self._writer = JobWriter(CONSUMER, table, notify)
 
     def enqueue(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> int:
-        """Queue one job per event and subscribed endpoint, in order, and return the number of jobs."""
         # As bytes, because the database's encoding may lack a character of a type.
         types = [ALL_EVENTS.encode(), *{event.raw_type or b"" for event in events}]
         rows = execute(conn, self._table, "webhook_lock_subscribers", types=types)

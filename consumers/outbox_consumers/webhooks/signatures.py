@@ -115,7 +115,6 @@ class SigningKeys:
         self._since = 0.0
 
     def get(self, reference: str, now: float) -> bytes:
-        """Return the signing key that a secret reference points to."""
         if abs(now - self._since) > REREAD_SECONDS:
             self._keys, self._since = {}, now
         if reference not in self._keys:

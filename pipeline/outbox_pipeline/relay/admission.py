@@ -1,10 +1,6 @@
 """Check that the relay can safely publish an outbox.
 
-The checks run at startup and whenever a worker opens a database session. They require that:
-
-- The outbox is set up for the relay.
-- No Debezium connector publishes the outbox.
-- The outbox contains no rows that were already published to Kafka.
+The checks run at startup and whenever a worker opens a database session.
 
 Published rows can reappear after a database restore, or after a failover that lost commits. To
 detect this, the relay numbers its batches. It stores each number first in PostgreSQL, then in
@@ -151,8 +147,6 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
 
 def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:
     """Check that the relay can start without publishing rows that are already in Kafka.
-
-    `published` maps each stripe to its last batch number in Kafka.
 
     A lower number in PostgreSQL suggests that the database was restored from a backup. In that case,
     the topics are searched for the outbox rows. If no row is found, PostgreSQL's numbers are updated to

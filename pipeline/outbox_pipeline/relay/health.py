@@ -74,18 +74,14 @@ class RelayHealth:
 
 
 class MonitoredRelay:
-    """The source of the data for a relay's /health and /metrics endpoints.
-
-    `reports` returns the status of each running worker. `ended` returns the summed counters of the workers
-    that have exited.
-    """
+    """The source of the data for a relay's /health and /metrics endpoints."""
 
     def __init__(
         self,
         pipeline: str,
         wanted: int,
         reports: Callable[[], Sequence[WorkerReport]],
-        ended: Callable[[], RelayCounters] = RelayCounters,
+        ended: Callable[[], RelayCounters] = RelayCounters,  # the sum of the workers that have exited
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._pipeline, self._wanted = pipeline, wanted

@@ -103,10 +103,7 @@ def current_options(conn: Connection, definition: Definition) -> SetUpOptions:
 
 
 def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Plan:
-    """Compare the objects that the relay needs with the existing ones. Changes nothing.
-
-    Raises Unreachable.
-    """
+    """Compare the objects that the relay needs with the existing ones. Changes nothing."""
     return Plan(tuple(step.plan() for step in _steps(Pipeline(conn, definition), options)))
 
 

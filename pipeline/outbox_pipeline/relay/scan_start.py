@@ -53,7 +53,6 @@ class ScanStarts:
         return self._lowest.get(stripe, 0)
 
     def forget(self, stripe: int | None = None) -> None:
-        """Make the next outbox scan for `stripe` start from the beginning. None means all stripes."""
         if stripe is None:
             self._lowest.clear()
             self._candidate = None

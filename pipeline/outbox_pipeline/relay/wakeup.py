@@ -44,7 +44,6 @@ class Waiter:
         return self._read
 
     def watch(self, descriptor: int | None) -> None:
-        """Replace the watched socket with `descriptor`. Pass None to stop watching."""
         if self._watched is not None:
             self._selector.unregister(self._watched)
         self._watched = descriptor

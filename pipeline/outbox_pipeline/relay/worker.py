@@ -209,8 +209,6 @@ class RelayWorker:
     def _take_over(self, session: RelaySession, stripe: int) -> None:
         """Start taking over a stripe from the worker that published it before.
 
-        With Kafka transactions, a background thread fences the previous worker's producer.
-
         This worker's database session must already hold the lock on the stripe.
         """
         producer = self._new_producer(stripe, session.row_format)
@@ -296,8 +294,6 @@ class RelayWorker:
 
         If `session` has lost the stripe's lock, the worker gives up the stripe instead. Another worker may
         own the stripe by now, and creating a producer here would make Kafka fence that worker's producer.
-
-        The stripe's retry state is carried over to the new producer.
         """
         self.counters.fenced += 1
         self._say(f"stripe {owned.stripe}: {error.problem}")
@@ -341,7 +337,6 @@ class RelayWorker:
         owned.future = self._in_thread(owned.producer.send, owned.rows, owned.progress.last)
 
     def _find_stripes_with_rows(self, session: RelaySession) -> None:
-        """Poll the idle stripes with one query, flag those that have rows, and schedule the next poll."""
         ready = [c.stripe for c in self._mine.values() if c.phase is Phase.READY and not c.may_have_rows]
         found = session.waiting(ready, self._unwritable.now(time.monotonic())) if ready else frozenset()
         for stripe in found:
@@ -353,7 +348,6 @@ class RelayWorker:
         self._next_read = time.monotonic() + self._polling_delay.seconds
 
     def _advance(self, session: RelaySession) -> None:
-        """Send the next batch for each ready stripe, or release the stripe if it is marked for release."""
         now = time.monotonic()
         for owned in list(self._mine.values()):
             if owned.phase is Phase.PAUSING and owned.to_release and owned.producer.hands_over_unsent:
@@ -368,11 +362,6 @@ class RelayWorker:
                 self._read(session, owned)
 
     def _raise_scan_starts(self, session: RelaySession) -> None:
-        """Advance the position from which this worker scans the outbox for each of its stripes.
-
-        Does nothing unless RAISE_SECONDS have passed and RAISE_ROWS rows have been published since the last
-        advance.
-        """
         if self.counters.published >= self._raise_at and time.monotonic() >= self._next_raise:
             session.raise_scan_starts(self._mine, time.monotonic())
             self._raise_at = self.counters.published + RAISE_ROWS

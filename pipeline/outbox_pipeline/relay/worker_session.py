@@ -75,7 +75,6 @@ class RelaySession:
         return session
 
     def close(self) -> None:
-        """End the session, which releases its locks."""
         self.conn.close()
 
     def _statement(self, name: LiteralString) -> bytes:
@@ -109,7 +108,6 @@ class RelaySession:
         return bool(row and row[0])
 
     def workers(self) -> WorkersSeen:
-        """Read the number of workers and which stripes have an owner."""
         with self.conn.cursor(row_factory=args_row(_workers_seen)) as cursor:
             asked = {"lock": self._names.lock, "slot": self.row_format.definition.postgres.slot}
             found = cursor.execute(statements.get("relay_read_workers"), asked).fetchone()
@@ -123,17 +121,13 @@ class RelaySession:
         return bool(row and row[0])
 
     def release_stripe(self, stripe: int) -> None:
-        """Release a stripe's lock."""
         values = {"lock": self._names.lock, "stripe": stripe}
         self.conn.execute(statements.get("relay_release_stripe_lock"), values)
 
     # -- scan starts --------------------------------------------------------------------------------------
 
     def raise_scan_starts(self, stripes: Collection[int], now: float) -> None:
-        """Advance the position at which scans of these stripes start, as far as is safe.
-
-        Takes three round trips.
-        """
+        """Advance the position at which scans of these stripes start, as far as is safe."""
         settled = self._starts.settled(self._horizon(), now)
         if settled is None:
             return
@@ -174,7 +168,6 @@ class RelaySession:
         return int(row[0]) if row else None
 
     def noted_rows(self, stripe: int) -> list[Row]:
-        """Read the outbox rows of the last batch recorded for `stripe`, so that they can be sent again."""
         with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
             return cursor.execute(self._statement("relay_read_batch_rows"), {"stripe": stripe}).fetchall()
 
@@ -189,11 +182,6 @@ class RelaySession:
         mode: Mode,
     ) -> list[Row]:
         """Remove the previous batch from the outbox, and return the rows of the stripe's next batch.
-
-        `published` is the number of the previous batch.
-
-        The next batch has at most `limit` rows and excludes the aggregate types in `unwritable`. Its row
-        ids are stored under batch number `n`. If no rows are waiting, nothing is stored.
 
         Keep this a single SQL statement. Sending several statements in psycopg's pipeline mode can disable
         PostgreSQL's idle_session_timeout, because a final Flush message stops the timer. A frozen worker
@@ -214,7 +202,6 @@ class RelaySession:
             return cursor.execute(self._statement(name), choice).fetchall()
 
     def clear(self, stripe: int, published: int, mode: Mode) -> None:
-        """Remove the rows of the batch with the number `published` from the outbox."""
         name: LiteralString = "relay_delete_batch" if mode is Mode.DELETE else "relay_archive_batch"
         self.conn.execute(self._statement(name), {"stripe": stripe, "n": published})
 
@@ -227,10 +214,7 @@ class RelaySession:
         self.conn.execute(self._statement("relay_write_batch_ids"), values)
 
     def add_dead_letter(self, row: Row, cause: str, *, attempts: int, blocks: bool) -> None:
-        """Move a row from the outbox to the dead-letter table, recording `cause` and `attempts`.
-
-        With `blocks`, later events of the same aggregate wait until the row is requeued or discarded.
-        """
+        """Move a row from the outbox to the dead-letter table, recording `cause` and `attempts`."""
         values = {"id": row.id, "cause": cause, "attempts": attempts, "blocks": blocks}
         name = self.row_format.shape.variant("relay_add_dead_letter")
         self.conn.execute(self._statement(name), values)

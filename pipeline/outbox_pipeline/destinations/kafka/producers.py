@@ -1,7 +1,5 @@
 """Kafka producers that publish the batches of one stripe.
 
-StripeProducer writes each batch in one Kafka transaction. PlainProducer works without transactions.
-
 StripeProducer learns the outcome from `commit_transaction` rather than from delivery callbacks, because
 confluent-kafka raises SystemError when it runs a callback after a fatal error.
 """
@@ -177,7 +175,6 @@ def _records(rows: Sequence[Row], row_format: RowFormat, limits: TopicLimits) ->
 
 
 def _topics_of(records: Sequence[Record]) -> set[str]:
-    """Return the topics of a batch. Raises RefusedBatch for the first row whose topic name is too long."""
     names = {made.topic for made in records}
     if any(len(topic) > MAX_TOPIC for topic in names):
         at = next(at for at, made in enumerate(records) if len(made.topic) > MAX_TOPIC)
@@ -197,10 +194,7 @@ def _check_size(at: int, made: Record, limit: int | None) -> None:
 
 
 class StripeProducer(destination.Producer):
-    """The transactional Kafka producer of one stripe.
-
-    With each batch, it writes the batch's number to the relay's progress topic.
-    """
+    """The transactional Kafka producer of one stripe."""
 
     def __init__(self, stripe: int, row_format: RowFormat, limits: TopicLimits) -> None:
         super().__init__()
@@ -219,18 +213,11 @@ class StripeProducer(destination.Producer):
 
         Returns None if Kafka holds no batch number for the stripe. If the previous producer left a
         transaction open, Kafka completes or aborts it first. Blocks while the broker is unavailable.
-
-        Raises Fenced if another producer takes over, Abandoned if the worker cancels the wait, and
-        Unreachable if Kafka denies access.
         """
         self._call(self._producer.init_transactions)
         return read_number(self._progress, self._topic, self._stripe, self.abandoned)
 
     def send(self, rows: Sequence[Row], n: int) -> None:
-        """Publish the records in order, together with their batch number `n`, in one Kafka transaction.
-
-        Blocks while the broker is unavailable.
-        """
         records = _records(rows, self._row_format, self._limits)
         try:
             self._producer.begin_transaction()
@@ -288,7 +275,6 @@ class StripeProducer(destination.Producer):
         return True
 
     def _call(self, call: Callable[[float], Any]) -> None:
-        """Call a transactional producer method, retrying after timeouts and retriable errors."""
         while not self.abandoned.is_set():
             self._calling_since = time.monotonic()
             try:

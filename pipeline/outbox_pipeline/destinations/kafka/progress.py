@@ -107,10 +107,6 @@ def read_number(config: Mapping[str, Any], topic: str, stripe: int, abandoned: E
 
 
 def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int | None:
-    """Return the number of the last committed batch in a partition of the progress topic, or None.
-
-    The search begins near the end of the partition. If all batches there were aborted, it goes further back.
-    """
     low, end = watermarks(consumer, part.topic, part.partition, CALL_SECONDS)
     for begin in search_starts(low, end):
         number = _last_between(consumer, part, begin, end, abandoned)
@@ -120,11 +116,7 @@ def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int |
 
 
 def search_starts(low: int, end: int) -> Iterator[int]:
-    """Yield ever earlier offsets from which to read a partition in search of its last committed record.
-
-    `low` and `end` are the partition's watermarks. For 0 and 1000, the offsets are 960, 600 and 0. Nothing is
-    yielded for an empty partition.
-    """
+    """Yield ever earlier offsets from which to read a partition in search of its last committed record."""
     begin, span = end, FIRST_SPAN
     while begin > low:
         begin = max(low, end - span)

@@ -151,7 +151,6 @@ class ExchangeClient:
         self._answer: Any = None
 
     def require(self) -> None:
-        """Raise ExchangeMissing unless the exchange exists."""
         with self._channel() as channel:
             self._declare(channel, passive=True)
 
@@ -206,8 +205,6 @@ class ExchangeClient:
 
         RabbitMQ checks alarms and permissions only when a client publishes. This method therefore publishes
         a test message in a transaction and then rolls back. No queue receives the message.
-
-        Raises ExchangeMissing if the exchange does not exist, and AccessDenied if a permission is missing.
         """
         with self._channel() as channel:
             try:
@@ -271,10 +268,7 @@ class ExchangeClient:
         return channel
 
     def _wait(self, request: Callable[..., object], seconds: float = time_limits.RABBITMQ_ANSWER) -> Any:
-        """Send a request and run the event loop until the reply arrives, then return the reply.
-
-        Raises an exception on time-out, or if the channel or connection closes first.
-        """
+        """Send a request and run the event loop until the reply arrives, then return the reply."""
         assert self._connection is not None
         loop = self._connection.ioloop
         self._answer = TimeoutError()
@@ -293,10 +287,7 @@ class ExchangeClient:
 
 
 def plan(broker: RabbitMQ) -> ObjectPlan:
-    """Compare the exchange with the definition and return the plan for it.
-
-    If the broker is unreachable, no error is raised. The plan says that the exchange could not be read.
-    """
+    """Compare the exchange with the definition and return the plan for it."""
     name = broker.exchange
     try:
         with closing(ExchangeClient(broker)) as client:

@@ -280,10 +280,7 @@ class ConfirmingConnection:
 
 
 class SharedExchange:
-    """The RabbitMQ connection shared by a worker's stripes.
-
-    A problem that affects several stripes is reported only once.
-    """
+    """The RabbitMQ connection shared by a worker's stripes."""
 
     def __init__(self, broker: RabbitMQ, pipeline: str, say: Say) -> None:
         self.broker = broker
@@ -307,17 +304,13 @@ class SharedExchange:
                 self._next_queue_check = time.monotonic() + QUEUE_CHECK_SECONDS
 
     def report_failure(self, stripe: int, error: Unreachable) -> None:
-        """Record a stripe's error, and print it unless the same problem has already been reported.
-
-        Two errors count as the same problem if they have the same `remedy` text.
-        """
+        """Record a stripe's error, and print it unless the same problem has already been reported."""
         with self._lock:
             if error.remedy not in self._problems.values():
                 self._say(f"{error}; the rows wait in the outbox")
             self._problems[stripe] = error.remedy
 
     def report_success(self, stripe: int) -> None:
-        """Clear a stripe's error, and print a recovery message if it was the last failing stripe."""
         with self._lock:
             if self._problems.pop(stripe, None) is not None and not self._problems:
                 self._say(f"{self.broker}: confirms messages again")
