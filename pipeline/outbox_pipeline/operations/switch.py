@@ -327,7 +327,7 @@ def _set_cutover(pipeline: Pipeline) -> int:
 
 
 def _relay_remaining(pipeline: Pipeline, until: int) -> int:
-    definition, names = pipeline.definition, relay_names(pipeline.definition)
+    definition = pipeline.definition
     stripes = relay_objects.current_options(pipeline.conn, definition).stripes
     settings = RelaySettings(until_empty=True, mode=Mode.ARCHIVE)
     worker = RelayWorker(

@@ -28,7 +28,6 @@ from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_processes import supervise
 from outbox_pipeline.servers import Say, postgres
-from outbox_pipeline.servers.relay_names import relay_names
 
 __all__ = ["Mode", "OnPoison", "RelayCounters", "RelaySettings", "run"]
 

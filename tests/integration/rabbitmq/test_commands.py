@@ -25,7 +25,6 @@ from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import publisher
-from outbox_pipeline.servers.relay_names import relay_names
 from support import pages
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -267,11 +266,7 @@ def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> No
         assert "a connector was set up" in to_rabbitmq.run(*relay_once).err
         conn.execute("DROP TABLE IF EXISTS public.outbox_gap")
     with closing(
-        RelaySession.open(
-            replace(definition, destination=Kafka({}, "", TopicSpec("", 1, 1, {}), {})),
-            relay_names(definition),
-            8,
-        )
+        RelaySession.open(replace(definition, destination=Kafka({}, "", TopicSpec("", 1, 1, {}), {})), 8)
     ) as other:
         other.conn.execute("SET idle_session_timeout = 0")
         assert other.try_enter()
