@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Final
 
 from outbox_connectors.checks import (
@@ -16,14 +17,7 @@ from outbox_connectors.checks import (
     table_rules,
     value_rules,
 )
-from outbox_connectors.checks.finding_kinds import (
-    C,
-    W,
-    adapt_remedy,
-    as_difference,
-    has_standard_columns,
-    mistake,
-)
+from outbox_connectors.checks.finding_kinds import C, W, adapt_remedy, has_standard_columns, mistake
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View
 from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, OLDEST, Version
 from outbox_connectors.definition import Definition
@@ -66,7 +60,7 @@ def check(
         found += [finding for rule in rules for finding in rule(view, table)]
     if not ours:
         found = [adapt_remedy(finding, view) for finding in found]
-    found = [as_difference(finding) for finding in found]
+    found = [replace(one, severity=Severity.OK) if one.kind is FindingKind.DIFFERS else one for one in found]
     found = [finding for finding in found if not _about_a_reference(finding, view)] + list(_references(view))
     order = (Severity.CRITICAL, Severity.WARNING, Severity.OK)
     kinds = (*FindingKind, None)

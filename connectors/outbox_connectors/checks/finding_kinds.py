@@ -123,11 +123,6 @@ def mistake(
     return Finding(code, severity, cause, NextStep(advice), source, {}, kind, assumes, any_format)
 
 
-def as_difference(finding: Finding) -> Finding:
-    """Lower a finding's severity to `ok` if it only reports a harmless non-standard setting."""
-    return replace(finding, severity=Severity.OK) if finding.kind is FindingKind.DIFFERS else finding
-
-
 def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple[Finding, ...]:
     """Select the findings to print."""
     return tuple(found for found in findings if everything or found.kind is not FindingKind.DIFFERS)
@@ -283,10 +278,7 @@ _DIFFERS: Final = frozenset(
 
 
 def has_standard_columns(view: View) -> bool:
-    """Return whether the outbox table has this project's standard columns.
-
-    If the live table is unknown, the answer is inferred from the EventRouter's column settings.
-    """
+    """Return whether the outbox table has this project's standard columns."""
     if view.table is not None:
         return all(view.table.column(c.name) for c in COLUMNS if c.place is not Place.NOWHERE)
     router = f"transforms.{view.routers[0]}." if view.routers else "transforms.?."

@@ -1,7 +1,4 @@
-"""Check the connector properties that configure Debezium's outbox Event Router.
-
-Kafka Connect's own validation misses most typos in these properties.
-"""
+"""Check the connector properties that configure Debezium's outbox Event Router."""
 
 from __future__ import annotations
 

@@ -352,10 +352,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
 
 
 def _letters(key: str) -> str:
-    """Reduce a property name to a form that ignores case, punctuation and plurals, to detect typos.
-
-    Only letters other than "s" are kept: `Table_Fields` and `table.field` both become `tablefield`.
-    """
+    """Reduce a property name to a form that ignores case, punctuation and plurals, to detect typos."""
     return re.sub(r"[^a-z]", "", key.lower()).replace("s", "")
 
 

@@ -80,9 +80,7 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
 
 
 def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
-    """Return the connector properties to check for drift, keyed by name.
-
-    Only properties that have a `protects` entry in `event_router.yaml` are checked. Normally, a
+    """Only properties that have a `protects` entry in `event_router.yaml` are checked. Normally, a
     property must also appear in `wanted`, the expected configuration. This second condition does not
     apply to an adopted connector or a custom record format, which may rely on a property being unset.
     """

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View, matches, passes_filters
+from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, TOPIC_MATCHES
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import shown
@@ -37,7 +37,7 @@ _BYTES_ONLY: Final = (
 
 def foreign_properties(definition: Definition, live: Mapping[str, str]) -> tuple[str, ...]:
     """Return the identifying properties in which a live connector differs from the definition."""
-    wanted = _rendered(definition)
+    wanted = render_for_oldest(definition)
     return tuple(key for key in IDENTIFYING if live.get(key, "") != wanted.get(key, ""))
 
 
@@ -49,7 +49,7 @@ def why_foreign(definition: Definition, live: Mapping[str, str]) -> str:
     found = foreign_properties(definition, live)
     if not found:
         return ""
-    key, wanted = found[0], _rendered(definition).get(found[0], "")
+    key, wanted = found[0], render_for_oldest(definition).get(found[0], "")
     value = shown(key, live[key]) if live.get(key) else "absent"
     more = f", and {len(found) - 1} more" if len(found) > 1 else ""
     return (
@@ -62,9 +62,6 @@ def why_no_heartbeat(
     definition: Definition, live: Mapping[str, str] | None, topic_exists: bool | None
 ) -> str:
     """Explain why no row may be written to the heartbeat table, or return "" if one may be.
-
-    `live` is the connector's current configuration, or None if there is no connector. Some
-    configurations make the connector ignore the row or fail on it.
 
     `topic_exists` says whether `definition.heartbeat_topic` exists. None means unknown. The row is
     allowed only if the value is True. Without the topic, the connector waits forever and delivers no
@@ -92,7 +89,7 @@ def heartbeat_topics(definition: Definition) -> list[str]:
             if shard.watch.ticker is None:  # with the default topic.heartbeat.prefix
                 topics.append(f"__debezium-heartbeat.{shard.connect.topic_prefix}")
         return topics
-    config = _rendered(definition)
+    config = render_for_oldest(definition)
     theirs = definition.heartbeat_table.name in config.get("heartbeat.action.query", "")
     return (
         []
@@ -107,7 +104,11 @@ def has_heartbeat_table(definition: Definition) -> bool:
 
 
 def _obstacles(definition: Definition, view: View) -> Iterator[str]:
-    name, wanted, table = definition.connect.connector, _rendered(definition), definition.heartbeat_table
+    name, wanted, table = (
+        definition.connect.connector,
+        render_for_oldest(definition),
+        definition.heartbeat_table,
+    )
     for key in ("connector.class", "database.dbname", "slot.name", "topic.prefix"):
         value = view.config.get(key, "")
         if value != wanted[key]:
@@ -136,8 +137,3 @@ def _transforms(view: View, alias: str, topic: str) -> bool:
     if view.get(f"predicates.{predicate}.type") != TOPIC_MATCHES or not pattern:
         return True
     return matches(pattern, topic) is not view.true(f"transforms.{alias}.negate")
-
-
-def _rendered(definition: Definition) -> dict[str, str]:
-    """Any server versions will do: the properties that this module compares do not depend on them."""
-    return profile.render(definition, debezium=profile.OLDEST, postgres_major=18)

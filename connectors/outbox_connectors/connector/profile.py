@@ -300,11 +300,7 @@ def protected_overrides(
 
 
 def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding, ...]:
-    """Return a warning if the connector would use Debezium's built-in heartbeats.
-
-    Known bugs in Debezium can lose events when these heartbeats are enabled. A default definition gets
-    no warning: it sets `watch.ticker`, so ticks from `outboxctl watch` replace the heartbeats.
-    """
+    """Return a warning if the connector would use Debezium's built-in heartbeats."""
     if definition.watch.ticker is not None or "heartbeat.interval.ms" not in render_for_oldest(definition):
         return ()
     remedy = "set watch.ticker (10s) and run `outboxctl watch`: that setup is not known to lose events"
@@ -313,9 +309,9 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
             f"Debezium {debezium} sends its own heartbeat: a restart can lose rows of a transaction "
             "that was open during the last commit that the connector stored"
         )
-        return (Finding("heartbeat_loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)
-    cause = (
-        f"Debezium {debezium} sends its own heartbeat: if a heartbeat falls between a transaction's BEGIN"
-        " and its first row, a crash right afterwards can lose rows of another transaction"
-    )
+    else:
+        cause = (
+            f"Debezium {debezium} sends its own heartbeat: if a heartbeat falls between a transaction's BEGIN"
+            " and its first row, a crash right afterwards can lose rows of another transaction"
+        )
     return (Finding("heartbeat_loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)

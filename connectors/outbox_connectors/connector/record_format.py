@@ -77,10 +77,7 @@ def router_alias(config: Mapping[str, str]) -> str:
 
 
 def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -> Encoding:
-    """Return how a connector's converter encodes the key or the value of its records.
-
-    `part` is "key" or "value". Pass `binary=True` if that part comes from a bytea column.
-    """
+    """Return how a connector's converter encodes the key or the value of its records."""
     converter = config.get(f"{part}.converter", "").strip()
     if converter == JSON_CONVERTER:
         schemas = config.get(f"{part}.converter.schemas.enable", "").strip().lower()

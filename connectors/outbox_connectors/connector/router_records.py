@@ -57,10 +57,7 @@ def _escape(match: re.Match[str]) -> str:
 
 
 def _java_double(number: float) -> str:
-    """Format a number as Java's Double.toString does.
-
-    Java versions before 19 print one extra digit for a few numbers, which is not reproduced here.
-    """
+    """Java versions before 19 print one extra digit for a few numbers, which is not reproduced here."""
     if math.isinf(number):
         return '"Infinity"' if number > 0 else '"-Infinity"'
     if number == 0 or 1e-3 <= abs(number) < 1e7:
@@ -135,7 +132,6 @@ def _item_schema(items: Sequence[Any], path: str) -> ConnectSchema:
 
 
 def _fitted(value: Any, schema: ConnectSchema) -> Any:
-    """Return `value` reshaped to match `schema`, dropping extra members and setting missing ones to None."""
     if value is None and not schema["optional"]:
         raise NoRecord("an array in the payload mixes null with objects whose fields differ")
     if value is None:

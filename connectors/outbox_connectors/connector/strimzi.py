@@ -50,11 +50,7 @@ def is_resource_name(name: str) -> bool:
 
 
 def _resource_name(topic: str) -> str:
-    """Convert a topic name to a valid Kubernetes resource name.
-
-    A name that has to be changed gets a hash suffix, so that topics differing only in case or punctuation do
-    not collide.
-    """
+    """A changed name gets a hash suffix, so that topics differing in case or punctuation do not collide."""
     if is_resource_name(topic):
         return topic
     return "-".join([*re.findall("[a-z0-9]+", topic.lower()[:200]), sha256(topic.encode()).hexdigest()[:8]])

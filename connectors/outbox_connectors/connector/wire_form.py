@@ -73,10 +73,7 @@ _ADDING: Final = tuple(
 
 
 def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str:
-    """Return the name of a connector property that could send events to unexpected topics, or "" if none.
-
-    A topic is unexpected if it does not match the definition's `kafka.topic` template.
-    """
+    """Return the name of a connector property that could send events to unexpected topics, or "" if none."""
     view = View(config)
     types = (f"transforms.{alias}.type" for alias in view.names("transforms"))
     harmless = {key for key in types if view.get(key) in _ADDING}
@@ -85,14 +82,7 @@ def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str
 
 
 def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
-    """Return the names of the record headers that may hold the value of the outbox column `column`.
-
-    The most likely name comes first:
-
-    1. `id`, if `column` is the one from which the EventRouter takes the event id.
-    2. The header names that the router option `table.fields.additional.placement` gives to the column.
-    3. The column's own name.
-    """
+    """Return the names of the record headers that may hold the outbox column `column`, likeliest first."""
     view = View(config)
     names = []
     for alias in view.routers:
@@ -109,10 +99,7 @@ def placements(view: View, alias: str) -> Iterator[tuple[str, str, str]]:
 
 
 def placed_in(view: View, alias: str, place: str) -> tuple[Placement, ...]:
-    """Return the extra columns that the EventRouter named `alias` copies to one part of the record.
-
-    `place` is `header`, `envelope` or `partition`.
-    """
+    """Return the extra columns that the EventRouter named `alias` copies to one part of the record."""
     return tuple(Placement(column, name) for column, where, name in placements(view, alias) if where == place)
 
 

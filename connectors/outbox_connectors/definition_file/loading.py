@@ -140,7 +140,7 @@ class _Tree:
 
     def _made(self, node: yaml.Node) -> Node:
         where = self._where(node)
-        if node.tag not in _KINDS and node.tag not in _COLLECTIONS:
+        if node.tag not in _KINDS and (node.tag not in _COLLECTIONS or isinstance(node, yaml.ScalarNode)):
             raise DefinitionError(
                 "YAML tags (values that start with !) are not supported",
                 where=where,
@@ -183,29 +183,8 @@ class _Tree:
 
     def _scalar(self, node: yaml.Node, where: str) -> Scalar:
         written: str = node.value
-        kind = _KINDS.get(node.tag)
-        if kind is None:
-            raise DefinitionError(
-                "YAML tags (values that start with !) are not supported",
-                where=where,
-                remedy="put it in quotes",
-            )
-        try:
-            text = interpolate(written, self._environ)
-        except MissingVariable as missing:
-            name = missing.name
-            remedy = (
-                f"export it, give a default as ${{{name}:-value}}, or write '$${{' to get a literal '${{'"
-            )
-            raise DefinitionError(f"variable {name} is not set", where=where, remedy=remedy) from None
-        except BrokenReference:
-            remedy = (
-                "write ${NAME}, ${NAME:-default} or ${provider:path:key}; for a literal '${', write '$${'"
-            )
-            raise DefinitionError(
-                "'${' does not start a valid variable or reference", where=where, remedy=remedy
-            ) from None
-        return Scalar(where, kind, written, text, interpolated=text != written)
+        text = interpolate(written, self._environ, where)
+        return Scalar(where, _KINDS[node.tag], written, text, interpolated=text != written)
 
 
 SUFFIXES: Final = (".yaml", ".yml")
@@ -290,23 +269,11 @@ _PARTS = re.compile(
 )
 
 
-class MissingVariable(KeyError):
-    """A variable that has no default and is not set in the environment."""
-
-    @property
-    def name(self) -> str:
-        return str(self.args[0])
-
-
-class BrokenReference(ValueError):
-    """Raised if a value in a definition file contains a malformed `${...}` reference."""
-
-
-def interpolate(text: str, environ: Mapping[str, str]) -> str:
+def interpolate(text: str, environ: Mapping[str, str], where: str = "") -> str:
     """Replace `${NAME}` and `${NAME:-default}` in `text` with values from `environ`.
 
     The inserted values are not expanded again. As in a shell, the default is used if the variable is unset or
-    empty. `$${` stands for a literal `${`. Raises MissingVariable or BrokenReference.
+    empty. `$${` stands for a literal `${`. Raises DefinitionError.
     """
 
     def replacement(match: re.Match[str]) -> str:
@@ -315,13 +282,21 @@ def interpolate(text: str, environ: Mapping[str, str]) -> str:
         if match["provider"]:
             return match["provider"]
         if match["broken"]:
-            raise BrokenReference(text)
+            remedy = (
+                "write ${NAME}, ${NAME:-default} or ${provider:path:key}; for a literal '${', write '$${'"
+            )
+            raise DefinitionError(
+                "'${' does not start a valid variable or reference", where=where, remedy=remedy
+            )
         name, default = match["name"], match["default"]
         value = environ.get(name)
         if default is not None:
             return value or default
         if value is None:
-            raise MissingVariable(name)
+            remedy = (
+                f"export it, give a default as ${{{name}:-value}}, or write '$${{' to get a literal '${{'"
+            )
+            raise DefinitionError(f"variable {name} is not set", where=where, remedy=remedy)
         return value
 
     return _PARTS.sub(replacement, text)

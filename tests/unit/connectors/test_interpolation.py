@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.definition_file.loading import BrokenReference, MissingVariable, interpolate
+from outbox_connectors.definition_file.loading import interpolate
+from outbox_connectors.errors import DefinitionError
 from outbox_connectors.shared.text.masking import refers_to_provider
 
 ENVIRON = {"HOST": "db", "EMPTY": "", "TRICKY": "${HOST} $${", "PORT": "5432"}
@@ -35,14 +36,13 @@ def test_interpolation(text: str, expected: str) -> None:
 
 
 def test_a_missing_variable_is_named() -> None:
-    with pytest.raises(MissingVariable) as caught:
+    with pytest.raises(DefinitionError, match="variable NONE is not set"):
         interpolate("x ${NONE}", ENVIRON)
-    assert caught.value.name == "NONE"
 
 
 @pytest.mark.parametrize("text", ["${", "${}", "${1X}", "${A B}", "${HOST", "${:-x}"])
 def test_a_broken_reference_is_refused(text: str) -> None:
-    with pytest.raises(BrokenReference):
+    with pytest.raises(DefinitionError, match="does not start a valid variable"):
         interpolate(text, ENVIRON)
 
 

@@ -10,10 +10,7 @@ from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 
 
 def failed_connection(code: str, message: str, where: str, *, setting: str) -> Unreachable:
-    """Build an Unreachable or LoginFailed error from the name (`code`) and message of a KafkaError.
-
-    `setting` is the configuration key that holds the client's properties.
-    """
+    """Build an Unreachable or LoginFailed error from the name (`code`) and message of a KafkaError."""
     cause = _without_counters(message)
     if "AUTHENTICATION" in code:
         by_token = "token" in cause.lower()

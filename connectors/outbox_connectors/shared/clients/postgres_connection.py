@@ -126,11 +126,7 @@ _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[
 
 
 def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise: str = "") -> Unreachable:
-    """Build a one-line Unreachable error from libpq's message about a failed connection.
-
-    `dsn` is the name of the setting that holds the connection string, such as "postgres.admin". `database` is
-    the name of the setting that holds the database name.
-    """
+    """Build a one-line Unreachable error from libpq's message about a failed connection."""
     lines = dict.fromkeys(" ".join(line.split()) for line in message.splitlines() if line.strip())
     problem = _UNRESOLVED.sub(r"the host's name cannot be resolved: \1", "; ".join(lines))
     remedy = next((advice for part, advice in _REMEDIES if part in problem), otherwise)

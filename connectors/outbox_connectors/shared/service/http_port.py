@@ -109,17 +109,14 @@ class HttpPort(ThreadingTCPServer):
         self.server_close()
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Register a new connection, and return False to reject it if MAX_CONNECTIONS is exceeded."""
         self._connections.add(request)
         return len(self._connections) <= MAX_CONNECTIONS
 
     def shutdown_request(self, request: Any) -> None:
-        """Close a connection, whether it was answered or refused."""
         self._connections.discard(request)
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Log a failed request in one line, ignoring client disconnects and timeouts."""
         error = sys.exc_info()[1]
         if not isinstance(error, ConnectionError | TimeoutError):
             log.error("an HTTP request failed: %s: %s", type(error).__name__, excerpt(str(error)))

@@ -62,11 +62,10 @@ def of_table(
     access: ServerAccess, choices: AdoptionChoices, table: str, topic: str | None, columns: Sequence[str]
 ) -> tuple[Description, AdoptionReport]:
     """Adopt a table that no connector reads. Changes nothing."""
-    schema, _, name = table.rpartition(".")
     given = {field: column for field, _, column in (entry.partition("=") for entry in columns)}
     with _session(None) as conn:
         described = polled_table.describe(
-            conn, TableName(schema or "public", name), given, topic, choices, {**os.environ, **access.secrets}
+            conn, TableName.parse(table), given, topic, choices, {**os.environ, **access.secrets}
         )
         return described, polled_table.report(conn, described.definition)
 

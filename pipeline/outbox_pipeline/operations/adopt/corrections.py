@@ -168,9 +168,7 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
 
 
 def _own_tables(survey: Survey) -> Iterator[Correction]:
-    """Yield a correction to the connector's table filter if it would match outboxctl's own tables.
-
-    outboxctl creates helper tables next to the outbox, such as `<outbox>_gap`. The connector would fail on
+    """outboxctl creates helper tables next to the outbox, such as `<outbox>_gap`. The connector would fail on
     their rows.
     """
     view, publication = survey.connector.view, survey.publication

@@ -117,8 +117,6 @@ def _value(value: Any) -> str:
 class ServerAccess:
     """The connection settings for Kafka Connect and Kafka, in two forms.
 
-    `connect` and `kafka` contain the real secrets and are used to open connections.
-
     `keys` holds the same settings for writing to the definition file. In `keys`, each secret is
     replaced by a reference to an environment variable. `secrets` maps the name of each variable to its
     secret.
@@ -356,9 +354,7 @@ def _record(survey: Survey) -> Tree:
 
 
 def _encoding(survey: Survey, part: str, *, structured: bool) -> Encoding:
-    """Return how the connector encodes one `part` of its records, either "key" or "value".
-
-    Without a converter setting, the Connect worker's default applies, so the encoding is inferred from the
+    """Without a converter setting, the Connect worker's default applies, so the encoding is inferred from the
     sample records in `survey`.
     """
     config, binary = survey.connector.config, part == "value" and _is_binary(survey)

@@ -70,7 +70,6 @@ class ExistingConnector:
         return {name: self.option(option) or default for name, (option, default) in COLUMN_OPTIONS.items()}
 
     def option(self, name: str) -> str:
-        """Return the value of an Event Router option, or "" if it is not set."""
         return self.view.get(f"transforms.{self.view.routers[0]}.{name}")
 
 
@@ -96,8 +95,6 @@ def existing_connector(
     name: str, stored: Mapping[str, str], resolved: Mapping[str, str]
 ) -> ExistingConnector:
     """Check that a connector can be adopted, and return it as an ExistingConnector. Pure.
-
-    `resolved` holds the values that the user supplied for `${...}` references with `--resolve`.
 
     Raises UsageError if `resolved` lacks a needed value, or names a property that is secret or has no
     reference. Raises Refused if the connector is not supported.
