@@ -27,9 +27,8 @@ from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft, Unseen
 
 RATE_SECONDS = 30.0  # rates are taken over the last half minute, or less if the history is shorter
-SECOND_LOOK_SECONDS = (
-    60.0  # samples further apart than this do not confirm each other: an outage is reported at once
-)
+# Samples further apart than this do not confirm each other: an outage is reported at once.
+SECOND_LOOK_SECONDS = 60.0
 NOW_SECONDS = 10.0  # window for the instantaneous rate
 STATISTICS_SECONDS = 2.0  # after this time an inserted row is counted in the statistics
 

@@ -178,21 +178,11 @@ def _topics(facts: Facts) -> list[dict[str, Any]]:
     kafka = facts.kafka
     if kafka is None:
         return []
-    names = sorted({topic for topic, _ in kafka.ends})
-    found = [
-        {
-            "name": name,
-            "exists": True,
-            "partitions": sum(1 for topic, _ in kafka.ends if topic == name),
-            "end_offset": sum(end for (topic, _), end in kafka.ends.items() if topic == name),
-            "records": sum(
-                end - kafka.starts.get((topic, part), 0)
-                for (topic, part), end in kafka.ends.items()
-                if topic == name
-            ),
-        }
-        for name in names
-    ]
+    found = []
+    for name, end in sorted(kafka.totals().items()):
+        starts = [kafka.starts.get(partition, 0) for partition in kafka.ends if partition[0] == name]
+        numbers = {"partitions": len(starts), "end_offset": end, "records": end - sum(starts)}
+        found.append({"name": name, "exists": True, **numbers})
     return found + [{"name": name, "exists": False} for name in kafka.missing_topics]
 
 

@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Iterator
-from typing import TypeAlias
+from collections.abc import Iterable, Iterator, Mapping
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
@@ -37,67 +36,57 @@ def exposition(answer: Assessment | None, counts: WatchCounts) -> bytes:
 def combined_exposition(watches: Iterable[tuple[Assessment | None, WatchCounts]]) -> bytes:
     """Return the metrics of several pipelines in Prometheus' text format."""
     registry = CollectorRegistry()
-    registry.register(_MergingCollector([_AssessmentCollector(*watch) for watch in watches]))
+    registry.register(_MergingCollector([family for watch in watches for family in _of_pipeline(*watch)]))
     return generate_latest(registry)
 
 
 class _MergingCollector(Collector):
     """Merges metric families that share a name, because the text format allows each name only once."""
 
-    def __init__(self, collectors: Iterable[Collector]) -> None:
-        self._collectors = collectors
+    def __init__(self, families: Iterable[Metric]) -> None:
+        self._merged: dict[str, Metric] = {}
+        for family in families:
+            if self._merged.setdefault(family.name, family) is not family:
+                self._merged[family.name].samples += family.samples
 
     def collect(self) -> Iterable[Metric]:
-        merged: dict[str, Metric] = {}
-        for collector in self._collectors:
-            for family in collector.collect():
-                if merged.setdefault(family.name, family) is not family:
-                    merged[family.name].samples += family.samples
-        return merged.values()
+        return self._merged.values()
 
 
-class _AssessmentCollector(Collector):
-    def __init__(self, answer: Assessment | None, counts: WatchCounts) -> None:
-        self._answer, self._counts = answer, counts
+def _of_pipeline(answer: Assessment | None, counts: WatchCounts) -> Iterator[Metric]:
+    yield from _labelled(_watch(counts), pipeline=counts.pipeline)
+    if answer is None:
+        return
+    pipeline, shards = answer.facts.names.pipeline, answer.shards
+    whole = (one for one in _families(answer) if not (shards and PER_SHARD.match(one.name)))
+    yield from _labelled(whole, pipeline=pipeline)
+    for number, shard in enumerate(shards, 1):
+        own = (one for one in _families(shard) if PER_SHARD.match(one.name))
+        yield from _labelled(own, pipeline=pipeline, shard=str(number))
 
-    def collect(self) -> Iterator[Metric]:
-        yield from _watch(self._counts)
-        if self._answer is None:
-            return
-        shards = self._answer.shards
-        yield from (one for one in _families(self._answer) if not (shards and PER_SHARD.match(one.name)))
-        for number, shard in enumerate(shards, 1):
-            for family in (one for one in _families(shard) if PER_SHARD.match(one.name)):
-                for series in family.samples:
-                    series.labels["shard"] = str(number)
-                yield family
+
+def _labelled(families: Iterable[Metric], **labels: str) -> Iterator[Metric]:
+    for family in families:
+        for series in family.samples:
+            series.labels.update(labels)
+        yield family
 
 
 def _families(answer: Assessment) -> Iterator[Metric]:
     yield from _verdict(answer)
-    for collect in (
-        _time_left,
-        _slot,
-        _outbox,
-        _events,
-        _connector,
-        _relay,
-        _destination,
-        _kafka,
-    ):
+    for collect in (_time_left, _slot, _outbox, _events, _connector, _relay, _destination, _kafka):
         yield from collect(answer.facts)
 
 
-Number: TypeAlias = float | None
-PIPELINE = ("pipeline",)
+def _gauges(*gauges: tuple[str, str, float | None]) -> Iterator[Metric]:
+    return (GaugeMetricFamily(name, text, value) for name, text, value in gauges if value is not None)
 
 
-def _gauges(pipeline: str, *gauges: tuple[str, str, Number]) -> Iterator[Metric]:
-    for name, text, value in gauges:
-        if value is not None:
-            family = GaugeMetricFamily(name, text, labels=PIPELINE)
-            family.add_metric([pipeline], value)
-            yield family
+def _by(label: str, name: str, text: str, values: Mapping[str, float], *, counter: bool = False) -> Metric:
+    family = (CounterMetricFamily if counter else GaugeMetricFamily)(name, text, labels=(label,))
+    for key, value in values.items():
+        family.add_metric([key], value)
+    return family
 
 
 def _watch(counts: WatchCounts) -> Iterator[Metric]:
@@ -119,11 +108,8 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
             counts.maintenance_failures,
         ),
     ):
-        family = CounterMetricFamily(f"outbox_watch_{name}", text, labels=PIPELINE)
-        family.add_metric([counts.pipeline], count)
-        yield family
+        yield CounterMetricFamily(f"outbox_watch_{name}", text, count)
     yield from _gauges(
-        counts.pipeline,
         (
             "outbox_watch_maintenance_failures_in_a_row",
             "Failed maintenance runs since the last success.",
@@ -139,69 +125,56 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
 
 
 def _verdict(answer: Assessment) -> Iterator[Metric]:
-    pipeline, verdict = answer.facts.names.pipeline, answer.verdict
-    chosen = GaugeMetricFamily("outbox_verdict", "1 for the current verdict.", labels=("pipeline", "key"))
-    found = GaugeMetricFamily(
-        "outbox_finding",
-        "Severity of each finding: 0 absent or fine, 1 warning, 2 critical.",
-        labels=("pipeline", "key"),
+    verdict, sample = answer.verdict, answer.facts.sample
+    yield _by(
+        "key", "outbox_verdict", "1 for the current verdict.", {key: key == verdict.key for key in declared()}
     )
-    ranks = {finding.code: rank(finding.severity) for finding in verdict.findings}
+    ranks = dict.fromkeys(declared(), 0) | {one.code: rank(one.severity) for one in verdict.findings}
     ranks[verdict.key] = rank(verdict.severity)
-    for key in declared():
-        chosen.add_metric([pipeline, key], float(key == verdict.key))
-        found.add_metric([pipeline, key], float(ranks.get(key, 0)))
-    yield chosen
-    yield found
+    yield _by(
+        "key", "outbox_finding", "Severity of each finding: 0 absent or fine, 1 warning, 2 critical.", ranks
+    )
     yield from _gauges(
-        pipeline,
-        ("outbox_severity", "0 fine, 1 warning, 2 critical.", float(rank(verdict.severity))),
-        ("outbox_last_sample_timestamp_seconds", "When the last sample was taken.", answer.facts.sample.at),
+        ("outbox_severity", "0 fine, 1 warning, 2 critical.", rank(verdict.severity)),
+        ("outbox_last_sample_timestamp_seconds", "When the last sample was taken.", sample.at),
     )
-    up = GaugeMetricFamily(
-        "outbox_source_up", "1 if the server could be sampled.", labels=("pipeline", "source")
-    )
-    unseen = {source.source for source in verdict.unseen}
-    for source in ("postgres", *answer.facts.names.destination.servers):
-        if source in unseen or not any(gone.source == source for gone in answer.facts.sample.unseen):
-            up.add_metric([pipeline, source], float(source not in unseen))  # omitted for unneeded servers
-    if answer.facts.sample.webhooks is not None:
-        up.add_metric([pipeline, "webhooks"], float("webhooks" not in unseen))
-    yield up
+    unseen = {one.source for one in verdict.unseen}
+    unneeded = {one.source for one in sample.unseen} - unseen
+    sources = ("postgres", *sample.names.destination.servers, *(["webhooks"] if sample.webhooks else []))
+    up = {source: source not in unseen for source in sources if source not in unneeded}
+    yield _by("source", "outbox_source_up", "1 if the server could be sampled.", up)
 
 
 def _time_left(facts: Facts) -> Iterator[Metric]:
     left = GaugeMetricFamily(
         "outbox_time_left_seconds",
         "Time until events may be lost at the present rate.",
-        labels=("pipeline", "bound"),
+        labels=("bound",),
     )
     reserve = GaugeMetricFamily(
         "outbox_reserve_seconds",
         "Time until the slot is invalidated or the disk is full, if the connector stopped now.",
-        labels=("pipeline", "end", "bound"),
+        labels=("end", "bound"),
     )
-    pipeline = facts.names.pipeline
     by_end = {end: nearest([found for found in facts.reserve if found.end is end]) for end in End}
     for bound in BOUNDS:
         value = getattr(facts.left, bound) if facts.left else None
-        left.add_metric([pipeline, bound], math.inf if value is None else value)
+        left.add_metric([bound], math.inf if value is None else value)
         for end in End:
             value = getattr(by_end[end], bound) if by_end[end] else None
-            reserve.add_metric([pipeline, end.value, bound], math.inf if value is None else value)
+            reserve.add_metric([end.value, bound], math.inf if value is None else value)
     yield left
     yield reserve
 
 
 def _slot(facts: Facts) -> Iterator[Metric]:
-    pipeline, postgres, slot = facts.names.pipeline, facts.postgres, facts.slot
+    postgres, slot = facts.postgres, facts.slot
     if postgres is None:
         return
     kept = slot if facts.retained is not None else None
     held = slot if slot is not None and not slot.lost else None
     cap = postgres.server.settings.slot_cap_bytes
     yield from _gauges(
-        pipeline,
         ("outbox_slot_present", "1 if the slot exists.", float(slot is not None)),
         ("outbox_slot_lost", "1 if the slot is invalidated.", float(slot is not None and slot.lost)),
         ("outbox_slot_active", "1 if a process uses the slot.", float(slot is not None and slot.active)),
@@ -221,25 +194,19 @@ def _slot(facts: Facts) -> Iterator[Metric]:
         ("outbox_slot_cap_bytes", "max_slot_wal_keep_size; -1: none.", -1.0 if cap is None else cap),
         ("outbox_wal_directory_bytes", "Size of pg_wal.", postgres.server.wal_dir_bytes),
     )
-    wal = CounterMetricFamily(
-        "outbox_wal_written_bytes", "WAL written since the server was created.", labels=PIPELINE
+    written = postgres.server.wal_position
+    yield CounterMetricFamily(
+        "outbox_wal_written_bytes", "WAL written since the server was created.", written
     )
-    wal.add_metric([pipeline], postgres.server.wal_position)
-    yield wal
 
 
 def _outbox(facts: Facts) -> Iterator[Metric]:
-    pipeline, postgres = facts.names.pipeline, facts.postgres
-    outbox = postgres.outbox if postgres else None
+    outbox = facts.postgres.outbox if facts.postgres else None
     if outbox is None:
         return
-    rows = CounterMetricFamily(
-        "outbox_rows_inserted", "Rows inserted into the outbox, rolled back ones included.", labels=PIPELINE
-    )
-    rows.add_metric([pipeline], outbox.inserted)
-    yield rows
+    text = "Rows inserted into the outbox, rolled back ones included."
+    yield CounterMetricFamily("outbox_rows_inserted", text, outbox.inserted)
     yield from _gauges(
-        pipeline,
         ("outbox_dead_rows", "Dead rows in the outbox.", outbox.dead),
         ("outbox_table_bytes", "Size of the outbox table.", outbox.bytes),
         (
@@ -256,7 +223,6 @@ def _events(facts: Facts) -> Iterator[Metric]:
     if standing is None:
         return
     yield from _gauges(
-        facts.names.pipeline,
         ("outbox_events_delivered", "Events that were found on Kafka.", standing.delivered),
         ("outbox_events_in_flight", "Events that the publisher has yet to deliver.", standing.in_flight),
         ("outbox_events_missing", "Events that the publisher has passed and Kafka lacks.", standing.missing),
@@ -278,7 +244,6 @@ def _connector(facts: Facts) -> Iterator[Metric]:
     tasks = [task.state for task in connect.tasks] if connect else []
     running = float(connect.state == "RUNNING" and tasks == ["RUNNING"]) if connect else None
     yield from _gauges(
-        facts.names.pipeline,
         ("outbox_connector_running", "1 if connector and task are RUNNING.", running),
         (
             "outbox_commit_to_kafka_seconds",
@@ -289,49 +254,28 @@ def _connector(facts: Facts) -> Iterator[Metric]:
 
 
 def _kafka(facts: Facts) -> Iterator[Metric]:
-    pipeline, kafka = facts.names.pipeline, facts.kafka
-    if kafka is None:
+    if facts.kafka is None:
         return
-    ends: dict[str, int] = {}
-    for (topic, _), end in kafka.ends.items():
-        ends[topic] = ends.get(topic, 0) + end
-    records = CounterMetricFamily(
-        "outbox_topic_records", "Sum of the topic's end offsets.", labels=("pipeline", "topic")
+    totals = facts.kafka.totals()
+    yield _by("topic", "outbox_topic_records", "Sum of the topic's end offsets.", totals, counter=True)
+    lags = {one.group.name: one.lag for one in facts.groups}
+    ages = {one.group.name: one.lag_seconds for one in facts.groups if one.lag_seconds is not None}
+    members = {one.group.name: one.group.members for one in facts.groups}
+    yield _by("group", "outbox_group_lag_records", "Records that the group has not read.", lags)
+    yield _by(
+        "group", "outbox_group_lag_seconds", "Age of the oldest record that the group has not read.", ages
     )
-    for topic, end in ends.items():
-        records.add_metric([pipeline, topic], end)
-    yield records
-    lag = GaugeMetricFamily(
-        "outbox_group_lag_records", "Records that the group has not read.", labels=("pipeline", "group")
-    )
-    age = GaugeMetricFamily(
-        "outbox_group_lag_seconds",
-        "Age of the oldest record that the group has not read.",
-        labels=("pipeline", "group"),
-    )
-    members = GaugeMetricFamily("outbox_group_members", "Members of the group.", labels=("pipeline", "group"))
-    for group in facts.groups:
-        lag.add_metric([pipeline, group.group.name], group.lag)
-        members.add_metric([pipeline, group.group.name], group.group.members)
-        if group.lag_seconds is not None:
-            age.add_metric([pipeline, group.group.name], group.lag_seconds)
-    yield lag
-    yield age
-    yield members
+    yield _by("group", "outbox_group_members", "Members of the group.", members)
 
 
 def _relay(facts: Facts) -> Iterator[Metric]:
     relay, publishes = facts.postgres.relay if facts.postgres else None, relayed(facts)
-    pipeline = facts.names.pipeline
-    yield from _gauges(
-        pipeline, ("outbox_relay_publishes", "1 if the relay publishes the outbox.", float(publishes))
-    )
+    yield from _gauges(("outbox_relay_publishes", "1 if the relay publishes the outbox.", float(publishes)))
     if relay is None or not relay.set_up:
         return
     waits = relay.oldest_seconds if relay.oldest_seconds is not None or not relay.stripes else 0.0
     unowned = relay.unowned if relay.stripes else None
     yield from _gauges(
-        pipeline,
         ("outbox_relay_workers", "Sessions of the relay's workers.", relay.workers),
         ("outbox_relay_stripes", "Stripes of the relay.", relay.stripes),
         ("outbox_relay_unowned_stripes", "Stripes that no worker owns.", unowned),
@@ -350,8 +294,4 @@ def _relay(facts: Facts) -> Iterator[Metric]:
 
 
 def _destination(facts: Facts) -> Iterator[Metric]:
-    for gauge in facts.destination.gauges:
-        family = GaugeMetricFamily(gauge.name, gauge.meaning, labels=("pipeline", gauge.label))
-        for name, value in gauge.values.items():
-            family.add_metric([facts.names.pipeline, name], value)
-        yield family
+    return (_by(one.label, one.name, one.meaning, one.values) for one in facts.destination.gauges)

@@ -6,7 +6,6 @@ from difflib import get_close_matches
 from importlib import resources
 
 from outbox_connectors.errors import UsageError
-from outbox_pipeline.watch.output.alerting import verdicts_of
 
 _FOLDER = resources.files(__package__) / "runbooks"
 
@@ -22,13 +21,21 @@ def read(name: str) -> str:
         similar = get_close_matches(name, names(), n=1)
         remedy = f"did you mean {similar[0]}?" if similar else "outboxctl runbook lists them"
         raise UsageError(f"no verdict or alert is named {name!r}", remedy=remedy)
-    verdicts = "\n".join(f"- `{key}`" for key in verdicts_of(name))
-    return (_FOLDER / f"{name}.md").read_text("utf-8").replace("$verdicts", verdicts)
+    text = _template(name)
+    if "$verdicts" not in text:
+        return text
+    from outbox_pipeline.watch.output.alerting import verdicts_of  # loads every rule
+
+    return text.replace("$verdicts", "\n".join(f"- `{key}`" for key in verdicts_of(name)))
+
+
+def _template(name: str) -> str:
+    return (_FOLDER / f"{name}.md").read_text("utf-8")
 
 
 def summary(name: str) -> str:
     """Return the sentence below a runbook's title."""
-    return " ".join(read(name).split("\n\n")[1].split())
+    return " ".join(_template(name).split("\n\n")[1].split())
 
 
 def command(name: str) -> str:

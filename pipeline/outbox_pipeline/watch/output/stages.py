@@ -248,9 +248,7 @@ def _topics(facts: Facts) -> list[Stage]:
     if kafka is None:
         names = facts.names.topics[:TOPICS_SHOWN]
         return [_absent(3, "topic", name, facts.sample.kafka) for name in names]
-    ends: dict[str, int] = {}
-    for (topic, _), end in kafka.ends.items():
-        ends[topic] = ends.get(topic, 0) + end
+    ends = kafka.totals()
     shown = sorted(ends)[:TOPICS_SHOWN]
     found = [Stage(3, "topic", name, "", f"{count(ends[name], 'record')} so far") for name in shown]
     return found + [Stage(3, "topic", name, "missing", "", Severity.WARNING) for name in kafka.missing_topics]

@@ -257,6 +257,13 @@ class KafkaSample:
     missing_topics: tuple[str, ...] = ()
     heartbeat_topic: bool | None = None  # whether the topic of ticks and canaries exists; None: not checked
 
+    def totals(self) -> dict[str, int]:
+        """Return the sum of the end offsets of each topic."""
+        found: dict[str, int] = {}
+        for (topic, _), end in self.ends.items():
+            found[topic] = found.get(topic, 0) + end
+        return found
+
     def ranges(self, group: GroupSample) -> dict[tuple[str, int], range]:
         """Return the retained offsets that the group has not committed, for each partition that it reads."""
         return {
@@ -318,20 +325,14 @@ class Sample:
     destination: DestinationSample | Unseen | None = None
     disk_free_bytes: int | None = None  # None: unknown
     canary_seconds: float | None = None  # commit to Kafka, measured by the ticker; None: not measured
-    no_tick: str | None = (
-        None  # why no tick may be sent; empty: ticks may be sent; None: not known or not wanted
-    )
+    no_tick: str | None = None  # why no tick may be sent; empty: it may; None: not known or not wanted
     lost_heartbeat_table: str = ""  # its name, if our connector needs it and the publication lacks it
-    foreign: str | None = (
-        None  # evidence that apply did not create the connector; empty: apply created it; None: unknown
-    )
+    foreign: str | None = None  # evidence that apply did not create the connector; None: unknown
     expiries: Expiries = field(default_factory=Expiries)
     drift: tuple[Drift, ...] = ()  # safety-related properties that differ from the definition
     standing: Standing | None = None  # of the whole pipeline's reconciliation; None: it was not asked
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's
-
     webhooks: WebhooksSample | Unseen | None = None  # not in `unseen`: the pipeline does not depend on it
-
     gaps: tuple[Gap, ...] | None = None  # the gaps that are known; None: those in the table
 
     @property

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Mapping
 from concurrent.futures import Future
-from concurrent.futures import TimeoutError as TookTooLong
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from types import TracebackType
-from typing import Protocol, Self, TypedDict, TypeVar
+from typing import Protocol, Self, TypeVar
 
 import psycopg
 from confluent_kafka import KafkaException
@@ -52,6 +50,7 @@ TICKER_NAME = slots.TICKER_APPLICATION
 ANSWERED = (LoginFailed, AccessDenied, NotKafkaConnect)  # the server answered, but gave no sample
 
 Seen = TypeVar("Seen", covariant=True)
+Kind = TypeVar("Kind")
 
 
 class ConnectSource:
@@ -88,21 +87,6 @@ class ConnectSource:
 
     def close(self) -> None:
         self._client.close()
-
-
-@dataclass(frozen=True, slots=True)
-class Deadline:
-    """The deadline for a sample: `at` is a time.monotonic() value, and `seconds` is the total time limit."""
-
-    at: float
-    seconds: float
-
-
-class Drifted(TypedDict, total=False):
-    """The `Sample` fields that describe how the live connector differs from its definition."""
-
-    drift: tuple[drift.Drift, ...]
-    drift_guarded: bool
 
 
 class SampleSource(Protocol[Seen]):
@@ -178,16 +162,19 @@ class Sampler:
         reconciliation: ReconciliationSource | None = None,
         webhooks: SampleSource[WebhooksSample] | None = None,
         expiries: ExpiryMemory | None = None,
-        clock: Callable[[], float] = time.time,
     ) -> None:
         self._names = names
-        self._postgres, self._connect, self._kafka = postgres_source, connect_source, kafka_source
-        self._destination = destination
-        self._webhooks = webhooks
+        sources: dict[str, SampleSource[object] | None] = {
+            "postgres": postgres_source,
+            "connect": connect_source,
+            "kafka": kafka_source,
+            "destination": destination,
+            "webhooks": webhooks,
+        }
+        self._sources = {name: source for name, source in sources.items() if source is not None}
         self._expiries = expiries
         self._disk = disk_free_from
         self._definition = definition  # what the live connector is compared with
-        self._clock = clock
         self.reconciliation = reconciliation
         self._running: dict[str, Future[object]] = {}
         self._postgres_seen = False
@@ -246,46 +233,38 @@ class Sampler:
         Raises Refused if the first connection to PostgreSQL goes through a pooler. A pooler detected on a
         later connection is recorded as `Unseen` instead.
         """
-        at = self._clock()
-        deadline = Deadline(time.monotonic() + longest_seconds, longest_seconds)
+        at, deadline = time.time(), time.monotonic() + longest_seconds
+
+        def answer(name: str, kind: type[Kind]) -> Kind | Unseen | None:
+            return self._answer(name, kind, deadline, longest_seconds)
+
         if self.reconciliation is not None:
             self.reconciliation.begin()
-        asked = {
-            "postgres": self._ask("postgres", self._postgres),
-            "connect": self._ask("connect", self._connect),
-            "kafka": self._ask("kafka", self._kafka),
-            "destination": self._ask("destination", self._destination),
-            "webhooks": self._ask("webhooks", self._webhooks),
-        }
-        connect = _seen("connect", asked["connect"], deadline, ConnectSample)
-        seen = _seen(
-            "postgres", asked["postgres"], deadline, PostgresSample, may_refuse=not self._postgres_seen
-        )
+        for name in self._sources:
+            self._ask(name)
+        connect, seen = answer("connect", ConnectSample), answer("postgres", PostgresSample)
         if self._offset_seems_behind(connect, seen):
-            connect = _seen("connect", self._ask("connect", self._connect), deadline, ConnectSample)
-        kafka = _seen("kafka", asked["kafka"], deadline, KafkaSample)
+            self._ask("connect")
+            connect = answer("connect", ConnectSample)
+        kafka = self._own_topics(answer("kafka", KafkaSample))
         self._postgres_seen = self._postgres_seen or isinstance(seen, PostgresSample)
         sample = Sample(
             at=at,
             names=self._names,
             postgres=seen,
             connect=connect,
-            kafka=self._own_topics(kafka),
-            destination=_seen(
-                self._names.destination.name, asked["destination"], deadline, DestinationSample
-            ),
+            kafka=kafka,
+            destination=answer("destination", DestinationSample),
             disk_free_bytes=free_bytes(self._disk),
             canary_seconds=canary_seconds,
-            no_tick=self._why_no_tick(connect, kafka),
-            lost_heartbeat_table=self._lost_heartbeat_table(seen, connect),
-            foreign=self._why_foreign(connect),
-            expiries=self._note_expiries(seen, self._own_topics(kafka)),
-            **self._drift(connect, seen),
+            expiries=self._note_expiries(seen, kafka),
         )
+        if self._definition is not None and isinstance(connect, ConnectSample):
+            sample = _compared(sample, connect.config, self._definition)
         if self.reconciliation is not None:
-            left = min(RECONCILIATION_SECONDS, deadline.at - time.monotonic())
+            left = min(RECONCILIATION_SECONDS, deadline - time.monotonic())
             sample = replace(sample, standing=self.reconciliation.result(left))
-        return replace(sample, webhooks=_seen("webhooks", asked["webhooks"], deadline, WebhooksSample))
+        return replace(sample, webhooks=answer("webhooks", WebhooksSample))
 
     def _offset_seems_behind(
         self, connect: ConnectSample | Unseen | None, seen: PostgresSample | Unseen | None
@@ -317,7 +296,7 @@ class Sampler:
         value is 0.
         """
         definition = self._definition
-        if definition is None or self._kafka is None or "oauth_cb" not in definition.kafka.client:
+        if definition is None or "kafka" not in self._sources or "oauth_cb" not in definition.kafka.client:
             return 0.0
         return len(definition.watch.groups) + 3.0
 
@@ -325,126 +304,72 @@ class Sampler:
         self, seen: PostgresSample | Unseen | None, kafka: KafkaSample | Unseen | None
     ) -> Expiries:
         """Store the records that have expired unread, and return them with those that were stored before."""
-        memory, running = self._expiries, self._running.get("expiries")
+        memory = self._expiries
         if memory is None:
             return Expiries()
         if not isinstance(seen, PostgresSample):
             return replace(memory.latest, problem="")
-        if running is None or running.done():
+        if self._is_idle("expiries"):
             offsets = kafka.group_offsets() if isinstance(kafka, KafkaSample) else {}
-            running = self._running["expiries"] = background_thread.start(partial(memory.note, offsets))
-        with suppress(TookTooLong):
-            running.result(timeout=EXPIRIES_SECONDS)
+            self._running["expiries"] = background_thread.start(partial(memory.note, offsets))
+        with suppress(TimeoutError):
+            self._running["expiries"].result(timeout=EXPIRIES_SECONDS)
         return memory.latest
 
-    def _why_no_tick(
-        self, connect: ConnectSample | Unseen | None, kafka: KafkaSample | Unseen | None
-    ) -> str | None:
-        definition = self._definition
-        if definition is None or definition.watch.ticker is None or not isinstance(connect, ConnectSample):
+    def _is_idle(self, name: str) -> bool:
+        return name not in self._running or self._running[name].done()
+
+    def _ask(self, name: str) -> None:
+        if self._is_idle(name):
+            self._running[name] = background_thread.start(self._sources[name].look)
+
+    def _answer(self, name: str, kind: type[Kind], deadline: float, seconds: float) -> Kind | Unseen | None:
+        if name not in self._sources:
             return None
-        if not isinstance(kafka, KafkaSample):
-            return None
-        return ownership.why_no_heartbeat(definition, connect.config, kafka.heartbeat_topic)
-
-    def _lost_heartbeat_table(
-        self, seen: PostgresSample | Unseen | None, connect: ConnectSample | Unseen | None
-    ) -> str:
-        definition, publication = (
-            self._definition,
-            seen.publication if isinstance(seen, PostgresSample) else None,
-        )
-        if definition is None or publication is None or publication.covers_heartbeat:
-            return ""
-        needed = self._why_foreign(connect) == "" and ownership.has_heartbeat_table(definition)
-        return str(definition.heartbeat_table) if needed else ""
-
-    def _why_foreign(self, connect: ConnectSample | Unseen | None) -> str | None:
-        if self._definition is None or not isinstance(connect, ConnectSample) or connect.config is None:
-            return None
-        return ownership.why_foreign(self._definition, connect.config)
-
-    def _drift(
-        self, connect: ConnectSample | Unseen | None, postgres: PostgresSample | Unseen | None
-    ) -> Drifted:
-        definition = self._definition
-        if definition is None or not isinstance(connect, ConnectSample) or connect.config is None:
-            return Drifted()
-        major = postgres.server.major if isinstance(postgres, PostgresSample) else ANY_MAJOR
-        found = drift.drift(definition, connect.config, major)
-        wanted = profile.render(definition, debezium=profile.OLDEST, postgres_major=major) if found else {}
-        return Drifted(
-            drift=found,
-            drift_guarded=bool(found) and bool(registration.foreign(connect.config, wanted, definition)),
-        )
-
-    def _ask(self, name: str, source: SampleSource[object] | None) -> Future[object] | None:
-        """Start sampling a source in the background and return the future.
-
-        If the previous request to this source is still running, its future is returned instead.
-        """
-        if source is None:
-            return None
-        running = self._running.get(name)
-        if running is None or running.done():
-            running = self._running[name] = background_thread.start(source.look)
-        return running
+        server = self._names.destination.name if name == "destination" else name
+        try:
+            found = self._running[name].result(timeout=max(0.0, deadline - time.monotonic()))
+        except TimeoutError:
+            return Unseen(server, f"no answer within {seconds:.2g} s", "look at its log and at the network")
+        except OutboxError as error:
+            if isinstance(error, Refused) and name == "postgres" and not self._postgres_seen:
+                raise
+            reason = f"{error.where}: {error.problem}" if error.where else error.problem
+            return Unseen(server, reason, error.remedy, refused=isinstance(error, ANSWERED))
+        except KafkaException as error:
+            return Unseen(server, f"Kafka: {error.args[0].str()}", "check that the brokers are running")
+        assert isinstance(found, kind)
+        return found
 
     def close(self) -> None:
-        """Close all connections except those with a request still in progress."""
-        sources = {
-            "postgres": self._postgres,
-            "connect": self._connect,
-            "kafka": self._kafka,
-            "destination": self._destination,
-            "webhooks": self._webhooks,
-            "expiries": self._expiries,
-        }
-        for name, source in sources.items():
-            running = self._running.get(name)
-            # A connection that another thread still uses must not be freed.
-            if source is not None and (running is None or running.done()):
-                source.close()
+        """Close all connections, except those that another thread still uses: they must not be freed."""
+        for name in filter(self._is_idle, self._sources):
+            self._sources[name].close()
+        if self._expiries is not None and self._is_idle("expiries"):
+            self._expiries.close()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 
-Kind = TypeVar("Kind")
-
-
-def _seen(
-    name: str,
-    asked: Future[object] | None,
-    deadline: Deadline,
-    kind: type[Kind],
-    *,
-    may_refuse: bool = False,
-) -> Kind | Unseen | None:
-    """Wait until `deadline` for the answer to a request to a server, and return the answer.
-
-    Returns None if no request was made. Returns an `Unseen` that describes the problem if the request
-    failed or timed out. A Refused error is re-raised instead if `may_refuse` is true.
-    """
-    if asked is None:
-        return None
-    try:
-        found = asked.result(timeout=max(0.0, deadline.at - time.monotonic()))
-    except TookTooLong:
-        return Unseen(
-            name, f"no answer within {deadline.seconds:.2g} s", "look at its log and at the network"
+def _compared(sample: Sample, config: Mapping[str, str] | None, definition: Definition) -> Sample:
+    """Add what follows from the live connector's `config` and the definition."""
+    if definition.watch.ticker is not None and isinstance(sample.kafka, KafkaSample):
+        reason = ownership.why_no_heartbeat(definition, config, sample.kafka.heartbeat_topic)
+        sample = replace(sample, no_tick=reason)
+    if config is None:
+        return sample
+    seen = sample.postgres if isinstance(sample.postgres, PostgresSample) else None
+    major, foreign = seen.server.major if seen else ANY_MAJOR, ownership.why_foreign(definition, config)
+    unpublished = seen and seen.publication and not seen.publication.covers_heartbeat
+    if unpublished and not foreign and ownership.has_heartbeat_table(definition):
+        sample = replace(sample, lost_heartbeat_table=str(definition.heartbeat_table))
+    if found := drift.drift(definition, config, major):
+        wanted = profile.render(definition, debezium=profile.OLDEST, postgres_major=major)
+        sample = replace(
+            sample, drift=found, drift_guarded=bool(registration.foreign(config, wanted, definition))
         )
-    except OutboxError as error:
-        if may_refuse and isinstance(error, Refused):
-            raise
-        place = f"{error.where}: " if error.where else ""
-        return Unseen(name, f"{place}{error.problem}", error.remedy, refused=isinstance(error, ANSWERED))
-    except KafkaException as error:
-        return Unseen(name, f"Kafka: {error.args[0].str()}", "check that the brokers are running")
-    assert isinstance(found, kind)
-    return found
+    return replace(sample, foreign=foreign)
