@@ -47,7 +47,6 @@ class Assessment:
 
     @property
     def nothing_seen(self) -> bool:
-        """Whether none of the sampled servers answered."""
         sample = self.facts.sample
         asked = [
             seen
@@ -179,11 +178,7 @@ def assess_all(shards: Sequence[Callable[[], Assessment]]) -> Assessment:
 
 
 def combine(answers: Sequence[Assessment]) -> Assessment:
-    """Merge the assessments of a pipeline's shards into one. Performs no I/O.
-
-    The worst shard supplies the verdict, and the findings of the other shards are added to it. If a finding
-    affects only some shards, its message begins with the numbers of those shards.
-    """
+    """Merge the assessments of a pipeline's shards into one. Performs no I/O."""
     if len(answers) == 1:
         return answers[0]
     ranked = sorted(answers, key=lambda one: _urgency(one.verdict.all_findings[0]))
@@ -210,7 +205,6 @@ def _urgency(found: Finding) -> tuple[int, int]:
 
 
 def _named(found: Finding, verdicts: Sequence[Verdict]) -> Finding:
-    """Prefix a finding's cause with the numbers of the affected shards, unless all shards are affected."""
     numbers = [
         str(number)
         for number, verdict in enumerate(verdicts, 1)
@@ -304,7 +298,6 @@ class AssessmentLog:
 
     @property
     def answer(self) -> Assessment | None:
-        """The last assessment; None before the first sample."""
         with self._lock:
             return self._answer
 

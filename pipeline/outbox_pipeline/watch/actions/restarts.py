@@ -1,7 +1,4 @@
-"""Restart failed tasks for `watch --restart-failed`, with growing pauses and a limited number of attempts.
-
-Each attempt first checks that a restart is safe.
-"""
+"""Restart failed tasks for `watch --restart-failed`, with growing pauses and a limited number of attempts."""
 
 from __future__ import annotations
 
@@ -33,11 +30,7 @@ class RestartState:
 
 
 def decide(state: RestartState, now: float, *, failed: bool) -> tuple[RestartState, bool]:
-    """Return the updated state and whether to restart the task now.
-
-    Call this for every sample that includes the connector's status. The delay doubles after each unsuccessful
-    attempt. The attempt count is reset once the task has run for STEADY_SECONDS.
-    """
+    """Return the updated state and whether to restart the task now."""
     if not failed:
         since = state.running_since if state.running_since is not None else now
         if now - since >= STEADY_SECONDS:

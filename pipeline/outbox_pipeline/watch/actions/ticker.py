@@ -1,9 +1,5 @@
 """Keep an idle replication slot advancing by writing a row to the heartbeat table at regular intervals.
 
-A slot's `confirmed_flush_lsn` advances only when the connector delivers something. If the outbox is
-idle while other tables change, PostgreSQL therefore retains more and more WAL. The row, called
-a tick, gives the connector something to deliver.
-
 Debezium's own heartbeats (`heartbeat.interval.ms`) are not a safe alternative. They can store an
 offset of type BEGIN, and restarting from that offset loses rows (Debezium dbz#76, unfixed in 3.7.1).
 """
@@ -93,14 +89,8 @@ def run(
 ) -> Ticks:
     """Send a tick every `interval_seconds` until `stopped()` is true, reconnecting as needed.
 
-    After a database error, the tick is retried with backoff until it succeeds. The callbacks are:
-
-    - `connect` opens an autocommit connection.
-    - `why_not` is asked before every tick, and returns a reason to skip it or an empty string. While ticks
-      are skipped, the connection is closed and `why_not` is asked at least every LONGEST_PAUSE_SECONDS.
-    - `report` receives a log line when ticks stop, and another when they resume.
-    - `ticked` receives each tick.
-    - `sleep` should return early when a stop is requested.
+    `connect` opens an autocommit connection. While `why_not` gives a reason, ticks are skipped and the
+    connection is closed. `sleep` should return early when a stop is requested.
     """
     ticks = ticks or Ticks()
     conn: psycopg.Connection[Any] | None = None

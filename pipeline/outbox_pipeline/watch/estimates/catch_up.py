@@ -40,10 +40,6 @@ def by_rows(
     The estimate is the number of outbox rows not yet in Kafka, divided by `produced_rate` (records per
     second). It may be too high, because rolled-back inserts are counted as rows. If all rows are
     already in Kafka, the result is 0 if the slot advanced recently (`fresh`), and None otherwise.
-
-    `unconfirmed` is the number of WAL bytes written since the slot's confirmed position. `rows` is the
-    number of outbox inserts since that position. If the inserts cannot account for that much WAL, the
-    backlog consists of other writes too, and the result is None.
     """
     if not unconfirmed or not rows or unconfirmed > rows * ROW_BYTES:
         return None
@@ -65,8 +61,6 @@ def catch_up_seconds(positions: float | None, rows: float | None) -> float | Non
 
 def gone_in_time(eta: float | None, earliest: float | None, at_present_rate: float | None) -> bool:
     """Return whether the backlog will be cleared well before the slot is lost or the disk fills up.
-
-    `eta` is in seconds. If it is None, the result is False.
 
     `earliest` and `at_present_rate` are two forecasts of the seconds left, where None means unlimited.
     The result is True if `eta` is at most a tenth of the longer forecast.

@@ -144,7 +144,6 @@ class Facts:
         return unseen if alone or source in last.unseen else None
 
     def unseen_seconds(self, source: str) -> float:
-        """Return how many seconds a server has been unreachable, or 0 if it responded to this sample."""
         if not any(unseen.source == source for unseen in self.sample.unseen):
             return 0.0
         since = self.sample.at
@@ -214,7 +213,6 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
 
 
 def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSample:
-    """Return the sample without the replication slots of this pipeline's shards."""
     if names.shard is None:
         return postgres
     base = names.slot.rpartition("_")[0]
@@ -264,8 +262,6 @@ def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Po
 def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender | None) -> float | None:
     """Return how long the slot has been stalled, according to `flush_lag` in pg_stat_replication.
 
-    `still_from` is the first sample that shows the slot at its current position.
-
     Returns None if the samples show that the slot has advanced. After an advance, `flush_lag` may be
     far too high: PostgreSQL interpolates it from a measurement that may have been taken before a long
     idle period (LagTrackerRead in walsender.c).
@@ -282,9 +278,6 @@ def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float 
     The baseline must be taken at least STATISTICS_SECONDS after the slot stopped, because
     PostgreSQL's statistics count inserts up to a second late. With an earlier baseline, delivered
     rows could be counted as new.
-
-    `still_from` is the first sample that shows the slot at its current position. `lag` is `flush_lag`
-    from pg_stat_replication, which can reveal that the slot stopped before that sample.
     """
     if still_from is None:
         return None
@@ -295,11 +288,7 @@ def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float 
 
 
 def _pending(points: Sequence[Point], still_from: Point | None) -> float:
-    """Return a lower bound, in seconds, on the age of the oldest row that is still unconfirmed.
-
-    The slot has not advanced since the sample `still_from`. The age is counted from the first later sample
-    that shows new outbox rows, and is 0 if no sample does.
-    """
+    """Return a lower bound, in seconds, on the age of the oldest row that is still unconfirmed."""
     present = points[-1]
     if still_from is None or still_from.inserted is None or present.inserted is None:
         return 0.0
@@ -359,10 +348,7 @@ def _since(start: Point | None, present: Point, value: Callable[[Point], int | N
 def rate(
     points: Sequence[Point], value: Callable[[Point], int | None], seconds: float = RATE_SECONDS
 ) -> float | None:
-    """Return the per-second growth of `value` over the last `seconds`.
-
-    The rate is never negative. Returns None unless both the current point and an earlier point have a value.
-    """
+    """Return the per-second growth of `value` over the last `seconds`."""
     known = [(p.at, v) for p in points if (v := value(p)) is not None]
     if len(known) < 2 or known[-1][0] != points[-1].at:
         return None
@@ -390,7 +376,6 @@ def _eta(
 
 
 def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None) -> bool:
-    """Return whether a lagging replication slot will catch up in time."""
     if slot is None or not slot.active:
         return False
     now, headroom = rate(points, lambda p: p.wal, NOW_SECONDS), slot.safe_wal_bytes
@@ -444,7 +429,6 @@ def _stall(
 
 
 def _waiting(name: str, points: Sequence[Point]) -> float:
-    """Return how many seconds a group has had unread records without committing an offset."""
     present = points[-1].groups[name]
     since = points[-1].at
     for point in reversed(points):

@@ -69,7 +69,6 @@ def _line(plot: _Plot, segment: Segment, index: int) -> str:
 
 
 def _forecast(plot: _Plot, forecast: ChartForecast) -> Iterator[str]:
-    """Yield the SVG paths that draw the forecast in the chart of retained WAL."""
     share = min(1.0, forecast.earliest / forecast.expected) if forecast.expected else 0.0
     earliest_x = round(plot.now_x + (100 - plot.now_x) * share, 2)
     yield f'<path class="future" d="M{plot.now_x} 0H100V100H{plot.now_x}Z"/>'

@@ -184,7 +184,6 @@ def _lags(facts: Facts, points: Sequence[TrendPoint]) -> list[ChartSeries]:
 
 
 def _segments(points: Sequence[TrendPoint], value: Callable[[TrendPoint], int | None]) -> list[Segment]:
-    """Split a series into continuous segments, breaking at missing values and pauses in sampling."""
     usual = median_low([after.at - before.at for before, after in pairwise(points)] or [0.0])
     longest = GAP_STEPS * max(usual, MINUTES.step_seconds)
     segments: list[list[tuple[float, float]]] = [[]]

@@ -1,7 +1,5 @@
 """Expose the latest assessment of a pipeline as Prometheus metrics.
 
-Scrapes are served from memory and do not query any server.
-
 Every series that an alert rule uses is always exported, even if the slot no longer exists. If a series
 disappeared, Prometheus would consider its alert resolved.
 """

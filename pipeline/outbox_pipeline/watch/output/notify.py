@@ -51,8 +51,6 @@ def decide(
 ) -> tuple[NotificationState, Notice | None]:
     """Decide whether a verdict calls for a notification. Return the new state, and the notification or None.
 
-    Call this function with every verdict. It has no side effects. The first matching rule applies:
-
     1. A change between harmless verdicts, such as from healthy to idle, is not reported.
     2. A fault that was already reported, and has not become more severe, is repeated every `repeat_seconds`.
     3. A critical verdict is reported at once if the severity has risen, or if events may soon be lost.

@@ -31,7 +31,6 @@ class PipelineStatus:
 
     @classmethod
     def of(cls, answer: Assessment) -> Self:
-        """Build the status from an assessment."""
         content = {**document.status(answer.facts, answer.verdict), "nothing_seen": answer.nothing_seen}
         name, severity, slot = str(content["pipeline"]), Severity(content["severity"]), content["slot"] or {}
         retained, left = slot.get("retained_bytes"), (slot.get("seconds_left") or {}).get("earliest")

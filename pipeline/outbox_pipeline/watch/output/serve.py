@@ -1,7 +1,4 @@
-"""Serve the latest assessment over HTTP as metrics, health probes, JSON and an HTML page.
-
-Requests are answered from memory and do not query the monitored servers.
-"""
+"""Serve the latest assessment over HTTP as metrics, health probes, JSON and an HTML page."""
 
 from __future__ import annotations
 
@@ -88,10 +85,7 @@ class StatusServer(HttpPort):
 
 @dataclass(frozen=True, slots=True)
 class CombinedPages:
-    """The HTTP request handler for a watch that monitors several pipelines.
-
-    `sites` maps pipeline names to their pages. `errors` maps each unwatched definition file to its error.
-    """
+    """The HTTP request handler for a watch that monitors several pipelines."""
 
     sites: Mapping[str, StatusPages]
     errors: Mapping[str, OutboxError]

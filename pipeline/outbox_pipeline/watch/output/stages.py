@@ -42,11 +42,7 @@ class Stage:
 
 
 def tree(facts: Facts) -> list[Stage]:
-    """List the stages in tree order, with consumer groups nested under the topics they read.
-
-    Each nested entry shows the group's lag on that topic. A group that has not read anything yet is listed
-    after the topics, at the same depth, because its topics are unknown.
-    """
+    """List the stages in tree order, with consumer groups nested under the topics they read."""
     groups = _groups(facts)
     found = _sources(facts)
     placed: set[str] = set()
@@ -60,10 +56,7 @@ def tree(facts: Facts) -> list[Stage]:
 
 
 def judged(answer: Assessment) -> list[Stage]:
-    """List the pipeline's stages in tree order, with the severity to display for each.
-
-    A stage's severity is raised to that of the worst finding about the stage.
-    """
+    """List the pipeline's stages in tree order, with the severity to display for each."""
     findings = answer.verdict.all_findings
 
     def raised(stage: Stage) -> Stage:
@@ -89,11 +82,7 @@ def lines(facts: Facts, width: int | None = None) -> list[str]:
 
 
 def blocks(found: list[Stage], width: int | None) -> list[list[str]]:
-    """Render the stages and return a list of text lines for each stage.
-
-    Each stage is one line of aligned columns. If any line would exceed `width`, all stages use a multi-line
-    layout instead.
-    """
+    """Render the stages and return a list of text lines for each stage."""
     labels = [f"{_branch(found, place)}{s.kind} {escaped(s.name)}" for place, s in enumerate(found)]
     names = max(map(cell_len, labels))
     states = max(cell_len(stage.state) for stage in found)
@@ -115,7 +104,6 @@ def _branch(found: list[Stage], place: int) -> str:
 
 
 def _goes_on(found: list[Stage], place: int, level: int) -> bool:
-    """Return whether the tree's vertical line at depth `level` continues below the stage at `place`."""
     for later in found[place + 1 :]:
         if later.depth <= level:
             return later.depth == level

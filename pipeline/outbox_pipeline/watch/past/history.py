@@ -30,11 +30,7 @@ _EMPTY: tuple[object, ...] = (None, (), {})
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """The amount of WAL written in one five-minute interval.
-
-    Measurements may cover only part of the interval. `seconds` is the time covered, and `bytes` is the
-    WAL written in that time.
-    """
+    """The amount of WAL written in one five-minute interval."""
 
     number: int  # epoch seconds // BUCKET_SECONDS
     seconds: float
@@ -43,10 +39,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Measurements from earlier samples of the pipeline's state, oldest first.
-
-    Add each new sample with `remember` before deriving rates and ages from that sample.
-    """
+    """Measurements from earlier samples of the pipeline's state, oldest first."""
 
     points: tuple[Point, ...] = ()
     buckets: tuple[Bucket, ...] = ()
@@ -77,7 +70,6 @@ def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
 
 
 def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
-    """Distribute the WAL written since the last point over the five-minute buckets in between."""
     last = next((p for p in reversed(history.points) if p.wal is not None), None)
     buckets = {bucket.number: bucket for bucket in history.buckets}
     if last is not None and last.wal is not None and point.wal is not None and point.at > last.at:
@@ -106,9 +98,6 @@ def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...]
 
     Samples from before a failover, a restore or a recreation of the slot are left out, because they would
     give negative rates and wrong durations. Samples taken while PostgreSQL was unreachable are kept.
-
-    Returns (points, notes). The points end with `present`. The notes tell the user why samples were left out,
-    and whether PostgreSQL has restarted.
     """
     kept = [present]
     notes = []

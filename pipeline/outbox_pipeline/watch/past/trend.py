@@ -1,7 +1,4 @@
-"""Keep the last six hours of measurements for the charts on the status page.
-
-The data is only displayed and does not affect any verdict. This module performs no I/O.
-"""
+"""Keep the last six hours of measurements for the charts on the status page."""
 
 from __future__ import annotations
 

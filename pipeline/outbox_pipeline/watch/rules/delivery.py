@@ -213,8 +213,6 @@ def restore(facts: Facts, *, lost: bool) -> NextStep:
     The usual command is `outboxctl apply`. However, `apply` refuses to change a connector that seems
     to belong to someone else, such as one that reads another database. In that case, the command is
     `outboxctl connectors register --force`.
-
-    If `lost` is true, `outboxctl recover` is added to republish the lost events.
     """
     name = facts.names.connector
     guarded = facts.sample.drift_guarded

@@ -72,10 +72,6 @@ def loss_of(slot: Slot) -> tuple[str, str]:
     gap="slot {0.slot} did not exist",
 )
 def slot_missing(facts: Facts) -> Diagnosis | None:
-    """Report that the slot does not exist.
-
-    No WAL is being retained. If the connector starts, it creates a new slot at the current WAL position.
-    """
     postgres, found = facts.postgres, position(facts, PositionCode.SLOT_MISSING)
     if postgres is None or found is None:
         return None
@@ -374,11 +370,7 @@ def offset_unreadable(facts: Facts) -> Diagnosis | None:
 
 
 def others_are_live(facts: Facts) -> bool:
-    """Return whether the pipeline runs with a different shard count than its definition specifies.
-
-    For example, the definition says 4 shards, but the pipeline still runs with 2. The definition then
-    names slots that are not in use, so findings about those slots would be misleading.
-    """
+    """Return whether the pipeline runs with a different shard count than its definition specifies."""
     return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
 
 

@@ -69,12 +69,7 @@ def repeat(
     report: Callable[[str], None],
     runs: ScheduledRuns,
 ) -> None:
-    """Run `job` every `every_seconds` until `stopped()` is true.
-
-    The first run starts after at most FIRST_SECONDS. The job's result is passed to `report` unless it is
-    empty. A failure is reported and counted in `runs`, and the job runs again when it is next due. `wait`
-    should return early when a stop is requested.
-    """
+    """Run `job` every `every_seconds` until `stopped()` is true."""
     wait(min(every_seconds, FIRST_SECONDS))
     while not stopped():
         try:
@@ -223,7 +218,6 @@ class RunningWatch:
         self.failure = ""  # the error that stopped the watch, if any
 
     def stop(self) -> None:
-        """Ask the watch to stop, without waiting for `run` to return."""
         self._stopped.set()
 
     def ticks(self) -> heartbeat.Ticks:
@@ -254,7 +248,7 @@ class RunningWatch:
             stack.callback(self._reconciliation.close)
             for shard in self._shards:
                 stack.callback(shard.sampler.close)
-            self._refuse_pooler()
+            self._refuse_pooler()  # before the threads start, so that it is reported once
             if options.serve:
                 server = StatusServer(self.pages.reply, *listen_address(options.serve, "--serve"))
                 self._report(f"serving {stack.enter_context(server).url}")
@@ -292,10 +286,6 @@ class RunningWatch:
         stack.callback(self.stop)
 
     def _refuse_pooler(self) -> None:
-        """Raise Refused if postgres.admin points to a connection pooler.
-
-        This check runs before the threads start, so that the error is reported only once.
-        """
         target = self._definition.postgres
         with suppress(Unreachable):  # the samples report that
             postgres.connect(target.admin, application_name=APPLICATION_NAME, dbname=target.database).close()

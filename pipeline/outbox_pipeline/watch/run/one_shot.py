@@ -37,8 +37,6 @@ def look(
 ) -> Assessment:
     """Assess a pipeline's health once, from two samples taken `interval_seconds` apart.
 
-    Both samples together may take LOOK_SECONDS. A server that does not answer in time is unreachable.
-
     `history_file` stores samples between runs. A recent sample from that file can serve as the first
     of the two, unless a server has stopped responding in the meantime. New samples are saved to the
     file if possible.

@@ -90,11 +90,7 @@ class KafkaSource:
         return replace(sample, groups=tuple(groups))
 
     def close(self) -> None:
-        """Release the Kafka clients.
-
-        A sample in progress can still finish with them. The next sample creates new clients.
-        """
-        self._clients = None
+        self._clients = None  # a sample in progress can still finish with them
 
     def _connect(self) -> _Clients:
         groups = {group: OffsetReader(self._kafka, group) for group in self._groups}

@@ -75,8 +75,7 @@ TABLES_SECONDS: Final = 60.0  # a new table may be noticed this late
 class PostgresSource:
     """Samples PostgreSQL over one connection, which is opened lazily and reopened if it is lost.
 
-    Values that cannot be read are None in the sample. `look` raises Unreachable if the server does not
-    respond. Not thread-safe.
+    Not thread-safe.
     """
 
     def __init__(
@@ -339,7 +338,6 @@ class TablesSource:
         self._listed_at = -inf
 
     def look(self) -> PostgresSample:
-        """Read the state of the server and its slots. Raises Unreachable."""
         try:
             if self._conn is None or self._conn.closed:
                 self._conn = self._connect()

@@ -44,10 +44,7 @@ class RelaySource:
         self._known = ()
 
     def send_objects(self, conn: psycopg.Connection[Any]) -> None:
-        """Send the query that looks up the relay's tables and advisory locks in the system catalogs.
-
-        The query succeeds even if the relay has not been set up.
-        """
+        """Send the query that looks up the relay's tables and advisory locks in the system catalogs."""
         self._objects = psycopg.Cursor(conn)
         self._objects.execute(sql.get("watch_relay_objects"), self._parameters, prepare=True)
 
@@ -55,9 +52,6 @@ class RelaySource:
         self, conn: psycopg.Connection[Any], shape: OutboxShape, *, trusted: bool, readable: bool
     ) -> None:
         """Send the queries that read the relay's tables and the oldest unpublished outbox row.
-
-        If `readable` is False, the current database role may not read the outbox, so the outbox query is
-        left out.
 
         If `trusted` is False, the tables are unsafe to read, so nothing is sent. For example, a table may
         have a row-security policy or may really be a view. Reading it would then run its owner's code with

@@ -280,7 +280,6 @@ class KafkaSample:
         }
 
     def group_offsets(self) -> dict[GroupPartition, GroupOffset]:
-        """Return every committed offset, with the start of its partition and what is left to read."""
         return {
             (group.name, *partition): GroupOffset(group.committed[partition], self.starts[partition], unread)
             for group in self.groups

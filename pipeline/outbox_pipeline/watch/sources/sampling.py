@@ -227,9 +227,6 @@ class Sampler:
     ) -> Sample:
         """Sample all servers in parallel, waiting at most `longest_seconds`.
 
-        A server that takes longer is recorded as `Unseen`. Its request continues in a daemon thread, which
-        does not block process exit.
-
         Raises Refused if the first connection to PostgreSQL goes through a pooler. A pooler detected on a
         later connection is recorded as `Unseen` instead.
         """
@@ -280,7 +277,6 @@ class Sampler:
         return any(one.name == self._names.slot and (one.restart_lsn or 0) > offset for one in seen.slots)
 
     def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
-        """With kafka.only_aggregates, drop the end offsets of topics that the definition does not list."""
         if not (
             isinstance(kafka, KafkaSample) and self._definition and self._definition.kafka.only_aggregates
         ):
@@ -303,7 +299,6 @@ class Sampler:
     def _note_expiries(
         self, seen: PostgresSample | Unseen | None, kafka: KafkaSample | Unseen | None
     ) -> Expiries:
-        """Store the records that have expired unread, and return them with those that were stored before."""
         memory = self._expiries
         if memory is None:
             return Expiries()
