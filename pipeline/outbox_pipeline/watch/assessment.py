@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -268,51 +266,31 @@ class WatchCounts:
 class AssessmentLog:
     """Holds the latest assessment, the recent verdict changes and the activity counters.
 
-    Only one thread may call `step`. Reading is safe from any thread.
+    Only one thread may call `step`. Any thread may read: each attribute is replaced, never changed.
     """
 
     def __init__(self, assess: Callable[[], Assessment], clock: Callable[[], float] = time.monotonic) -> None:
         self._assess, self._clock = assess, clock
-        self._lock = threading.Lock()
-        self._answer: Assessment | None = None
+        self.answer: Assessment | None = None
+        self.changes: tuple[VerdictChange, ...] = ()  # of verdict or severity, oldest first
+        self.counts = WatchCounts()
         self._answered_at = float("-inf")
-        self._counts = WatchCounts()
-        self._changes: deque[VerdictChange] = deque(maxlen=CHANGES_KEPT)
 
     def step(self) -> Assessment:
         began = self._clock()
         answer = self._assess()
-        ended = self._clock()
-        with self._lock:
-            changed = self._answer is None or self._answer.verdict.key != answer.verdict.key
-            if changed or self._changes[-1].verdict.severity is not answer.verdict.severity:
-                self._changes.append(VerdictChange(answer.facts.sample.at, answer.verdict))
-            self._answer, self._answered_at = answer, ended
-            self._counts = replace(
-                self._counts,
-                samples=self._counts.samples + 1,
-                sample_seconds=ended - began,
-                changes=self._counts.changes + changed,
-            )
+        self._answered_at, counts = self._clock(), self.counts
+        changed = self.answer is None or self.answer.verdict.key != answer.verdict.key
+        if changed or self.changes[-1].verdict.severity is not answer.verdict.severity:
+            change = VerdictChange(answer.facts.sample.at, answer.verdict)
+            self.changes = (*self.changes, change)[-CHANGES_KEPT:]
+        seconds = self._answered_at - began
+        self.counts = replace(
+            counts, samples=counts.samples + 1, sample_seconds=seconds, changes=counts.changes + changed
+        )
+        self.answer = answer  # last, so that a reader who sees it also sees its age and its change
         return answer
-
-    @property
-    def answer(self) -> Assessment | None:
-        with self._lock:
-            return self._answer
-
-    @property
-    def changes(self) -> tuple[VerdictChange, ...]:
-        """The last changes of verdict or severity, oldest first."""
-        with self._lock:
-            return tuple(self._changes)
-
-    @property
-    def counts(self) -> WatchCounts:
-        with self._lock:
-            return self._counts
 
     def age(self) -> float:
         """Return the age of the last assessment in seconds; infinite before the first."""
-        with self._lock:
-            return self._clock() - self._answered_at
+        return self._clock() - self._answered_at

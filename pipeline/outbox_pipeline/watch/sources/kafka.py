@@ -132,19 +132,16 @@ class KafkaSource:
     def _ends_and_starts(self, clients: _Clients) -> tuple[Offsets, Offsets]:
         reader = clients.topics
         try:
-            ends, starts = self._offsets(reader, OFFSET_END), self._offsets(reader, OFFSET_BEGINNING)
+            ends, starts = (reader.offsets(self._partitions, at) for at in (OFFSET_END, OFFSET_BEGINNING))
         except KafkaException as error:
             self._forget_topics(clients)
             if error.args[0].code() not in GONE:
                 raise
             self._list(clients)
-            ends, starts = self._offsets(reader, OFFSET_END), self._offsets(reader, OFFSET_BEGINNING)
+            ends, starts = (reader.offsets(self._partitions, at) for at in (OFFSET_END, OFFSET_BEGINNING))
         if len(ends) < len(self._partitions):
             self._forget_topics(clients)
         return ends, starts
-
-    def _offsets(self, reader: OffsetReader, where: int) -> Offsets:
-        return reader.offsets(self._partitions, where)
 
     def _look_at_groups(self, clients: _Clients) -> tuple[GroupSample, ...]:
         if not self._groups:
