@@ -109,24 +109,18 @@ class Invocation:
 
     @property
     def file(self) -> Path:
-        """The definition file. Raises UsageError if there are several."""
         if self.several:
             remedy = "name one file with -f; only plan, status and watch take a folder or several files"
             raise UsageError(f"{self.command} works on one pipeline", remedy=remedy)
         return self.files[0]
 
     def refuse_for_several(self, options: dict[str, bool]) -> None:
-        """Raise UsageError if there are several pipelines and one of these options was given."""
         for option, given in options.items():
             if given and self.several:
                 raise UsageError(f"{option} works on one pipeline", remedy="name one with -f or --connector")
 
     def definition(self) -> Definition:
-        """Return the pipeline definition, loading and caching it on first use.
-
-        With --connector, --url or --slot, the definition is derived from the servers instead of a file.
-        Raises UsageError if the destination does not support the command.
-        """
+        """Load the definition once. With --connector, --url or --slot it is derived from the servers."""
         if self._definition is None and self.observes:
             self._definition = self.observer().one(self.connector, self.slot)
         if self._definition is None:
@@ -158,7 +152,6 @@ class Invocation:
         return click.confirm(escaped(question), err=True)
 
     def confirm(self, question: str, what: str, *, yes: bool) -> None:
-        """Abort the command unless --yes was given or the user agrees."""
         if not (yes or self.agrees(question, what)):
             raise click.Abort
 
@@ -168,7 +161,6 @@ class Invocation:
         return bool(self.connector or self.slot or (self.url and self.command not in ("connectors", "adopt")))
 
     def observer(self) -> Observer:
-        """Return what derives definitions from the servers."""
         from outbox_pipeline.operations.adopt.observation import Observer
 
         return Observer(self.url, str(self.command), os.environ, output.progress)
@@ -224,7 +216,6 @@ class LazyGroup(click.Group):
         return result.exit_code
 
     def result_of(self, ctx: click.Context) -> Result:
-        """Run the command without printing its result."""
         result: Result = super().invoke(ctx)
         return result
 
@@ -338,9 +329,7 @@ def main(argv: list[str] | None = None) -> None:
 def run(argv: list[str], interruption: Interruption) -> int:
     """Run `outboxctl` and return its exit code.
 
-    An error is printed as one line and mapped to a documented exit code. A command that fails after Ctrl-C is
-    reported as interrupted. For `tail` and `watch`, Ctrl-C is the normal way to stop, so it does not count as
-    a failure.
+    A command that fails after Ctrl-C is reported as interrupted. `tail` and `watch` end normally on it.
     """
     arguments = _hoisted(argv)
     # The flags are needed even if click fails before it has parsed them.
@@ -404,7 +393,8 @@ def _explain(error: Exception, as_json: bool) -> int:
         output.show(output.failure(error), as_json=as_json)
         return error.exit_code
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EIO, errno.EBADF):
-        output.error(f"the result could not be written: {error.strerror}")
+        problem = f"the result could not be written: {error.strerror}"
     else:
-        output.error(f"internal error: {type(error).__name__}: {error}; run again with --debug and report it")
+        problem = f"internal error: {type(error).__name__}: {error}; run again with --debug and report it"
+    output.show(output.failure(Failed(problem)), as_json=False)
     return ExitCode.FAILED

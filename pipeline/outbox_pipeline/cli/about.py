@@ -92,12 +92,18 @@ def _result_or_error(collect: Callable[[], object]) -> object:
         return {"error": f"{type(error).__name__}: {error}"}
 
 
+def _entry(field: str, value: object) -> tuple[str, object]:
+    """Name a field of the definition as the file does, and a destination after its kind."""
+    names = {"captured": "outbox", "login": "connector", "destination": type(value).__name__.lower()}
+    return names.get(field, field), value
+
+
 def _masked(key: str, value: object) -> object:
     """Convert a value to JSON data. All strings under a key that denotes a secret are masked."""
     if isinstance(value, Secret):
         return HIDDEN if value.value else ""
     if is_dataclass(value):
-        value = {field.name: getattr(value, field.name) for field in fields(value)}
+        value = dict(_entry(field.name, getattr(value, field.name)) for field in fields(value))
     if isinstance(value, Mapping):
         return {name: _masked(key if is_secret(key) else name, inner) for name, inner in value.items()}
     if isinstance(value, list | tuple):

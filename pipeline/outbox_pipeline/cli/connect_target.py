@@ -34,7 +34,6 @@ class ConnectTarget:
         return self.invocation.definition()
 
     def client(self) -> ConnectClient:
-        """Create a client; the caller closes it."""
         definition = self.definition()
         settings = (
             definition.connect if definition else Connect(url="", connector="", auth=ConnectAuth(), config={})
@@ -48,7 +47,6 @@ class ConnectTarget:
 
     @contextmanager
     def target(self, name: str | None) -> Iterator[Target]:
-        """Yield the connector `name`, or the pipeline's own."""
         definition = self.definition()
         if name is None and (names := self.shard_connectors()):
             raise UsageError(

@@ -299,7 +299,6 @@ def _duration(text: str) -> timedelta:
 
 @contextmanager
 def _explained(conn: psycopg.Connection, table: str) -> Iterator[None]:
-    """Convert missing-table and permission errors to OutboxErrors that suggest a fix."""
     try:
         yield
     except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):

@@ -119,11 +119,6 @@ def warning(text: str) -> None:
     _print([warning_line(text)])
 
 
-def error(text: str) -> None:
-    """Print an error now."""
-    _print([error_line(text)])
-
-
 def width() -> int | None:
     """Return the output width in columns, or None if stdout is not a terminal and $COLUMNS is unset."""
     if sys.stdout.isatty() or "COLUMNS" in os.environ:

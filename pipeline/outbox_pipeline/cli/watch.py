@@ -192,10 +192,8 @@ def _tick_only(invocation: Invocation, options: WatchOptions, once: bool) -> Res
         wait(sent)  # let every shard finish before raising the error of any one shard
         ticks = ticker.total([one.result() for one in sent])
     else:
-        watch, seconds = (
-            RunningWatch(definition, options, output.progress),
-            definition.watch.ticker.total_seconds(),
-        )
+        watch = RunningWatch(definition, options, output.progress)
+        seconds = definition.watch.ticker.total_seconds()
         with Stopping(watch.stop):
             for shard in definition.shards:
                 output.progress(f"ticking every {seconds:g} s for connector {shard.connect.connector}")
@@ -277,11 +275,7 @@ def _seconds(text: str, option: str) -> float:
 
 
 class _Lines:
-    """Prints the pipeline's health as log lines.
-
-    A line is printed whenever the main finding or its severity changes. While nothing changes, a status
-    line is printed every STATUS_LINE_SECONDS.
-    """
+    """Prints a log line at each change of the verdict, and every STATUS_LINE_SECONDS in between."""
 
     def __init__(self, watch: RunningWatch, invocation: Invocation, prefix: str = "") -> None:
         self._watch, self._invocation, self._prefix = watch, invocation, prefix

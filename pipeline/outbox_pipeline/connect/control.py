@@ -32,14 +32,12 @@ class Target:
         return postgres.admin_session(self.admin(), name, self.application)
 
     def status(self) -> ConnectorStatus:
-        """Fetch the connector's status from Kafka Connect. Raises Failed if there is no such connector."""
         status = self.client.status(self.name)
         if status is None:
             raise self.client.absent(self.name)
         return status
 
     def positions(self, config: Mapping[str, str]) -> Positions:
-        """Read the connector's slot, its stored offset and the current end of the WAL."""
         with self.database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()
             if (
@@ -50,7 +48,6 @@ class Target:
             return offsets.read(conn, config, lambda: self.client.offsets(self.name), diverged=known)
 
     def config(self) -> dict[str, str]:
-        """Read the connector's configuration; raises Failed if it does not exist."""
         config = self.client.config(self.name)
         if config is None:
             raise self.client.absent(self.name)

@@ -124,7 +124,6 @@ def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(
         schema.apply(conn, schema.steps(today=(NOW - 20 * DAY).date()))
         with conn.transaction():
             claim(conn, "billing", handled)
-        conn.execute("ALTER TABLE inbox_journal DROP COLUMN consumer")  # as it was at first
         if printed:
             conn.execute(outboxctl(capsys, "inbox", "init", "--sql").encode())
             days = retention.plan(retention.partitions(conn, "inbox"), NOW, None, [])

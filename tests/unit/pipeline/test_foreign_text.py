@@ -47,8 +47,9 @@ def test_status_and_messages(capsys: pytest.CaptureFixture[str]) -> None:
     output.show(output.Result(None, status._lines(ANSWER, evidence=True)), as_json=False)
     output.show(status._nagios(ANSWER), as_json=False)
     output.show(output.Result(None, output.table([[HOSTILE]], ["NAME"])), as_json=False)
-    for say in (output.progress, output.warning, output.error):
-        say(HOSTILE + "é" * 100_000 + "; the remedy")
+    for line in (output.hint, output.warning_line, output.error_line):
+        note = line(HOSTILE + "é" * 100_000 + "; the remedy")
+        output.show(output.Result(None, notes=[note]), as_json=True)
     out, err = capsys.readouterr()
     assert_harmless(out + err)
     assert all(len(line.encode()) < 8100 and line.endswith("; the remedy") for line in err.splitlines())
