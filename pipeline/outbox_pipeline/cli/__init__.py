@@ -1,6 +1,6 @@
 """`outboxctl`, the command line. Only this package uses click.
 
-A command parses, calls and returns a Result. Commands are imported only when they are called, so that
+A command parses, calls and returns its result. Commands are imported only when they are called, so that
 `outboxctl --help` is fast.
 """
 
@@ -22,7 +22,7 @@ from outbox_connectors.shared.service.signals import Interruption
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_connectors.shared.text.masking import without_passwords
 from outbox_pipeline.cli import output
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import CommandResult
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -136,13 +136,13 @@ class Invocation:
 
         return open_pipeline(self.definition(), f"outboxctl {self.command}", output.progress)
 
-    def show(self, result: Result) -> None:
+    def show(self, result: CommandResult) -> None:
         """Print a result. A command calls this itself only for what must appear before it returns."""
         output.show(result, as_json=self.json)
 
     def tell(self, text: str) -> None:
         """Print a line of the result now. With --json it counts as progress."""
-        self.show(Result(None, (), notes=[output.Line(text, stderr=self.json)]))
+        self.show(CommandResult(None, (), notes=[output.Line(text, stderr=self.json)]))
 
     def agrees(self, question: str, what: str) -> bool:
         """Ask on the terminal. Raises UsageError in a script, which must not hang or confirm by accident."""
@@ -215,8 +215,8 @@ class LazyGroup(click.Group):
             raise Failed("a connection was closed by its peer", remedy=_DEBUG) from error
         return result.exit_code
 
-    def result_of(self, ctx: click.Context) -> Result:
-        result: Result = super().invoke(ctx)
+    def result_of(self, ctx: click.Context) -> CommandResult:
+        result: CommandResult = super().invoke(ctx)
         return result
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:

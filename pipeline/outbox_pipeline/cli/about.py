@@ -13,14 +13,14 @@ from click.shell_completion import BashComplete, FishComplete, ZshComplete
 
 from outbox_connectors.shared.text.masking import HIDDEN, Secret, is_secret, shown
 from outbox_pipeline.cli import Invocation, cli, output, pass_invocation
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import CommandResult
 
 _SHELLS = {"bash": BashComplete, "zsh": ZshComplete, "fish": FishComplete}
 
 
 @click.command()
 @click.argument("shell", type=click.Choice(list(_SHELLS)))
-def completion(shell: str) -> Result:
+def completion(shell: str) -> CommandResult:
     """Print the completion script for a shell.
 
     \b
@@ -30,7 +30,7 @@ def completion(shell: str) -> Result:
       outboxctl completion fish >> ~/.config/fish/config.fish
     """
     script = _SHELLS[shell](cli, {}, "outboxctl", "_OUTBOXCTL_COMPLETE").source()
-    return Result({"shell": shell, "script": script}, script.split("\n"))
+    return CommandResult({"shell": shell, "script": script}, script.split("\n"))
 
 
 _PACKAGES = ("outbox-pipeline", "psycopg", "psycopg-binary", "psycopg-c", "confluent-kafka", "click")
@@ -50,7 +50,7 @@ _REPORTS = {
     help="Collect only the versions and the definition, without contacting any server.",
 )
 @pass_invocation
-def support_bundle(invocation: Invocation, offline: bool) -> Result:
+def support_bundle(invocation: Invocation, offline: bool) -> CommandResult:
     """Print diagnostics for a bug report as JSON.
 
     The output contains version numbers, the definition, and the results of the status, doctor, plan and
@@ -70,7 +70,9 @@ def support_bundle(invocation: Invocation, offline: bool) -> Result:
             output.progress(f"running outboxctl {' '.join(command)}")
             bundle[name] = _result_or_error(partial(_document, "--file", str(invocation.file), *command))
     note = "secrets are masked, but host, role and topic names are not: read the output before sharing it"
-    return Result({name: _masked(name, part) for name, part in bundle.items()}, notes=[output.hint(note)])
+    return CommandResult(
+        {name: _masked(name, part) for name, part in bundle.items()}, notes=[output.hint(note)]
+    )
 
 
 def _versions() -> dict[str, str]:

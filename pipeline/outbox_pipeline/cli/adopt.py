@@ -13,7 +13,7 @@ from outbox_connectors.definition import ManagedBy
 from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
-from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect import registration
 from outbox_pipeline.operations.adopt import adoption, report
 from outbox_pipeline.operations.adopt.description import AdoptionChoices, access_from
@@ -91,7 +91,7 @@ def adopt(
     resolve: tuple[str, ...],
     dry_run: bool,
     **chosen: Any,
-) -> Result:
+) -> CommandResult:
     """Write a definition file for an existing outbox, with its Debezium connector or without one.
 
     The global option -f names the file to write, as in `outboxctl -f shop.yaml adopt`. The option --file
@@ -132,10 +132,10 @@ def adopt(
     file_document = {"file": str(invocation.file), "written": not dry_run, "content": described.text}
     document = result.document() | file_document
     if dry_run:
-        return Result(document, [*_lines(result), *described.text.rstrip().split("\n")])
+        return CommandResult(document, [*_lines(result), *described.text.rstrip().split("\n")])
     then = "outboxctl relay --init --archive" if polled else "outboxctl plan and outboxctl apply"
     next_step = output.hint(f"next: review the file, then run {then}")
-    return Result(document, [*_lines(result), f"written: {invocation.file}", next_step])
+    return CommandResult(document, [*_lines(result), f"written: {invocation.file}", next_step])
 
 
 def _lines(result: AdoptionReport) -> Lines:

@@ -7,7 +7,7 @@ import re
 import click
 
 from outbox_pipeline.cli import Invocation, pass_invocation
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.watch.output import alerting, runbook
 
 
@@ -18,7 +18,7 @@ from outbox_pipeline.watch.output import alerting, runbook
     help="Print rules for the metrics of postgres_exporter instead of those of outboxctl watch.",
 )
 @pass_invocation
-def alerts(invocation: Invocation, postgres_exporter: bool) -> Result:
+def alerts(invocation: Invocation, postgres_exporter: bool) -> CommandResult:
     """Print Prometheus alert rules with the definition's names and limits.
 
     Example: outboxctl alerts > outbox-alerts.yml && promtool check rules outbox-alerts.yml
@@ -26,12 +26,12 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> Result:
     invocation.require("--postgres-exporter", postgres_exporter)
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
     text = alerting.rules(invocation.definition(), file)
-    return Result({"file": file, "rules": text}, text.rstrip("\n").split("\n"))
+    return CommandResult({"file": file, "rules": text}, text.rstrip("\n").split("\n"))
 
 
 @click.command("runbook")
 @click.argument("name", required=False)
-def runbook_(name: str | None) -> Result:
+def runbook_(name: str | None) -> CommandResult:
     """Print what to do about a verdict or an alert.
 
     Without NAME, list the runbooks. Needs neither a definition file nor a server.
@@ -41,7 +41,11 @@ def runbook_(name: str | None) -> Result:
     if name is None:
         entries = [{"name": one, "summary": runbook.summary(one)} for one in runbook.names()]
         width = max(len(entry["name"]) for entry in entries)
-        return Result({"runbooks": entries}, [f"{one['name']:{width}}  {one['summary']}" for one in entries])
+        return CommandResult(
+            {"runbooks": entries}, [f"{one['name']:{width}}  {one['summary']}" for one in entries]
+        )
     text = runbook.read(name)
     plain = re.sub(r"^(```|<!--).*\n", "", text, flags=re.M).rstrip()
-    return Result({"name": name, "summary": runbook.summary(name), "markdown": text}, plain.split("\n"))
+    return CommandResult(
+        {"name": name, "summary": runbook.summary(name), "markdown": text}, plain.split("\n")
+    )

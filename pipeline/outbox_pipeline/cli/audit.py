@@ -15,7 +15,7 @@ from outbox_consumers.handlers.session import qualified
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
-from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import audit_confirms
 from outbox_pipeline.servers import postgres, trust
@@ -69,7 +69,7 @@ _TOO_EARLY = "a transaction of that time is still open, or this role may not upd
 @pass_invocation
 def audit_(
     invocation: Invocation, /, since: str | None, reference: str | None, settle: float, **of_inbox: Any
-) -> Result:
+) -> CommandResult:
     """Compare the event ids in the outbox, the topics and an inbox.
 
     Exits 5 if an event is missing from the topics. With --inbox, also exits 5 if the consumer has not
@@ -99,7 +99,9 @@ def audit_(
     note = output.warning_line(
         "the consumer handles none of the delivered events: check its topics and types"
     )
-    return Result(report.document(), audit_lines(report), report.exit_code, [note] if ignores_all else [])
+    return CommandResult(
+        report.document(), audit_lines(report), report.exit_code, [note] if ignores_all else []
+    )
 
 
 def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTable:

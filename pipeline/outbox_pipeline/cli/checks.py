@@ -12,7 +12,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import all_findings_option
-from outbox_pipeline.cli.output import Line, Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.cli.provision import set_up_relay, systems
 from outbox_pipeline.cli.secret_options import connection_string
 from outbox_pipeline.operations import failover_check as failover
@@ -26,7 +26,7 @@ _COLOURS = {Severity.WARNING: "yellow", Severity.CRITICAL: "red", Severity.OK: "
 @click.command()
 @all_findings_option
 @pass_invocation
-def doctor(invocation: Invocation, everything: bool) -> Result:
+def doctor(invocation: Invocation, everything: bool) -> CommandResult:
     """Check server, privileges, connector and versions for known problems.
 
     Prints the cause and the next step of each finding. Exits 0 when there is none, 4 for a warning, 5 for a
@@ -43,7 +43,7 @@ def doctor(invocation: Invocation, everything: bool) -> Result:
         report = examination.examine_without_outbox(definition)
     shown = mentioned(report.findings, everything=everything)
     lines = [*_lines(shown), *(output.warning_line(f"not checked: {unseen}") for unseen in report.unseen)]
-    return Result(report.document(), lines or ["no known problem found"], report.exit_code)
+    return CommandResult(report.document(), lines or ["no known problem found"], report.exit_code)
 
 
 def _lines(findings: Iterable[Finding]) -> Lines:
@@ -70,7 +70,7 @@ def _addressed(findings: Iterable[Finding], definition: Definition) -> tuple[Fin
     help="Connection string of the standby, such as host=db2. What it leaves out is as for the primary.",
 )
 @pass_invocation
-def failover_check(invocation: Invocation, standby: str) -> Result:
+def failover_check(invocation: Invocation, standby: str) -> CommandResult:
     """Say whether a standby may be promoted now, without losing a change. Changes nothing.
 
     Exits 0 for go, 4 for go with a warning, 5 for no-go.
@@ -79,7 +79,9 @@ def failover_check(invocation: Invocation, standby: str) -> Result:
     report = Report(_addressed(failover.check(definition, standby), definition), ())
     go = report.severity is not Severity.CRITICAL
     verdict = "go: the standby has the slot and all that was read from it" if go else "no-go"
-    return Result({"go": go, **report.document()}, [*_lines(report.findings), verdict], report.exit_code)
+    return CommandResult(
+        {"go": go, **report.document()}, [*_lines(report.findings), verdict], report.exit_code
+    )
 
 
 @click.command("upgrade-check")
@@ -92,7 +94,7 @@ def failover_check(invocation: Invocation, standby: str) -> Result:
     help="The new major version.",
 )
 @pass_invocation
-def upgrade_check(invocation: Invocation, target: int) -> Result:
+def upgrade_check(invocation: Invocation, target: int) -> CommandResult:
     """Show what to do before and after pg_upgrade so that no event is lost. Changes nothing.
 
     Follow the printed steps and rerun the command until no critical finding remains. Do this on the old
@@ -107,4 +109,4 @@ def upgrade_check(invocation: Invocation, target: int) -> Result:
     report = replace(report, findings=_addressed(report.findings, definition))
     title = f"PostgreSQL {report.major}, {report.phase} the upgrade to {target}"
     lines = [title, *_lines(report.findings), f"next: {report.next_step}"]
-    return Result(report.document(), lines, report.severity.exit_code)
+    return CommandResult(report.document(), lines, report.severity.exit_code)

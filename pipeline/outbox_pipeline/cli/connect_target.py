@@ -14,7 +14,7 @@ from outbox_connectors.definition import Connect, ConnectAuth, Definition
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.cli import Invocation, options, output
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.errors import OutboxError, UsageError
@@ -66,14 +66,14 @@ class ConnectTarget:
         return replace(self.invocation, url=self.url).observer().login(name)
 
 
-def each_shard(command: Callable[..., Result]) -> Callable[..., Result]:
+def each_shard(command: Callable[..., CommandResult]) -> Callable[..., CommandResult]:
     """Run a command once for each shard's connector, unless the user names a connector.
 
     If one run fails, the remaining runs still take place. Their documents form one array.
     """
 
     @wraps(command)
-    def run(connect: ConnectTarget, name: str | None, **given: Any) -> Result:
+    def run(connect: ConnectTarget, name: str | None, **given: Any) -> CommandResult:
         names = [] if name or given.get("json_file") else connect.shard_connectors()
         if not names:
             return command(connect, name=name, **given)
@@ -85,7 +85,7 @@ def each_shard(command: Callable[..., Result]) -> Callable[..., Result]:
                 results.append(output.failure(error))
             connect.invocation.show(replace(results[-1], document=None))
         code = output.most_important(result.exit_code for result in results)
-        return Result([result.document for result in results], (), code)
+        return CommandResult([result.document for result in results], (), code)
 
     return run
 

@@ -25,7 +25,7 @@ from outbox_pipeline.cli.connect_target import (
 )
 from outbox_pipeline.cli.connectors_offsets import offsets
 from outbox_pipeline.cli.options import all_findings_option, yes_option
-from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect import control, registration
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.connect.control import Target
@@ -67,13 +67,13 @@ connectors.add_command(offsets)
 
 @connectors.command("list")
 @pass_connect_target
-def list_(connect: ConnectTarget) -> Result:
+def list_(connect: ConnectTarget) -> CommandResult:
     """List every connector with its state, version and tasks."""
     with connect.client() as client:
         found = client.statuses()
     rows = [[s.name, s.state, " ".join(t.state for t in s.tasks) or "-", s.version or "-"] for s in found]
     table = output.table(rows, ["NAME", "STATE", "TASKS", "VERSION"])
-    return Result(
+    return CommandResult(
         [_status_document(one) for one in found], table if found else [output.hint("no connectors")]
     )
 
@@ -82,7 +82,7 @@ def list_(connect: ConnectTarget) -> Result:
 @name_argument
 @pass_connect_target
 @each_shard
-def status(connect: ConnectTarget, name: str | None) -> Result:
+def status(connect: ConnectTarget, name: str | None) -> CommandResult:
     """Show a connector and its tasks.
 
     If the connector or a task has failed, shows the cause from the stack trace and exits with code 5.
@@ -95,7 +95,7 @@ def status(connect: ConnectTarget, name: str | None) -> Result:
         tasks = [f"task {task.state} on {task.worker_id or 'no worker'}" for task in found.tasks]
         lines = [f"{found.name}: {', '.join(filter(None, (found.state, *tasks, why)))}"]
     code = ExitCode.CRITICAL if found.failed else ExitCode.WARNING if why else ExitCode.OK
-    return Result(_status_document(found), lines, code)
+    return CommandResult(_status_document(found), lines, code)
 
 
 @connectors.command()
@@ -104,7 +104,9 @@ def status(connect: ConnectTarget, name: str | None) -> Result:
 @all_findings_option
 @pass_connect_target
 @each_shard
-def validate(connect: ConnectTarget, name: str | None, json_file: Path | None, everything: bool) -> Result:
+def validate(
+    connect: ConnectTarget, name: str | None, json_file: Path | None, everything: bool
+) -> CommandResult:
     """Validate a connector configuration.
 
     Asks Kafka Connect to validate the configuration, and also checks for mistakes that Connect misses.
@@ -131,12 +133,12 @@ def validate(connect: ConnectTarget, name: str | None, json_file: Path | None, e
     return _validated(plan, everything, f"Connect found no errors in the {len(config)} properties")
 
 
-def _validated(plan: Registration, everything: bool, without_errors: str) -> Result:
+def _validated(plan: Registration, everything: bool, without_errors: str) -> CommandResult:
     lines = [*_error_lines(plan), *_finding_lines(plan, everything=everything)]
     if plan.errors:
-        return Result(_problems(plan), lines, ExitCode.FAILED)
+        return CommandResult(_problems(plan), lines, ExitCode.FAILED)
     code = checks.worst(list(plan.findings)).exit_code
-    return Result(_problems(plan), [*lines, f"{plan.name}: {without_errors}"], code)
+    return CommandResult(_problems(plan), [*lines, f"{plan.name}: {without_errors}"], code)
 
 
 @connectors.command()
@@ -161,7 +163,7 @@ def register(
     force: bool,
     backup_dir: Path,
     wait_seconds: float,
-) -> Result:
+) -> CommandResult:
     """Create or update a connector.
 
     Validates the configuration with Connect, shows the differences, and watches the task afterwards. The
@@ -184,14 +186,14 @@ def register(
         changes = [{"field": one.field, "have": one.have, "want": one.want} for one in plan.changes]
         document = {"connector": plan.name, "action": plan.action, "dry_run": dry_run, "changes": changes}
         document |= _problems(plan)
-        connect.invocation.show(Result(None, _plan_lines(plan, dry_run)))
+        connect.invocation.show(CommandResult(None, _plan_lines(plan, dry_run)))
         if plan.errors:
             refused = f"Connect refuses {len({e.field for e in plan.errors})} properties of {plan.name}"
             note = output.error_line(f"{refused}; nothing was changed")
-            return Result(document, _error_lines(plan), ExitCode.FAILED, [note])
+            return CommandResult(document, _error_lines(plan), ExitCode.FAILED, [note])
         before = connector_update.check(target, config, plan, force=force, from_file=json_file is not None)
         if dry_run or plan.action == "none":
-            return Result(document, ())
+            return CommandResult(document, ())
         had_failed = connector_update.store(
             target, config, plan, before, backup_dir, force=force, say=output.progress
         )
@@ -200,7 +202,7 @@ def register(
             registration.await_restart(target.client, target.name, wait_seconds)
         found = registration.watch_start(target.client, target.name, wait_seconds)
     code = ExitCode.FAILED if found.failed else ExitCode.OK
-    return Result({**document, "status": _status_document(found)}, _status_lines(found), code)
+    return CommandResult({**document, "status": _status_document(found)}, _status_lines(found), code)
 
 
 @contextmanager
@@ -258,7 +260,7 @@ def _problems(plan: Registration) -> dict[str, Any]:
 @dry_run_option
 @pass_connect_target
 @each_shard
-def pause(connect: ConnectTarget, name: str | None, dry_run: bool) -> Result:
+def pause(connect: ConnectTarget, name: str | None, dry_run: bool) -> CommandResult:
     """Pause a connector.
 
     Its replication connection stays open, and the slot keeps WAL.
@@ -281,7 +283,7 @@ def pause(connect: ConnectTarget, name: str | None, dry_run: bool) -> Result:
 @each_shard
 def resume(
     connect: ConnectTarget, name: str | None, dry_run: bool, force: bool, wait_seconds: float
-) -> Result:
+) -> CommandResult:
     """Resume a paused or stopped connector.
 
     For a stopped connector, first compares the stored offset with the slot. The command is refused (exit code
@@ -300,7 +302,7 @@ def resume(
 @force_option
 @pass_connect_target
 @each_shard
-def stop(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool) -> Result:
+def stop(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool) -> CommandResult:
     """Stop a connector and disconnect it from its slot.
 
     The slot continues to keep WAL. Offsets can be changed while the connector is stopped.
@@ -326,7 +328,7 @@ def stop(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool) -
 @each_shard
 def restart(
     connect: ConnectTarget, name: str | None, failed: bool, dry_run: bool, force: bool, wait_seconds: float
-) -> Result:
+) -> CommandResult:
     """Restart a connector and its task.
 
     The command is refused (exit code 7) if a restart could lose events, for example because the stored offset
@@ -338,7 +340,7 @@ def restart(
         if control.restart(target, before, only_failed=failed, dry_run=dry_run, force=force):
             return _changed(target, "restart", before, dry_run, wait_seconds)
     line = f"{before.name}: nothing has FAILED, nothing was restarted"
-    return Result(_document("none", False, before, before), [line])
+    return CommandResult(_document("none", False, before, before), [line])
 
 
 @connectors.command()
@@ -348,7 +350,7 @@ def restart(
 @yes_option
 @pass_connect_target
 @each_shard
-def delete(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool, yes: bool) -> Result:
+def delete(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool, yes: bool) -> CommandResult:
     """Delete a connector. Its slot, offsets and topics remain.
 
     If you keep the slot, a new connector with the same name resumes where the deleted connector left off. If
@@ -373,18 +375,18 @@ def delete(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool,
 
 def _changed(
     target: Target, action: str, before: ConnectorStatus, dry_run: bool, watch_seconds: float | None = None
-) -> Result:
+) -> CommandResult:
     """Return the state after an action. One that starts the task watches it first, and fails with it."""
     if dry_run:
         line = f"{target.name}: would {action} (now {before.state})"
-        return Result(_document(action, dry_run, before, before), [line])
+        return CommandResult(_document(action, dry_run, before, before), [line])
     if watch_seconds is not None:
         output.progress(f"{target.name}: watching its task for {watch_seconds:g} s")
         registration.watch_start(target.client, target.name, watch_seconds)
     after = target.client.status(target.name)
     lines = _status_lines(after) if after else [f"{target.name}: deleted"]
     failed = watch_seconds is not None and after is not None and after.failed
-    return Result(
+    return CommandResult(
         _document(action, dry_run, before, after), lines, ExitCode.FAILED if failed else ExitCode.OK
     )
 

@@ -16,7 +16,7 @@ from outbox_pipeline.cli.connect_target import (
     pass_connect_target,
 )
 from outbox_pipeline.cli.options import yes_option
-from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect import control
 from outbox_pipeline.connect import offsets as reading
 from outbox_pipeline.connect.client import SourceOffset
@@ -39,7 +39,7 @@ def offsets() -> None:
 @name_argument
 @pass_connect_target
 @each_shard
-def show(connect: ConnectTarget, name: str | None) -> Result:
+def show(connect: ConnectTarget, name: str | None) -> CommandResult:
     """Show the stored offset and the slot.
 
     Positions are printed as X/Y, as in PostgreSQL. The verdict shows whether the connector can resume from
@@ -51,7 +51,7 @@ def show(connect: ConnectTarget, name: str | None) -> Result:
         positions = target.positions(target.config())
     verdicts = reading.verdicts(positions)
     lines = _lines(target.name, positions, verdicts)
-    return Result(_document(target.name, positions, verdicts), lines, verdicts[0].severity.exit_code)
+    return CommandResult(_document(target.name, positions, verdicts), lines, verdicts[0].severity.exit_code)
 
 
 @offsets.command("set")
@@ -63,7 +63,7 @@ def show(connect: ConnectTarget, name: str | None) -> Result:
 @pass_connect_target
 def set_(
     connect: ConnectTarget, position: str, name: str | None, accept_loss: bool, dry_run: bool, yes: bool
-) -> Result:
+) -> CommandResult:
     """Set the stored offset of a STOPPED connector.
 
     X/Y is the new offset, as a WAL position. The command first counts the rows that the new offset would
@@ -88,7 +88,9 @@ def set_(
 @dry_run_option
 @yes_option
 @pass_connect_target
-def reset(connect: ConnectTarget, name: str | None, accept_loss: bool, dry_run: bool, yes: bool) -> Result:
+def reset(
+    connect: ConnectTarget, name: str | None, accept_loss: bool, dry_run: bool, yes: bool
+) -> CommandResult:
     """Delete the stored offset of a STOPPED connector.
 
     The connector then starts at the position of its slot.
@@ -112,7 +114,7 @@ def _confirmed(
     return not dry_run
 
 
-def _changed(target: Target, change: OffsetChange, dry_run: bool) -> Result:
+def _changed(target: Target, change: OffsetChange, dry_run: bool) -> CommandResult:
     document = {"connector": target.name, "action": change.action, "dry_run": dry_run}
     document |= {
         "have": change.have,
@@ -121,7 +123,7 @@ def _changed(target: Target, change: OffsetChange, dry_run: bool) -> Result:
         "repeated": change.repeated,
     }
     line = f"{target.name}: stored offset is {change.want or 'deleted'}; next: connectors resume"
-    return Result(document, [] if dry_run else [line])
+    return CommandResult(document, [] if dry_run else [line])
 
 
 def _lines(name: str, positions: Positions, verdicts: tuple[Finding, ...]) -> Lines:

@@ -14,7 +14,7 @@ import click
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.text.escaping import escape_log_record
 from outbox_consumers import Consumer, application
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import CommandResult
 
 _OWN: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
@@ -64,7 +64,9 @@ class JsonLines(logging.Formatter):
     show_default=True,
     help="Log as text, or as one JSON object per line with the event's id, aggregate and attempt.",
 )
-def consume(reference: str, workers: int, listen: str | None, log_level: str, log_format: str) -> Result:
+def consume(
+    reference: str, workers: int, listen: str | None, log_level: str, log_format: str
+) -> CommandResult:
     """Run the consumer application MODULE:APP until SIGTERM or Ctrl-C.
 
     APP must be a Consumer, DurableInbox or Webhooks object. MODULE is looked up in the current folder first.
@@ -80,7 +82,7 @@ def consume(reference: str, workers: int, listen: str | None, log_level: str, lo
     app.run(workers, address)
     alone = workers == 1 and isinstance(app, Consumer)
     counters = app.counters.document() if alone else None  # counters are per process
-    return Result({"consumer": app.name, "workers": workers, "counters": counters}, ())
+    return CommandResult({"consumer": app.name, "workers": workers, "counters": counters}, ())
 
 
 def _log(level: str, form: str) -> None:

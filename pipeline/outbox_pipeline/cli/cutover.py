@@ -8,7 +8,7 @@ from outbox_connectors.definition import MAX_SHARDS
 from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, moment
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.operations import reshard, switch, take_over
 from outbox_pipeline.servers import slots
 
@@ -46,7 +46,7 @@ delivered_until_option = click.option(
 @pass_invocation
 def switch_(
     invocation: Invocation, publisher: str, delivered_until: int | None, published: str | None, dry_run: bool
-) -> Result:
+) -> CommandResult:
     """Switch a live outbox from the connector to the relay, or back.
 
     No event is lost: each one is published by either the connector or the relay. If the command is
@@ -74,16 +74,16 @@ def switch_(
                 "plan": _STEPS[publisher],
             }
             line = f"publisher now: {'connector' if has_slot else 'relay'}; steps: {_STEPS[publisher]}"
-            return Result(document, [line])
+            return CommandResult(document, [line])
         if publisher == "relay":
             done = switch.to_relay(pipeline, delivered_until=delivered_until)
         else:
             done = switch.to_cdc(pipeline)
     line = _START_RELAY if publisher == "relay" else "the connector is the publisher now"
-    return Result({"publisher": done.publisher, "rows": done.rows}, [line])
+    return CommandResult({"publisher": done.publisher, "rows": done.rows}, [line])
 
 
-def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> Result:
+def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> CommandResult:
     definition = invocation.definition()
     with invocation.pipeline() as pipeline:
         found = (take_over.plan if dry_run else take_over.take_over)(pipeline, condition)
@@ -95,13 +95,13 @@ def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> Resul
     counts = found or take_over.RowCounts()
     document = {"publisher": "relay", "rows": counts.published, "pending": counts.pending}
     if found is None:
-        return Result(document, ["the relay has taken over with this condition already"])
+        return CommandResult(document, ["the relay has taken over with this condition already"])
     moved = "would be moved" if dry_run else "were moved"
     lines = [
         f"{found.published:,} published rows {moved} to table {definition.outbox.table}_legacy",
         f"{found.pending:,} rows are left for the relay to publish",
     ]
-    return Result(document, lines if dry_run else [*lines, _START_RELAY])
+    return CommandResult(document, lines if dry_run else [*lines, _START_RELAY])
 
 
 @click.command("reshard")
@@ -117,7 +117,7 @@ def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> Resul
     help="Show the steps and how long they would block writes to the outbox. Change nothing.",
 )
 @pass_invocation
-def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bool) -> Result:
+def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bool) -> CommandResult:
     """Distribute the events of a live outbox across SHARDS slots and connectors.
 
     No event is lost, and each aggregate keeps its order. Delivery pauses while the connectors are replaced.
@@ -136,4 +136,4 @@ def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bo
         waited = None if dry_run else reshard.reshard(pipeline, planned, since=begin)
     edit = "" if definition.postgres.shards == shards else f"set postgres.shards: {shards} and "
     lines = [] if dry_run else [f"shards: {shards}, all delivering; {edit}restart outboxctl watch"]
-    return Result({**planned.document(), "dry_run": dry_run, "writers_waited_seconds": waited}, lines)
+    return CommandResult({**planned.document(), "dry_run": dry_run, "writers_waited_seconds": waited}, lines)

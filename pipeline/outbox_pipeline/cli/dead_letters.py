@@ -18,7 +18,7 @@ from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import inbox_missing
 from outbox_pipeline.cli import Invocation, consumer_database, options, output, pass_invocation
 from outbox_pipeline.cli.options import Entries, FiniteRange, dry_run_option, moment, yes_option
-from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.cli.secret_options import dsn_option
 from outbox_pipeline.relay import dead_letters as unpublishable
 from outbox_pipeline.servers import Connection
@@ -66,7 +66,7 @@ class _Selection:
             return administration.find(self.conn, wanted, self.table, (dead_letter.PARKED,))
         return administration.find(self.conn, wanted, self.table)
 
-    def listed(self) -> Result:
+    def listed(self) -> CommandResult:
         found, more = options.page(self.find, self.wanted.limit)
         rows = [
             [f"{x['last_failed_at']:%Y-%m-%d %H:%M:%S}", x["kind"], x["consumer"], _short(x["event_type"]),
@@ -75,24 +75,26 @@ class _Selection:
         ]  # fmt: skip
         title = output.hint(f"{self.noun} of {self.table} in {consumer_database.location(self.conn)}")
         table = output.table(rows, ["FAILED", "KIND", "CONSUMER", "TYPE", "KEY", "ID", "TRIES", "ERROR"])
-        return Result([_summary(letter) for letter in found], [title, *table], notes=more)
+        return CommandResult([_summary(letter) for letter in found], [title, *table], notes=more)
 
-    def shown(self, invocation: Invocation) -> Result:
+    def shown(self, invocation: Invocation) -> CommandResult:
         found, more = options.page(self.find, self.wanted.limit)
         letters = map(_whole, administration.read_whole(self.conn, found, self.table))
-        invocation.show(Result(letters, _whole_lines(letters)))  # reads the payloads, so it needs the session
-        return Result(None, (), notes=more)
+        invocation.show(
+            CommandResult(letters, _whole_lines(letters))
+        )  # reads the payloads, so it needs the session
+        return CommandResult(None, (), notes=more)
 
-    def changed(self, found: Entries, done: str, dry_run: bool) -> Result:
+    def changed(self, found: Entries, done: str, dry_run: bool) -> CommandResult:
         line = f"{len(found)} {self.noun} {'would be ' if dry_run else ''}{done}"
-        return Result({done: [str(x["event_id"]) for x in found], "applied": not dry_run}, [line])
+        return CommandResult({done: [str(x["event_id"]) for x in found], "applied": not dry_run}, [line])
 
 
-def _selecting(command: Callable[..., Result]) -> Callable[..., Result]:
+def _selecting(command: Callable[..., CommandResult]) -> Callable[..., CommandResult]:
     """Add the options that select events, and pass the command a _Selection instead of their values."""
 
     @functools.wraps(command)
-    def wrapper(*args: Any, dsn: str, table: str, **given: Any) -> Result:
+    def wrapper(*args: Any, dsn: str, table: str, **given: Any) -> CommandResult:
         event_id = given.pop("event_id")
         wanted = dead_letter.DeadLetterFilter(
             given.pop("consumer"),
@@ -123,7 +125,7 @@ def dead_letters() -> None:
 
 @dead_letters.command("list")
 @_selecting
-def list_(selection: _Selection) -> Result:
+def list_(selection: _Selection) -> CommandResult:
     """List dead letters and dead jobs, oldest first. Reads no payloads."""
     return selection.listed()
 
@@ -131,7 +133,7 @@ def list_(selection: _Selection) -> Result:
 @dead_letters.command()
 @_selecting
 @pass_invocation
-def show(invocation: Invocation, selection: _Selection) -> Result:
+def show(invocation: Invocation, selection: _Selection) -> CommandResult:
     """Show dead letters in full: record, error, headers and payload."""
     return selection.shown(invocation)
 
@@ -140,7 +142,7 @@ def show(invocation: Invocation, selection: _Selection) -> Result:
 @_selecting
 @click.option("--rate", type=FiniteRange(min=0), default=0.0, help="Events per second; 0 means all at once.")
 @_dry_run_letters
-def redrive(selection: _Selection, rate: float, dry_run: bool) -> Result:
+def redrive(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     """Retry dead letters. They keep their event ids and their order per key.
 
     A running consumer or worker handles them within about a second. An event that fails again becomes a dead
@@ -158,7 +160,7 @@ def redrive(selection: _Selection, rate: float, dry_run: bool) -> Result:
 @yes_option
 @_dry_run_letters
 @pass_invocation
-def discard(invocation: Invocation, selection: _Selection, yes: bool, dry_run: bool) -> Result:
+def discard(invocation: Invocation, selection: _Selection, yes: bool, dry_run: bool) -> CommandResult:
     """Delete dead letters.
 
     The ids of their events stay in the inbox, so these events are skipped if they arrive again.
@@ -182,7 +184,7 @@ def parked_events() -> None:
 
 @parked_events.command("list")
 @_selecting
-def list_parked(selection: _Selection) -> Result:
+def list_parked(selection: _Selection) -> CommandResult:
     """List parked events, in order per key. Reads no payloads."""
     return selection.listed()
 
@@ -190,7 +192,7 @@ def list_parked(selection: _Selection) -> Result:
 @parked_events.command("show")
 @_selecting
 @pass_invocation
-def show_parked(invocation: Invocation, selection: _Selection) -> Result:
+def show_parked(invocation: Invocation, selection: _Selection) -> CommandResult:
     """Show parked events in full, with headers and payload."""
     return selection.shown(invocation)
 
@@ -198,7 +200,7 @@ def show_parked(invocation: Invocation, selection: _Selection) -> Result:
 @parked_events.command("retry")
 @_selecting
 @_dry_run_events
-def retry_parked(selection: _Selection, dry_run: bool) -> Result:
+def retry_parked(selection: _Selection, dry_run: bool) -> CommandResult:
     """Retry parked events now. They keep their order per key.
 
     A running consumer handles them within about a second.
@@ -215,7 +217,7 @@ def retry_parked(selection: _Selection, dry_run: bool) -> Result:
 @yes_option
 @_dry_run_events
 @pass_invocation
-def discard_parked(invocation: Invocation, selection: _Selection, yes: bool, dry_run: bool) -> Result:
+def discard_parked(invocation: Invocation, selection: _Selection, yes: bool, dry_run: bool) -> CommandResult:
     """Delete parked events without handling them. Later events of their keys follow.
 
     Their ids stay in the inbox, so these events are skipped if they arrive again.
@@ -315,7 +317,7 @@ def outbox() -> None:
 @pass_invocation
 def list_rows(
     invocation: Invocation, event_id: str | None, key: str | None, size: int, after: str | None
-) -> Result:
+) -> CommandResult:
     """List dead letters with their causes, oldest failure first."""
     cursor = options.cursor_numbers(after or "0-0", 2)
     with invocation.pipeline() as pipeline:
@@ -324,7 +326,7 @@ def list_rows(
         )
         found, more = options.page(lambda limit: find(limit=limit, after=cursor, sizes=invocation.json), size)
     header = ["FAILED", "TYPE", "KEY", "ID", "TRIES", "BLOCKS", "CAUSE"]
-    return Result(found, output.table(map(_row, found), header), notes=more)
+    return CommandResult(found, output.table(map(_row, found), header), notes=more)
 
 
 def _row(letter: dict[str, Any]) -> list[str]:
@@ -345,7 +347,7 @@ def _row(letter: dict[str, Any]) -> list[str]:
 @_all
 @_dry_run
 @pass_invocation
-def requeue(invocation: Invocation, /, **given: Any) -> Result:
+def requeue(invocation: Invocation, /, **given: Any) -> CommandResult:
     """Move dead letters back to their original positions in the outbox.
 
     Fix the cause of the failure first.
@@ -360,7 +362,7 @@ def requeue(invocation: Invocation, /, **given: Any) -> Result:
 @_dry_run
 @yes_option
 @pass_invocation
-def discard_rows(invocation: Invocation, /, **given: Any) -> Result:
+def discard_rows(invocation: Invocation, /, **given: Any) -> CommandResult:
     """Delete dead letters permanently. This unblocks later events of the same aggregates."""
     return _change(invocation, "discarded", **given)
 
@@ -374,7 +376,7 @@ def _change(
     every: bool,
     dry_run: bool,
     yes: bool,
-) -> Result:
+) -> CommandResult:
     if not (event_id or key or every):
         raise UsageError("no dead letters are selected", remedy="give --id, --key or --all")
     with invocation.pipeline() as pipeline:
@@ -386,4 +388,4 @@ def _change(
             change = unpublishable.requeue if verb == "requeued" else unpublishable.discard
             change(pipeline.conn, pipeline.definition, ids)
     counted = output.hint(f"{len(ids)} {'would be ' if dry_run else ''}{verb}")
-    return Result({"ids": ids, verb: not dry_run}, [*ids, counted])
+    return CommandResult({"ids": ids, verb: not dry_run}, [*ids, counted])

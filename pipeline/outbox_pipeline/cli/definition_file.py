@@ -6,7 +6,7 @@ import click
 
 from outbox_connectors.definition_file.key_reference import json_schema
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Lines
 
 
 @click.command()
@@ -23,7 +23,7 @@ from outbox_pipeline.cli.output import Lines, Result
 @pass_invocation
 def init(
     invocation: Invocation, pipeline: str, database: str | None, destination: str, dry_run: bool
-) -> Result:
+) -> CommandResult:
     """Write a commented definition file for PIPELINE to -f FILE. Never overwrites a file.
 
     The names of slot, publication, connector, topics and the connector's role are derived from PIPELINE. Also
@@ -39,7 +39,7 @@ def init(
         "content": content,
     }
     if dry_run:
-        return Result({**document, "schema_file": None}, content.rstrip("\n").split("\n"))
+        return CommandResult({**document, "schema_file": None}, content.rstrip("\n").split("\n"))
     starting_file.write(invocation.file, content)
     schema = starting_file.write_schema(invocation.file.parent)
     lines: Lines = [
@@ -48,15 +48,15 @@ def init(
         output.hint("next: review the definition, then run outboxctl plan and outboxctl apply"),
         output.hint("without Kafka Connect, run outboxctl relay --init and outboxctl relay instead"),
     ]
-    return Result({**document, "schema_file": str(schema) if schema else None}, lines)
+    return CommandResult({**document, "schema_file": str(schema) if schema else None}, lines)
 
 
 @click.command()
-def schema() -> Result:
+def schema() -> CommandResult:
     """Print the JSON Schema of the definition file.
 
     \b
     Save it as outbox.schema.json. Editors use it for a definition that begins with
       # yaml-language-server: $schema=outbox.schema.json
     """
-    return Result(json_schema())
+    return CommandResult(json_schema())

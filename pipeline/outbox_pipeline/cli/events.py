@@ -21,7 +21,7 @@ from outbox_connectors.record import HEADERS, JsonText, OutboxEvent
 from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.cli.output import NOTHING, Lines, Result
+from outbox_pipeline.cli.output import NOTHING, CommandResult, Lines
 from outbox_pipeline.servers import topic_reader
 from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.relay_names import internal_topics
@@ -60,7 +60,7 @@ def send(
     occurred_at: str | None,
     dry_run: bool,
     **fields: Any,
-) -> Result:
+) -> CommandResult:
     """Write one event into the outbox and print its id.
 
     PAYLOAD is JSON (any text for a bytea outbox), @FILE, or - for standard input:
@@ -91,23 +91,23 @@ def send(
         topic = definition.kafka.topic_of(event.aggregate_type)
         title = "nothing was written; the row would be" if dry_run else f"written to {table}"
         lines = [output.hint(title), *_fields(row.items())]
-        return Result({"written": not dry_run, "topic": topic, "columns": row}, lines)
+        return CommandResult({"written": not dry_run, "topic": topic, "columns": row}, lines)
     if not dry_run:
         with invocation.pipeline() as pipeline:
             sending.write(pipeline, event)
     return (_record if definition.has_kafka else _route)(definition, event, dry_run)
 
 
-def _route(definition: Definition, event: OutboxEvent, dry_run: bool) -> Result:
+def _route(definition: Definition, event: OutboxEvent, dry_run: bool) -> CommandResult:
     place = destination_of(definition).route(event)
     route = "be published to " + ", ".join(f"{name.replace('_', ' ')} {one}" for name, one in place.items())
     document = {"id": str(event.id), "written": not dry_run, **place}
     if dry_run:
-        return Result(document, [f"nothing was written; the event would {route}"])
-    return Result(document, [output.hint(f"written; will {route}"), str(event.id)])
+        return CommandResult(document, [f"nothing was written; the event would {route}"])
+    return CommandResult(document, [output.hint(f"written; will {route}"), str(event.id)])
 
 
-def _record(definition: Definition, event: OutboxEvent, dry_run: bool) -> Result:
+def _record(definition: Definition, event: OutboxEvent, dry_run: bool) -> CommandResult:
     topic = definition.kafka.topic_of(event.aggregate_type)
     record = contract.record_of(event, topic, definition.outbox.payload)
     fields = {"topic": topic, "key": topic_reader.text(record.key), "value": topic_reader.text(record.value)}
@@ -115,9 +115,9 @@ def _record(definition: Definition, event: OutboxEvent, dry_run: bool) -> Result
     document = {"id": str(event.id), "written": not dry_run, **fields, "headers": headers}
     if dry_run:
         shown = _fields([*fields.items(), *((f"header {name}", value) for name, value in headers.items())])
-        return Result(document, [output.hint("nothing was written; the record would be"), *shown])
+        return CommandResult(document, [output.hint("nothing was written; the record would be"), *shown])
     written = f"written to {definition.outbox.table}; will be published to {topic}, key {event.aggregate_id}"
-    return Result(document, [output.hint(written), str(event.id)])
+    return CommandResult(document, [output.hint(written), str(event.id)])
 
 
 def _fields(fields: Iterable[tuple[str, object]]) -> Lines:
@@ -203,7 +203,7 @@ def tail(
     aggregates: tuple[str, ...],
     limit: int | None,
     timeout_seconds: float | None,
-) -> Result:
+) -> CommandResult:
     """Print the events that arrive on Kafka: time, topic, key, type, id, payload.
 
     Joins no consumer group and commits nothing, so no consumer is affected. Control characters are escaped,
@@ -228,7 +228,7 @@ def tail(
                     record, headers=tuple((names.get(key, key), value) for key, value in record.headers)
                 )
                 line = "  ".join(topic_reader.row(arrived))
-                invocation.show(Result(topic_reader.document(arrived), [line], streamed=True))
+                invocation.show(CommandResult(topic_reader.document(arrived), [line], streamed=True))
                 shown += 1
                 if reader_gone():
                     return NOTHING
@@ -236,7 +236,7 @@ def tail(
         return NOTHING
     if limit is not None and shown < limit:
         note = output.hint(f"{shown} of {limit} records arrived within {timeout_seconds:g} s")
-        return Result(None, (), ExitCode.FAILED, [note])
+        return CommandResult(None, (), ExitCode.FAILED, [note])
     return NOTHING
 
 

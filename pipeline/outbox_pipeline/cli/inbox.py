@@ -20,7 +20,7 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.options import Entries, dry_run_option, moment, yes_option
-from outbox_pipeline.cli.output import Line, Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.cli.secret_options import dsn_option
 
 _table = click.option(
@@ -66,7 +66,7 @@ def init(
     webhooks: bool,
     dry_run: bool,
     as_sql: bool,
-) -> Result:
+) -> CommandResult:
     """Create the inbox table in the consumer's database. Running the command again changes nothing."""
     if consumers and not roles:
         raise UsageError("--consumer restricts a role, but no role is given", remedy="add --grant ROLE")
@@ -79,7 +79,7 @@ def init(
         todo += row_security.steps(table, roles, consumers, jobs=with_jobs)
         statements = [step.statement for step in schema.without_days(todo)]
         lines = [line for one in statements for line in f"{one.rstrip()};".split("\n")]
-        return Result({"statements": statements}, lines)
+        return CommandResult({"statements": statements}, lines)
     with _session(dsn, "init", table) as conn:
         existing = schema.existing(conn, table, todo)
         todo += row_security.steps(
@@ -102,7 +102,7 @@ def init(
 @inbox.command()
 @dsn_option
 @_table
-def status(dsn: str, table: str) -> Result:
+def status(dsn: str, table: str) -> CommandResult:
     """Show an inbox's consumers, partitions, parked events and jobs.
 
     Also shows how far back the inbox keeps event ids. Reads the whole table.
@@ -123,7 +123,7 @@ def status(dsn: str, table: str) -> Result:
         "parked": _parked(states),
         "queues": _queues(states, workers),
     }
-    return Result(document, _status_lines(document))
+    return CommandResult(document, _status_lines(document))
 
 
 def _status_lines(status: dict[str, Any]) -> Lines:
@@ -196,7 +196,7 @@ def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]
     help="Let the ids of this consumer name expire too, for example one that only claim() uses. Repeatable.",
 )
 @dry_run_option()
-def maintain(reference: str, keep: str | None, also: tuple[str, ...], dry_run: bool) -> Result:
+def maintain(reference: str, keep: str | None, also: tuple[str, ...], dry_run: bool) -> CommandResult:
     """Create upcoming inbox partitions and drop expired ones.
 
     A partition expires when its events are too old for Kafka to deliver them again. By default, event ids are
@@ -222,7 +222,7 @@ def maintain(reference: str, keep: str | None, also: tuple[str, ...], dry_run: b
         *([] if dry_run else [f"old rows deleted from other partitions: {pruned}"]),
     ]
     document = {"window_seconds": seconds, "created": made, "dropped": dropped, "pruned": pruned}
-    return Result({**document, "applied": not dry_run}, lines)
+    return CommandResult({**document, "applied": not dry_run}, lines)
 
 
 @inbox.command()
@@ -255,7 +255,7 @@ def forget(
     until: str | None,
     yes: bool,
     dry_run: bool,
-) -> Result:
+) -> CommandResult:
     """Forget that events were handled.
 
     When Kafka delivers these events again, for example after outboxctl replay, the consumer handles them
@@ -283,7 +283,7 @@ def forget(
             "or stop the consumer and move the offsets of its group back"
         )
         lines.append(output.hint(again))
-    return Result({"forgotten": forgotten, "applied": not dry_run}, lines)
+    return CommandResult({"forgotten": forgotten, "applied": not dry_run}, lines)
 
 
 def _session(dsn: str, verb: str, table: str) -> psycopg.Connection:
@@ -320,11 +320,11 @@ def _set_up_errors() -> Iterator[None]:
         raise Failed(str(error).splitlines()[0]) from error
 
 
-def _initialized(todo: tuple[schema.Step, ...], existing: set[schema.Step], dry_run: bool) -> Result:
+def _initialized(todo: tuple[schema.Step, ...], existing: set[schema.Step], dry_run: bool) -> CommandResult:
     objects, lines, would = [], [], "would be " if dry_run else ""
     for step in todo:
         state = "present" if step in existing else "missing"
         objects.append({"kind": step.kind, "name": step.name, "state": state, "statement": step.statement})
         done = "created" if step.kind in schema.RELATIONS else "set"
         lines.append(f"{step.kind} {step.name}: {state if step in existing else would + done}")
-    return Result({"objects": objects, "applied": not dry_run}, lines)
+    return CommandResult({"objects": objects, "applied": not dry_run}, lines)

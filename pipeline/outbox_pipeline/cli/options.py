@@ -12,7 +12,7 @@ import click
 
 from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import output
-from outbox_pipeline.cli.output import Line, Result
+from outbox_pipeline.cli.output import CommandResult, Line
 
 PAGE_SIZE: Final = 100
 
@@ -42,7 +42,7 @@ def moment(text: str | None, option: str = "--since") -> datetime | None:
 
 def dry_run_option(
     text: str = "Show what would be done and change nothing.",
-) -> Callable[[Callable[..., Result]], Callable[..., Result]]:
+) -> Callable[[Callable[..., CommandResult]], Callable[..., CommandResult]]:
     """Return the option --dry-run, with `text` as its help."""
     return click.option("--dry-run", is_flag=True, help=text)
 

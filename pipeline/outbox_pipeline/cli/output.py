@@ -45,7 +45,7 @@ Lines = Iterable[str | Line]
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class CommandResult:
     """What a command returns. --json prints `document`, otherwise `lines` are printed."""
 
     document: object  # None prints nothing; an iterator becomes an array, with one element in memory
@@ -55,10 +55,10 @@ class Result:
     streamed: bool = False  # one of many results, so its document takes one line
 
 
-NOTHING: Final = Result(None, ())
+NOTHING: Final = CommandResult(None, ())
 
 
-def show(result: Result, *, as_json: bool) -> None:
+def show(result: CommandResult, *, as_json: bool) -> None:
     """Print a result."""
     if result.lines is not None and not as_json:
         _print(result.lines)
@@ -82,11 +82,11 @@ def _print(lines: Lines) -> None:
             click.echo(label + excerpt(one.text), err=one.stderr)
 
 
-def failure(error: OutboxError) -> Result:
+def failure(error: OutboxError) -> CommandResult:
     """Return the result of a command that raised `error`."""
     found = {"problem": error.problem, "where": error.where, "remedy": error.remedy}
     document = {"error": found, "exit_code": int(error.exit_code)}
-    return Result(document, (), error.exit_code, [error_line(str(error))])
+    return CommandResult(document, (), error.exit_code, [error_line(str(error))])
 
 
 def most_important(codes: Iterable[int]) -> int:

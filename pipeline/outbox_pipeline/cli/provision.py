@@ -20,7 +20,7 @@ from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import yes_option
-from outbox_pipeline.cli.output import Line, Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.provision import delivery_check, event_topics
@@ -60,7 +60,7 @@ def systems(definition: Definition, *, only_look: bool = False) -> Iterator[Pipe
 @click.option("--verifier", is_flag=True, help="With --sql: include the role's password as a SCRAM verifier.")
 @_add_partitions
 @pass_invocation
-def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: bool) -> Result:
+def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: bool) -> CommandResult:
     """Show what differs between the definition and the live system. Changes nothing.
 
     Exits 0 when nothing differs, 3 when something does, 6 when an object could not be read.
@@ -74,7 +74,7 @@ def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: b
     if invocation.several:
         return _plan_of_several(invocation, add_partitions)
     found = _plan(invocation.definition(), add_partitions)
-    return Result(
+    return CommandResult(
         found.document(), _sql_lines(found, verifier) if as_sql else _plan_lines(found), found.exit_code
     )
 
@@ -87,7 +87,7 @@ def _plan(definition: Definition, add_partitions: bool) -> Plan:
         return provision.plan(pipeline, add_partitions=add_partitions)
 
 
-def _plan_of_several(invocation: Invocation, add_partitions: bool) -> Result:
+def _plan_of_several(invocation: Invocation, add_partitions: bool) -> CommandResult:
     plans, errors = several_pipelines.run_each(invocation, lambda one, _: _plan(one, add_partitions))
     document = {
         "pipelines": [{"pipeline": one.pipeline, **found.document()} for one, found in plans],
@@ -99,7 +99,7 @@ def _plan_of_several(invocation: Invocation, add_partitions: bool) -> Result:
         shown = Plan(tuple(one for one in found.objects if one.state is not State.PRESENT or one.warnings))
         lines += [f"== {definition.pipeline} ({definition.source})", *_plan_lines(shown)]
     code = several_pipelines.exit_code((found.exit_code for _, found in plans), errors)
-    return Result(document, lines, code, several_pipelines.error_lines(errors))
+    return CommandResult(document, lines, code, several_pipelines.error_lines(errors))
 
 
 @click.command()
@@ -107,7 +107,7 @@ def _plan_of_several(invocation: Invocation, add_partitions: bool) -> Result:
 @click.option("--no-wait", is_flag=True, help="Skip the check that the pipeline delivers.")
 @_add_partitions
 @pass_invocation
-def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: bool) -> Result:
+def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: bool) -> CommandResult:
     """Create missing objects and make safe changes, then check that the pipeline delivers.
 
     Creates and changes one object at a time and stops at the first failure. Run the command again to
@@ -124,18 +124,20 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
         if not definition.has_kafka:
             found = set_up_relay(pipeline, dry_run=dry_run)
             return (
-                Result(found.document(), _plan_lines(found), found.exit_code) if dry_run else _applied(found)
+                CommandResult(found.document(), _plan_lines(found), found.exit_code)
+                if dry_run
+                else _applied(found)
             )
         if dry_run:
             found = provision.plan(pipeline, add_partitions=add_partitions)
-            invocation.show(Result(None, _plan_lines(found)))
+            invocation.show(CommandResult(None, _plan_lines(found)))
             provision.check(pipeline, add_partitions=add_partitions)
-            return Result(found.document(), (), found.exit_code)
+            return CommandResult(found.document(), (), found.exit_code)
         done = provision.apply(pipeline, add_partitions=add_partitions)
         if awaits_operator(definition, done):
             title = "applied, except for the connector, which a Kubernetes operator manages:"
             left = _plan_lines(Plan(done.objects[-definition.postgres.shards :]))
-            return Result(_applied(done).document, [title, *left], ExitCode.DIFFERENT)
+            return CommandResult(_applied(done).document, [title, *left], ExitCode.DIFFERENT)
         return _applied(done, None if no_wait else delivery_check.after_apply(pipeline, done))
 
 
@@ -150,14 +152,14 @@ def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
     return relay_objects.init(conn, definition, options, say=output.progress)
 
 
-def _applied(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> Result:
+def _applied(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> CommandResult:
     created = sum(found.state is State.MISSING for found in done.objects)
     changed = sum(found.state is State.DIFFERENT for found in done.objects)
     counts = (
         f"applied: {created} created, {changed} changed, {len(done.objects) - created - changed} unchanged"
     )
     if delivery is None:
-        return Result({**done.document(), "proof": None}, [counts])
+        return CommandResult({**done.document(), "proof": None}, [counts])
     steady, canary = delivery.steady_seconds, delivery.canary_seconds
     proof = {"steady_seconds": round(steady, 3), "canary_seconds": canary and round(canary, 3)}
     line = "the task runs, but delivery was not tested: run outboxctl audit"
@@ -166,12 +168,12 @@ def _applied(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -
             f"proved: the task is running (watched for {steady:.1f} s), and a canary went "
             f"from PostgreSQL to Kafka in {canary * 1000:.0f} ms"
         )
-    return Result({**done.document(), "proof": proof}, [counts, line])
+    return CommandResult({**done.document(), "proof": proof}, [counts, line])
 
 
 @click.command()
 @pass_invocation
-def ddl(invocation: Invocation) -> Result:
+def ddl(invocation: Invocation) -> CommandResult:
     """Print the SQL that creates the outbox and the tables beside it, for a migration. Needs no server.
 
     The SQL contains no date and creates only what is missing. For a consumer's tables, see inbox init --sql.
@@ -179,7 +181,7 @@ def ddl(invocation: Invocation) -> Result:
     from outbox_pipeline.frameworks.ddl import outbox_script  # imports the consumers
 
     script = outbox_script(invocation.definition())
-    return Result({"statements": [script]}, f"{script};".split("\n"))
+    return CommandResult({"statements": [script]}, f"{script};".split("\n"))
 
 
 @click.command()
@@ -193,7 +195,9 @@ def ddl(invocation: Invocation) -> Result:
     help="Do not contact this system, and keep its objects. Repeatable.",
 )
 @pass_invocation
-def destroy(invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: tuple[str, ...]) -> Result:
+def destroy(
+    invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: tuple[str, ...]
+) -> CommandResult:
     """Remove the objects that apply created: connector, slot, publication, role. Keeps table and topics.
 
     Events that the connector has not delivered yet stay in the table, but no connector will send them.
@@ -202,13 +206,13 @@ def destroy(invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: 
     with systems(definition) as pipeline:
         removals = destruction.plan(pipeline, data=data, skip=skip)
         rows = [(removal.action, removal.kind, removal.name, removal.why) for removal in removals]
-        invocation.show(Result(None, output.table(rows, ("ACTION", "KIND", "NAME", "WHY"))))
+        invocation.show(CommandResult(None, output.table(rows, ("ACTION", "KIND", "NAME", "WHY"))))
         destruction.check(pipeline, removals)
         if not dry_run and any(removal.removes for removal in removals):
             if not yes and not invocation.agrees("Remove them?", "destroy"):
-                return Result(None, [output.hint("nothing was removed")])
+                return CommandResult(None, [output.hint("nothing was removed")])
             removals = destruction.destroy(pipeline, data=data, skip=skip)
-    return Result({"objects": [removal.document() for removal in removals], "done": not dry_run}, ())
+    return CommandResult({"objects": [removal.document() for removal in removals], "done": not dry_run}, ())
 
 
 @click.command()
@@ -253,7 +257,7 @@ def render(
     kafka_cluster: str,
     api_version: str | None,
     show_secrets: bool,
-) -> Result:
+) -> CommandResult:
     """Print the connector's configuration.
 
     Asks Connect and PostgreSQL for their versions unless --debezium and --postgres are given. With several
@@ -273,14 +277,16 @@ def render(
         for shard in definition.shards
     }
     if file_format == "json":
-        return Result(_one_or_all([{"name": name, "config": config} for name, config in configs.items()]))
+        return CommandResult(
+            _one_or_all([{"name": name, "config": config} for name, config in configs.items()])
+        )
     api = api_version or ("v1" if file_format == "strimzi" else "v1beta2")
     topics = event_topics.specs(definition) if file_format == "strimzi" else ()
     resources = [strimzi.topic_resource(topic, kafka_cluster, api) for topic in topics]
     resources += [strimzi.resource(name, config, cluster, api) for name, config in configs.items()]
     listed = {"apiVersion": "v1", "kind": "List", "items": resources}
     lines = "---\n".join(map(strimzi.as_yaml, resources)).rstrip().split("\n")
-    return Result(listed if file_format == "strimzi" else _one_or_all(resources), lines)
+    return CommandResult(listed if file_format == "strimzi" else _one_or_all(resources), lines)
 
 
 def _check_resource_names(definition: Definition, clusters: dict[str, str]) -> None:
@@ -331,7 +337,7 @@ def _postgres_major(definition: Definition) -> int:
         return postgres.server_major(conn)
 
 
-def _explained(definition: Definition, version: Version, major: int) -> Result:
+def _explained(definition: Definition, version: Version, major: int) -> CommandResult:
     documents, lines = [], []
     for shard in definition.shards:
         name, found = shard.connect.connector, reasons(shard, debezium=version, postgres_major=major)
@@ -341,7 +347,7 @@ def _explained(definition: Definition, version: Version, major: int) -> Result:
         documents.append({"name": name, "properties": properties})
         lines += [f"# {name}"] if len(definition.shards) > 1 else []
         lines += [line for r in found for line in (f"{r.key} = {r.value}", f"    {r.why}")]
-    return Result(_one_or_all(documents), lines)
+    return CommandResult(_one_or_all(documents), lines)
 
 
 def _plan_lines(found: Plan) -> Lines:

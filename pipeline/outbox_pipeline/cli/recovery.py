@@ -8,7 +8,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import audit_lines, id_lines
 from outbox_pipeline.cli.cutover import delivered_until_option
 from outbox_pipeline.cli.options import FiniteRange, dry_run_option, moment, since_option
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.operations import missing_rows, recover
 from outbox_pipeline.operations.audit import MAX_LISTED
 
@@ -39,7 +39,7 @@ def recover_(
     settle: float,
     delivered_until: int | None,
     dry_run: bool,
-) -> Result:
+) -> CommandResult:
     """Publish the missing events, and repair a lost slot or a restore.
 
     If the connector cannot resume, stops it and recreates the slot. Publishes the missing rows in their
@@ -58,7 +58,7 @@ def recover_(
             listed = [str(one) for one in rows[:MAX_LISTED]]
             document = {**found.document(), "missing": listed, "missing_count": len(rows), "dry_run": True}
             title = f"{len(rows):,} events are known to be missing now, and would be published"
-            return Result(document, [title, *id_lines("missing", listed, len(rows))])
+            return CommandResult(document, [title, *id_lines("missing", listed, len(rows))])
         done = recover.recover(
             pipeline, since=begin, delivered_until=delivered_until, rate=rate, settle_seconds=settle
         )
@@ -66,7 +66,7 @@ def recover_(
     if done.report.unexpected:
         why = "unexpected records have no row in the outbox: their rows were pruned, or lost in a restore"
         lines.append(output.warning_line(why))
-    return Result(done.document(), lines, done.exit_code)
+    return CommandResult(done.document(), lines, done.exit_code)
 
 
 @click.command("write-off")
@@ -79,7 +79,7 @@ def recover_(
 @pass_invocation
 def write_off_(
     invocation: Invocation, reason: str, ids: tuple[str, ...], only_unknown: bool, dry_run: bool
-) -> Result:
+) -> CommandResult:
     """Accept the loss of missing events, with a reason.
 
     Writes off every event that is missing or unknown, and every gap. They are no longer reported, outboxctl
@@ -89,4 +89,4 @@ def write_off_(
         done = missing_rows.write_off(pipeline, reason, ids=ids, only_unknown=only_unknown, dry_run=dry_run)
     title = f"{done.events:,} events {'would be ' if dry_run else ''}written off"
     lines = [title, *id_lines("event", done.ids, done.events), *(f"gap: {gap}" for gap in done.gaps)]
-    return Result({**done.document(), "dry_run": dry_run}, lines)
+    return CommandResult({**done.document(), "dry_run": dry_run}, lines)

@@ -12,7 +12,7 @@ from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.health import RelayCounters
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, DEFAULT_STRIPES, MAX_BATCH, MAX_STRIPES
@@ -91,7 +91,7 @@ def relay_(
     archive: bool,
     dry_run: bool,
     **given: Any,
-) -> Result:
+) -> CommandResult:
     """Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect.
 
     Kafka records are identical to Debezium's, and read_committed consumers see each event exactly once.
@@ -125,7 +125,7 @@ def relay_(
     why, code = (stopping.received, ExitCode.OK) if stopping.received else _left(invocation, settings, done)
     output.progress(f"the relay ended: {why}")
     line = ", ".join(f"{name.replace('_', ' ')} {n:,}" for name, n in done.document().items())
-    return Result(done.document(), [line], code)
+    return CommandResult(done.document(), [line], code)
 
 
 def _left(invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters) -> tuple[str, ExitCode]:
@@ -150,7 +150,7 @@ def _stored_mode(invocation: Invocation) -> relay.Mode:
 
 def _init(
     invocation: Invocation, stripes: int | None, *, notify: bool, archive: bool, dry_run: bool
-) -> Result:
+) -> CommandResult:
     definition = invocation.definition()
     with postgres.as_admin(definition, "outboxctl relay") as conn:
         stored = read_settings(conn, relay_names(definition))
@@ -160,7 +160,7 @@ def _init(
             found = relay_objects.plan(conn, definition, options)
         else:
             found = relay_objects.init(conn, definition, options, say=output.progress)
-    return Result(
+    return CommandResult(
         found.document(), _set_up_lines(found, dry_run), found.exit_code if dry_run else ExitCode.OK
     )
 

@@ -9,7 +9,7 @@ import click
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
-from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.operations import prune, replay
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
@@ -45,7 +45,7 @@ def replay_(
     rate: float,
     dry_run: bool,
     **conditions: Any,
-) -> Result:
+) -> CommandResult:
     """Publish retained events again, with the same ids.
 
     Consumers skip the events that they have already applied.
@@ -75,12 +75,12 @@ def replay_(
     events = "1 event" if count == 1 else f"{count:,} events"
     lines = [f"{events} {'would be ' if dry_run else ''}published again"]
     if accept_loss or not gone:
-        return Result(document, lines)
+        return CommandResult(document, lines)
     problem = (
         f"at least {gone:,} of the expired events are not in the outbox, or not selected: restore their "
         "rows and run the command again, or add --accept-loss"
     )
-    return Result(document, lines, ExitCode.CRITICAL, [output.error_line(problem)])
+    return CommandResult(document, lines, ExitCode.CRITICAL, [output.error_line(problem)])
 
 
 def _selection(
@@ -118,7 +118,7 @@ def _ids(file: TextIO, shape: OutboxShape) -> list[EventId]:
 @click.command("prune")
 @click.option("--dry-run", is_flag=True, help="Show what would be removed and change nothing.")
 @pass_invocation
-def prune_(invocation: Invocation, dry_run: bool) -> Result:
+def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
     """Remove delivered rows that are older than outbox.keep.
 
     A row is removed only if its record was found on Kafka, a compacted topic has superseded it, or it was
@@ -130,7 +130,7 @@ def prune_(invocation: Invocation, dry_run: bool) -> Result:
     """
     with invocation.pipeline() as pipeline:
         done = prune.prune(pipeline, prune.read_clock(pipeline.conn), dry_run=dry_run)
-    return Result({**done.document(), "dry_run": dry_run}, _pruned_lines(done, dry_run))
+    return CommandResult({**done.document(), "dry_run": dry_run}, _pruned_lines(done, dry_run))
 
 
 def _pruned_lines(done: prune.PruneResult, dry_run: bool) -> Lines:

@@ -18,7 +18,7 @@ from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped, excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.cli.output import Line, Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.assessment import Assessment, assess_all, remarks
 from outbox_pipeline.watch.estimates import pins
@@ -72,7 +72,7 @@ class _Options:
 @pass_invocation
 def status(
     invocation: Invocation, interval: float, wait: float, evidence: bool, nagios: bool, no_history: bool
-) -> Result:
+) -> CommandResult:
     """Show the state of the pipeline.
 
     Prints the overall verdict first, followed by the state of each stage that an event passes through. Given
@@ -93,7 +93,9 @@ def status(
     if nagios:
         return _nagios(answer)
     found = document.status(answer.facts, answer.verdict) | ({"sample": _rows(answer)} if evidence else {})
-    return Result(found, _lines(answer, evidence), _exit_code(answer.verdict.severity, answer.nothing_seen))
+    return CommandResult(
+        found, _lines(answer, evidence), _exit_code(answer.verdict.severity, answer.nothing_seen)
+    )
 
 
 def _look(definition: Definition, options: _Options, turns: Turns | None = None) -> Assessment:
@@ -119,7 +121,7 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
         return assess_all([*looks, *(partial(look_at, other, time.sleep) for other in others)])
 
 
-def _status_of_several(invocation: Invocation, options: _Options) -> Result:
+def _status_of_several(invocation: Invocation, options: _Options) -> CommandResult:
     results, errors = several_pipelines.run_each(
         invocation, lambda one, turns: overview.PipelineStatus.of(_look(one, options, turns))
     )
@@ -129,7 +131,9 @@ def _status_of_several(invocation: Invocation, options: _Options) -> Result:
     code = several_pipelines.exit_code(
         (_exit_code(one.severity, one.nothing_seen) for one in answers), errors
     )
-    return Result(overview.statuses(answers, errors), lines, code, several_pipelines.error_lines(errors))
+    return CommandResult(
+        overview.statuses(answers, errors), lines, code, several_pipelines.error_lines(errors)
+    )
 
 
 def _exit_code(severity: Severity, nothing_seen: bool) -> int:
@@ -193,7 +197,7 @@ def _evidence(value: object, path: str) -> Lines:
         yield f"{path} = {'-' if value in (None, ()) else value}"
 
 
-def _nagios(answer: Assessment) -> Result:
+def _nagios(answer: Assessment) -> CommandResult:
     verdict, facts = answer.verdict, answer.facts
     code, word = (3, "UNKNOWN") if answer.nothing_seen else NAGIOS[verdict.severity]
     left = facts.left.earliest if facts.left else None
@@ -209,7 +213,7 @@ def _nagios(answer: Assessment) -> Result:
     )
     cause = verdict.cause.replace("|", "/")
     line = f"OUTBOX {word} - {verdict.key}: {cause}" + (f" | {performance}" if performance else "")
-    return Result(None, [line], code)
+    return CommandResult(None, [line], code)
 
 
 HEADER = ("slot", "kind", "database", "held by", "status", "keeps", "xmin age", "left")
@@ -224,7 +228,7 @@ HEADER = ("slot", "kind", "database", "held by", "status", "keeps", "xmin age", 
     help="Seconds between the two samples used to compute rates.",
 )
 @pass_invocation
-def slots(invocation: Invocation, interval: float) -> Result:
+def slots(invocation: Invocation, interval: float) -> CommandResult:
     """List every slot on the server: the WAL it keeps, who uses it, and the time left until it is lost.
 
     The estimate in the `left` column assumes that the slot does not advance from now on. Changes nothing.
@@ -249,7 +253,7 @@ def slots(invocation: Invocation, interval: float) -> Result:
     cells = [_cells(row, slot, nearest) for row, (slot, nearest) in zip(found, rows, strict=True)]
     limit = postgres.server.settings.max_replication_slots
     lines = [*output.table(cells, HEADER), f"{len(found)} of {limit} slots"]
-    return Result({"slots": found, "max_replication_slots": limit}, lines)
+    return CommandResult({"slots": found, "max_replication_slots": limit}, lines)
 
 
 def _seen(sample: Sample) -> PostgresSample:

@@ -15,7 +15,7 @@ from outbox_consumers.failures import administration
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment
-from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.operations.trace import Trace, Wanted, trace
 from outbox_pipeline.reconciliation import Outcome
 from outbox_pipeline.servers import outbox_shape, postgres
@@ -69,7 +69,7 @@ def trace_(
     inbox_table: str | None,
     timeout: float,
     **conditions: Any,
-) -> Result:
+) -> CommandResult:
     """Show where an event is: written, on Kafka, read, applied.
 
     Prints one line for each stage, and one for each group of watch.groups. Changes nothing. An event whose
@@ -101,7 +101,7 @@ def trace_(
             output.hint("not every record was read, so there may be more: narrow --since or raise --timeout")
         ]
     lines = _lines(events, found.no_record)
-    return Result({"events": events, "complete": found.complete}, lines, code, notes)
+    return CommandResult({"events": events, "complete": found.complete}, lines, code, notes)
 
 
 def _is_text(*values: object) -> bool:

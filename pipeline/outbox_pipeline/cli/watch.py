@@ -25,7 +25,7 @@ from outbox_connectors.shared.text import quantities
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.cli.output import NOTHING, Result
+from outbox_pipeline.cli.output import NOTHING, CommandResult
 from outbox_pipeline.cli.secret_options import notify_option
 from outbox_pipeline.operations.maintenance import maintain
 from outbox_pipeline.watch.actions import ticker
@@ -112,7 +112,7 @@ def watch(
     no_history: bool,
     tick_only: bool,
     once: bool,
-) -> Result:
+) -> CommandResult:
     """Monitor the pipeline and keep its slot moving, until SIGTERM or Ctrl-C.
 
     Reports each change of verdict, as a live view on a terminal and as log lines otherwise. Waits for
@@ -176,7 +176,7 @@ def _check_options(
         raise UsageError("--restart-failed cannot be used with --observe or --tick-only")
 
 
-def _tick_only(invocation: Invocation, options: WatchOptions, once: bool) -> Result:
+def _tick_only(invocation: Invocation, options: WatchOptions, once: bool) -> CommandResult:
     invocation.refuse_for_several({"--tick-only": True})
     definition = invocation.definition()
     invocation.require("--tick-only")
@@ -201,12 +201,12 @@ def _tick_only(invocation: Invocation, options: WatchOptions, once: bool) -> Res
         output.progress("stopped")
         ticks = watch.ticks()
     line = f"ticks sent: {ticks.sent}, failed: {ticks.failed}, last at {ticks.last_lsn or '-'}"
-    return Result(asdict(ticks), [line])
+    return CommandResult(asdict(ticks), [line])
 
 
 def _watch(
     invocation: Invocation, options: WatchOptions, maintenance: bool | None, *, keep_history: bool
-) -> Result:
+) -> CommandResult:
     def options_for(definition: Definition) -> WatchOptions:
         maintains = definition.ownership.our_connector if maintenance is None else maintenance
         file = history.file_of(os.environ, definition.pipeline, definition.source)
@@ -224,23 +224,23 @@ def _watch(
 
 def _watch_several(
     invocation: Invocation, options_for: Callable[[Definition], WatchOptions], serve: str
-) -> Result:
+) -> CommandResult:
     def new_watch(definition: Definition) -> tuple[RunningWatch, Callable[[Assessment], None]]:
         prefix, options = f"{definition.pipeline}: ", replace(options_for(definition), serve="")
         watch = RunningWatch(definition, options, lambda line: output.progress(prefix + line))
         return watch, _Lines(watch, invocation, prefix).show
 
     found = several_pipelines.load(invocation)
-    invocation.show(Result(None, (), notes=several_pipelines.error_lines(found.rejected)))
+    invocation.show(CommandResult(None, (), notes=several_pipelines.error_lines(found.rejected)))
     if found.definitions:
         combined = CombinedWatch(found, new_watch, output.progress)
         with Stopping(combined.stop) as stopping:
             combined.run(serve)
         output.progress(f"the watch ended: {stopping.received}")
-    return Result(None, (), several_pipelines.exit_code((), found.rejected))
+    return CommandResult(None, (), several_pipelines.exit_code((), found.rejected))
 
 
-def _watch_one(invocation: Invocation, definition: Definition, options: WatchOptions) -> Result:
+def _watch_one(invocation: Invocation, definition: Definition, options: WatchOptions) -> CommandResult:
     console = Console()
     drawn = console.is_terminal and not invocation.json
     watch = RunningWatch(definition, options, output.progress)
@@ -295,7 +295,7 @@ class _Lines:
 
     def _write(self, answer: Assessment, line: str) -> None:
         status = document.status(answer.facts, answer.verdict)
-        self._invocation.show(Result(status, [excerpt(self._prefix + line)], streamed=True))
+        self._invocation.show(CommandResult(status, [excerpt(self._prefix + line)], streamed=True))
         if reader_gone() and not self._reader_gone:
             self._reader_gone = True
             output.progress("stdout was closed by its reader; the watch continues until SIGTERM or Ctrl-C")

@@ -15,7 +15,7 @@ from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.webhooks import Endpoints, Webhooks
 from outbox_pipeline.cli import Invocation, consumer_database, options, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import table_option
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.cli.secret_options import dsn_option
 
 _CELL_BYTES: Final = 160
@@ -66,7 +66,7 @@ def add(
     dsn: str,
     table: str,
     dry_run: bool,
-) -> Result:
+) -> CommandResult:
     """Add the endpoint NAME, which receives events at URL.
 
     The endpoint receives only events that are queued after it was added.
@@ -79,19 +79,19 @@ def add(
 @webhooks.command("list")
 @dsn_option
 @table_option
-def list_(dsn: str, table: str) -> Result:
+def list_(dsn: str, table: str) -> CommandResult:
     """List the endpoints with their state, backlog and last error."""
     with _endpoints(dsn, table) as endpoints:
         found = endpoints.status()
     header = ["ENDPOINT", "STATE", "WAITING", "OLDEST", "DEAD", "EVENTS", "URL", "LAST ERROR"]
-    return Result(found, output.table(map(_endpoint_cells, found), header))
+    return CommandResult(found, output.table(map(_endpoint_cells, found), header))
 
 
 @webhooks.command("test")
 @_name
 @click.option("--app", "reference", required=True, metavar="MODULE:APP", help="The Webhooks application.")
 @_dry_run
-def send_test(name: str, reference: str, dry_run: bool) -> Result:
+def send_test(name: str, reference: str, dry_run: bool) -> CommandResult:
     """Send a signed webhook.test event to an endpoint.
 
     The event is sent even if the endpoint is paused. Uses the application's database and delivery policy. Run
@@ -113,7 +113,7 @@ def send_test(name: str, reference: str, dry_run: bool) -> Result:
     response = {"status": result.status, "seconds": result.seconds, "detail": result.detail}
     word, code = ("delivered", ExitCode.OK) if result.delivered else ("failed", ExitCode.FAILED)
     line = f"{name}: {word} after {result.seconds * 1000:.0f} ms: {result}"
-    return Result({"endpoint": name, "delivered": result.delivered, **response}, [line], code)
+    return CommandResult({"endpoint": name, "delivered": result.delivered, **response}, [line], code)
 
 
 @webhooks.command()
@@ -121,7 +121,7 @@ def send_test(name: str, reference: str, dry_run: bool) -> Result:
 @dsn_option
 @table_option
 @_dry_run
-def pause(name: str, dsn: str, table: str, dry_run: bool) -> Result:
+def pause(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Stop sending to an endpoint. Its events wait until it is resumed."""
     with _endpoints(dsn, table, dry_run) as endpoints:
         endpoints.pause(name)
@@ -133,7 +133,7 @@ def pause(name: str, dsn: str, table: str, dry_run: bool) -> Result:
 @dsn_option
 @table_option
 @_dry_run
-def resume(name: str, dsn: str, table: str, dry_run: bool) -> Result:
+def resume(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Resume sending to an endpoint. Its waiting deliveries are tried at once."""
     with _endpoints(dsn, table, dry_run) as endpoints:
         waiting = _backlog(endpoints, name)["waiting"]
@@ -154,7 +154,7 @@ def resume(name: str, dsn: str, table: str, dry_run: bool) -> Result:
 @dsn_option
 @table_option
 @_dry_run
-def rotate(name: str, secret: str, overlap: str, dsn: str, table: str, dry_run: bool) -> Result:
+def rotate(name: str, secret: str, overlap: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Change the signing secret of an endpoint.
 
     For the time given by --overlap, requests are signed with both the old and the new secret.
@@ -177,7 +177,9 @@ def rotate(name: str, secret: str, overlap: str, dsn: str, table: str, dry_run: 
 @table_option
 @_dry_run
 @pass_invocation
-def remove(invocation: Invocation, name: str, yes: bool, dsn: str, table: str, dry_run: bool) -> Result:
+def remove(
+    invocation: Invocation, name: str, yes: bool, dsn: str, table: str, dry_run: bool
+) -> CommandResult:
     """Delete an endpoint. Its waiting deliveries and dead letters are deleted too."""
     with _endpoints(dsn, table) as endpoints:
         backlog = _backlog(endpoints, name)
@@ -212,7 +214,7 @@ def deliveries(
     after: str | None,
     dsn: str,
     table: str,
-) -> Result:
+) -> CommandResult:
     """Show an endpoint's delivery attempts, newest first."""
     before = options.cursor_numbers(after, 1)[0] if after else None
 
@@ -227,7 +229,9 @@ def deliveries(
     found, more = options.page(read, size)
     columns = ("at", "event_id", "event_type", "attempt", "outcome", "status", "seconds", "detail")
     rows = [[excerpt(str(row[column] or "-"), _CELL_BYTES) for column in columns] for row in found]
-    return Result(found, output.table(rows, [name.upper().replace("_", " ") for name in columns]), notes=more)
+    return CommandResult(
+        found, output.table(rows, [name.upper().replace("_", " ") for name in columns]), notes=more
+    )
 
 
 @webhooks.command()
@@ -242,7 +246,7 @@ def deliveries(
 @dsn_option
 @table_option
 @_dry_run
-def redeliver(name: str, ids: tuple[UUID, ...], dsn: str, table: str, dry_run: bool) -> Result:
+def redeliver(name: str, ids: tuple[UUID, ...], dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Send the dead letters of an endpoint again, with the same ids."""
     with _endpoints(dsn, table, dry_run) as endpoints:
         queued = endpoints.redeliver(name, ids)
@@ -262,9 +266,9 @@ def _backlog(endpoints: Endpoints, name: str) -> dict[str, int]:
     return {column: sum(row[column] for row in rows) for column in ("waiting", "dead")}
 
 
-def _changed(name: str, change: str, dry_run: bool, **fields: object) -> Result:
+def _changed(name: str, change: str, dry_run: bool, **fields: object) -> CommandResult:
     line = f"{name}: would {change}" if dry_run else f"{name}: {change} (applied)"
-    return Result({"endpoint": name, "change": change, **fields, "applied": not dry_run}, [line])
+    return CommandResult({"endpoint": name, "change": change, **fields, "applied": not dry_run}, [line])
 
 
 def _endpoint_cells(row: dict[str, Any]) -> list[str]:

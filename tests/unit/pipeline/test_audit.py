@@ -57,7 +57,7 @@ def test_a_bucket_that_is_partly_on_disk_keeps_its_order() -> None:
 def test_the_warning_says_why_a_gap_stays_open(capsys: pytest.CaptureFixture[str]) -> None:
     gaps = (Gap("slot_lost", "slot s was lost", 60.0), Gap("history_diverged", "restored", position=7))
     report = AuditReport(gaps=gaps, why_open="only a part of the rows was compared")
-    output.show(output.Result(None, audit_lines(report)), as_json=False)
+    output.show(output.CommandResult(None, audit_lines(report)), as_json=False)
     lost, diverged = capsys.readouterr().err.splitlines()
     assert lost.endswith("still open: only a part of the rows was compared")
     assert diverged.endswith("only outboxctl recover repairs this")

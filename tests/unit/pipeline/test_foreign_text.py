@@ -44,12 +44,12 @@ def assert_harmless(text: str) -> None:
 
 
 def test_status_and_messages(capsys: pytest.CaptureFixture[str]) -> None:
-    output.show(output.Result(None, status._lines(ANSWER, evidence=True)), as_json=False)
+    output.show(output.CommandResult(None, status._lines(ANSWER, evidence=True)), as_json=False)
     output.show(status._nagios(ANSWER), as_json=False)
-    output.show(output.Result(None, output.table([[HOSTILE]], ["NAME"])), as_json=False)
+    output.show(output.CommandResult(None, output.table([[HOSTILE]], ["NAME"])), as_json=False)
     for line in (output.hint, output.warning_line, output.error_line):
         note = line(HOSTILE + "é" * 100_000 + "; the remedy")
-        output.show(output.Result(None, notes=[note]), as_json=True)
+        output.show(output.CommandResult(None, notes=[note]), as_json=True)
     out, err = capsys.readouterr()
     assert_harmless(out + err)
     assert all(len(line.encode()) < 8100 and line.endswith("; the remedy") for line in err.splitlines())
@@ -65,7 +65,7 @@ def test_screen_page_and_notification_of_the_watch() -> None:
 
 @pytest.mark.parametrize("text", [HOSTILE, "owned\ud800", "owned\U000e0001"], ids=ascii)
 def test_json_keeps_the_value(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    output.show(output.Result({"payload": text}), as_json=True)
+    output.show(output.CommandResult({"payload": text}), as_json=True)
     tailed = topic_reader.Arrival("orders", 0, 0, None, None, json.dumps(text).encode(), ())
     for printed in (capsys.readouterr().out, json_text(topic_reader.document(tailed))):
         assert_harmless(printed)

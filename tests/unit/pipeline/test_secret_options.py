@@ -11,7 +11,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
 from outbox_pipeline.cli import watch as command
-from outbox_pipeline.cli.output import NOTHING, Result
+from outbox_pipeline.cli.output import NOTHING, CommandResult
 from outbox_pipeline.watch.run.live import WatchOptions
 from support.secret_files import from_file
 from unit.connectors.definitions import MINIMAL
@@ -49,7 +49,7 @@ def test_a_password_is_taken_only_from_a_file(
 def test_a_webhook_with_a_token_is_no_argument(monkeypatch: pytest.MonkeyPatch) -> None:
     urls: list[str] = []
 
-    def watch(_: object, options: WatchOptions, *more: object, **others: object) -> Result:
+    def watch(_: object, options: WatchOptions, *more: object, **others: object) -> CommandResult:
         urls.append(options.notify_url)
         return NOTHING
 

@@ -17,7 +17,7 @@ from outbox_connectors.errors import DefinitionError, ExitCode, Unreachable
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
 from outbox_pipeline.cli.connect_target import ConnectTarget, each_shard
-from outbox_pipeline.cli.output import Result
+from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.servers.shard_layout import ShardPhase
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, combine
@@ -146,10 +146,10 @@ def test_rules_for_postgres_exporter_cover_every_slot() -> None:
 
 def test_a_critical_shard_outranks_an_unreachable_one(tmp_path: Path) -> None:
     @each_shard
-    def command(connect: ConnectTarget, name: str) -> Result:
+    def command(connect: ConnectTarget, name: str) -> CommandResult:
         if name.endswith("1of2"):
             raise Unreachable("does not answer")
-        return Result({}, (), ExitCode.CRITICAL)
+        return CommandResult({}, (), ExitCode.CRITICAL)
 
     file = tmp_path / "outbox.yaml"
     file.write_text(text({"shards": 2}))

@@ -201,7 +201,7 @@ def test_status_breaks_its_headline_between_words(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    output.show(output.Result(None, status._lines(STOPPED, evidence=False)), as_json=False)
+    output.show(output.CommandResult(None, status._lines(STOPPED, evidence=False)), as_json=False)
     headline, _, rest = capsys.readouterr().out.partition("  do: ")
     assert max(map(len, headline.splitlines())) <= 80 < len(headline)
     assert headline.split() == f"critical: connector_stopped: {STOPPED.verdict.cause}".split()
