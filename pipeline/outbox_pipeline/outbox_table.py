@@ -90,16 +90,13 @@ def insertion(table: OutboxTable, once: bool = False) -> LiteralString:
     """
     names = [*table.columns.values(), *table.constants]
     places = [f"%({one})t" for one in (*table.columns, *_constants(table))]
-    text: LiteralString = (
-        sql.SQL(statements.get("add_event_once" if once else "add_event_elsewhere"))
-        .format(
-            table=sql.SQL(_doubled(table.identifier)),
-            dedup=sql.SQL(_doubled(dedup_table(table.name))),
-            columns=sql.SQL(", ".join(_doubled(sql.Identifier(name)) for name in names)),
-            values=sql.SQL(", ".join(places)),
-        )
-        .as_string(None)
-    )
+    text: LiteralString = statements.compose(
+        "add_event_once" if once else "add_event_elsewhere",
+        table=sql.SQL(_doubled(table.identifier)),
+        dedup=sql.SQL(_doubled(dedup_table(table.name))),
+        columns=sql.SQL(", ".join(_doubled(sql.Identifier(name)) for name in names)),
+        values=sql.SQL(", ".join(places)),
+    ).as_string(None)
     return text
 
 

@@ -62,7 +62,7 @@ def _begin(session: Any) -> None:
 
 
 def _reading(table: str) -> Steps[list[OutboxEvent]]:
-    statement = sql.SQL(statements.get("written_events")).format(table=sql.Identifier(*name_parts(table)))
+    statement = statements.compose("written_events", table=sql.Identifier(*name_parts(table)))
     try:
         rows = yield statement.as_string(None), {}
     except Exception as error:

@@ -47,7 +47,7 @@ def write(conn: psycopg.Connection[Any], shard: Definition) -> Heartbeat:
     not grow. Never retries; raises psycopg.Error.
     """
     table = sql.Identifier(shard.heartbeat_table.schema, shard.heartbeat_table.name)
-    query = sql.SQL(statements.get("heartbeat_write")).format(table=table)
+    query = statements.compose("heartbeat_write", table=table)
     with psycopg.Cursor(conn, row_factory=tuple_row) as cursor:
         for _ in range(2):
             cursor.execute(query, {"shard": shard.heartbeat_shard})

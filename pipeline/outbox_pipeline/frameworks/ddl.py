@@ -27,7 +27,7 @@ def outbox_script(definition: Definition) -> str:
     """Return the script for the outbox and its auxiliary tables. An adopted outbox must exist already."""
     outbox = definition.outbox
     table, namespace = tables.identifier(outbox.table), sql.Identifier(outbox.table.schema)
-    create_schema = sql.SQL(statements.get("create_schema")).format(schema=namespace)
+    create_schema = statements.compose("create_schema", schema=namespace)
     parts = [_when(f"to_regnamespace({_literal(namespace)}) IS NULL", text_of([create_schema]))]
     if definition.ownership.our_table:
         indexed = (one for index in indexes.outbox_indexes(outbox) for one in index.on_new_table())

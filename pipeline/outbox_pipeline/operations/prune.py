@@ -179,9 +179,8 @@ def _prune_outbox(run: _Run) -> None:
 def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, int]]:
     """Return (name, upper bound, size in bytes) for each partition of a table."""
     place = {"table": run.names.qualified(table).as_string(run.pipeline.conn)}
-    return run.pipeline.conn.execute(statements.get("prune_read_partitions"), place).fetchall() or [
-        (table, None, 0)
-    ]
+    found = run.pipeline.conn.execute(statements.get("prune_read_partitions"), place).fetchall()
+    return found or [(table, None, 0)]
 
 
 def _drop(run: _Run, name: str, size: int) -> None:
@@ -234,11 +233,8 @@ def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
 
 def _check_snapshots(run: _Run) -> None:
     """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows."""
-    here = (
-        one
-        for one in catalog.read_transactions(run.pipeline.conn)
-        if one.database == run.pipeline.conn.info.dbname
-    )
+    conn = run.pipeline.conn
+    here = (one for one in catalog.read_transactions(conn) if one.database == conn.info.dbname)
     oldest = next((one for one in here if one.prepared or one.backend_type == "client backend"), None)
     if oldest is None or (oldest.seconds or 0) < OLD_SNAPSHOT_SECONDS:
         return

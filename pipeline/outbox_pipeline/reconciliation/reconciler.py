@@ -69,7 +69,7 @@ def stored_missing(conn: Connection, definition: Definition) -> int:
         untrusted = trust.find_untrusted(conn, [name.as_string(conn)])
         if any(one.owner != definition.outbox.owner for one in untrusted):
             return 0
-        query = sql.SQL(statements.get("checkpoint_read")).format(table=name)
+        query = statements.compose("checkpoint_read", table=name)
         with conn.transaction():
             row = conn.execute(query, {"version": None}).fetchone()
         return Checkpoint.of_document(row[1]).standing(0.0).missing if row else 0
@@ -342,7 +342,7 @@ class Reconciler:
 
     def _execute(self, rows: Rows, name: LiteralString, values: dict[str, Any]) -> tuple[Any, ...] | None:
         table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
-        query = sql.SQL(statements.get(name)).format(table=rows.names.qualified(table.name))
+        query = statements.compose(name, table=rows.names.qualified(table.name))
         return rows.conn.execute(query, values).fetchone()
 
     def _standing(self, rows: Rows) -> Standing:

@@ -118,7 +118,7 @@ class Rows:
         number = shape.places()["position"]
         if state.sequence is None:
             leaves = sql.Literal("{" + ",".join(map(str, state.leaves)) + "}")
-            number = sql.SQL(statements.get("reconcile_physical_number")).format(leaves=leaves)
+            number = statements.compose("reconcile_physical_number", leaves=leaves)
         tables = [(self._outbox, sql.SQL("NULL::timestamptz"))]
         if "history" in state.present:
             tables.append((names.qualified(names.history), sql.SQL("relayed_at")))
@@ -313,7 +313,7 @@ class Rows:
 
     def _statement(self, name: LiteralString, **places: sql.Composable) -> sql.Composed:
         id_type = sql.SQL(self.shape.id_kind.value)
-        return sql.SQL(statements.get(name)).format(rows=self._rows, id_type=id_type, **places)
+        return statements.compose(name, rows=self._rows, id_type=id_type, **places)
 
     def _one(
         self, name: LiteralString, values: Mapping[str, Any], **places: sql.Composable

@@ -16,8 +16,6 @@ from datetime import UTC, datetime
 from threading import Event
 from typing import Final
 
-from psycopg import sql
-
 from outbox_connectors.definition import DESTINATIONS, Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed, Refused
@@ -154,7 +152,7 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
     """
     found = stripes_ahead(conn, names, published)
     admit_relay(conn, definition, restored=bool(found))
-    catch_up = sql.SQL(statements.get("relay_adopt_batch_number")).format(batch=names.qualified(names.batch))
+    catch_up = statements.compose("relay_adopt_batch_number", batch=names.qualified(names.batch))
     for stripe, n in found.items():
         conn.execute(catch_up, {"stripe": stripe, "n": n})
 
@@ -165,7 +163,7 @@ def stripes_ahead(conn: Connection, names: RelayNames, published: Mapping[int, i
     The caller reads Kafka first, and this function reads PostgreSQL afterwards. The order matters: if
     PostgreSQL were read first, a batch published between the two reads would make Kafka appear ahead.
     """
-    query = sql.SQL(statements.get("relay_read_batches")).format(batch=names.qualified(names.batch))
+    query = statements.compose("relay_read_batches", batch=names.qualified(names.batch))
     noted = {int(stripe): int(n) for stripe, n in conn.execute(query)}
     return {stripe: n for stripe, n in published.items() if n > noted.get(stripe, 0)}
 

@@ -113,4 +113,4 @@ def _exists(conn: Connection, definition: Definition) -> bool:
 def _statement(conn: Connection, definition: Definition, name: LiteralString) -> sql.Composed:
     rows = RowFormat(definition, outbox_shape.read(conn, definition.outbox))
     places = identifiers(relay_names(definition), rows, DEFAULT_STRIPES)  # these statements have no stripes
-    return sql.SQL(statements.get(name)).format(**places)
+    return statements.compose(name, **places)

@@ -182,7 +182,7 @@ def plan_objects(
         )
     values = {**identifiers(names, rows, options.stripes), "channel": sql.Literal(names.channel)}
     missing = [
-        (what, outbox_shape.without_parameters(sql.SQL(statements.get(statement)).format(**values)))
+        (what, outbox_shape.without_parameters(statements.compose(statement, **values)))
         for what, statement in _missing(live, settings, rows.shape, options)
     ]
     missing += _missing_in_history(live, names, rows.shape)

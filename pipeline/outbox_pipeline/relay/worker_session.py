@@ -79,9 +79,7 @@ class RelaySession:
 
     def _statement(self, name: LiteralString) -> bytes:
         if name not in self._composed:
-            self._composed[name] = (
-                sql.SQL(statements.get(name)).format(**self._placeholders).as_bytes(self.conn)
-            )
+            self._composed[name] = statements.compose(name, **self._placeholders).as_bytes(self.conn)
         return self._composed[name]
 
     def notified(self) -> bool:
@@ -230,7 +228,7 @@ def read_settings(conn: Connection, names: RelayNames) -> tuple[str, int] | None
     Returns None if the outbox is not set up for a relay.
     """
     placeholders = {"settings": names.qualified(names.settings)}
-    query = sql.SQL(statements.get("relay_read_settings")).format(**placeholders)
+    query = statements.compose("relay_read_settings", **placeholders)
     try:
         row = conn.execute(query).fetchone()
     except psycopg.errors.UndefinedTable:

@@ -48,7 +48,7 @@ def ddl(outbox: TableName, suffix: str) -> tuple[sql.Composed, ...]:
     """
     places = {one: sql.Identifier(outbox.schema, name(outbox, one).name) for one in SUFFIXES}
     places["table"] = places[suffix]
-    return tuple(sql.SQL(statements.get(one)).format(**places) for one in CREATED[suffix])
+    return tuple(statements.compose(one, **places) for one in CREATED[suffix])
 
 
 def columns(suffix: str) -> list[str]:

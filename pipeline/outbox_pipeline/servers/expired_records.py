@@ -207,4 +207,4 @@ def _store(
 
 
 def _statement(name: LiteralString, definition: Definition) -> sql.Composed:
-    return sql.SQL(statements.get(name)).format(expired=table_of(definition.outbox.table))
+    return statements.compose(name, expired=table_of(definition.outbox.table))

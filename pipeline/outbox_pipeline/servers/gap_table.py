@@ -147,5 +147,5 @@ def move(conn: Connection, old: Definition, successor: Definition) -> None:
 def _execute(
     conn: Connection, definition: Definition, name: LiteralString, **values: object
 ) -> psycopg.Cursor[TupleRow]:
-    query = sql.SQL(statements.get(name)).format(gap=name_of(definition.outbox.table))
+    query = statements.compose(name, gap=name_of(definition.outbox.table))
     return conn.execute(query, {"slot": definition.postgres.slot, **values})

@@ -128,7 +128,7 @@ class OutboxShape:
 
     def statement(self, name: LiteralString, **others: sql.Composable) -> sql.Composed:
         """Load a SQL template and fill in this outbox's table and columns."""
-        return sql.SQL(statements.get(name)).format(**{**self.places(), **others})
+        return statements.compose(name, **{**self.places(), **others})
 
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
         """Return the SQL for a FROM clause that presents the outbox under the standard column names.

@@ -196,5 +196,5 @@ def _run(
 ) -> tuple[object, ...] | None:
     outbox = definition.outbox.table
     identifiers = {"publisher": _table(definition), "table": sql.Identifier(outbox.schema, outbox.name)}
-    cursor = conn.execute(sql.SQL(statements.get(name)).format(**identifiers), values or None)
+    cursor = conn.execute(statements.compose(name, **identifiers), values or None)
     return cursor.fetchone() if cursor.description else None

@@ -145,8 +145,10 @@ def record_publication_first(conn: Connection, definition: Definition) -> None:
     values = _order_values(definition.postgres.publication, definition.postgres.slot)
     if row := conn.execute(statements.get("read_publication_version"), values).fetchone():
         conn.execute(
-            sql.SQL(statements.get("comment_on_publication")).format(
-                publication=sql.Identifier(values["publication"]), comment=values["comment"] + row[0]
+            statements.compose(
+                "comment_on_publication",
+                publication=sql.Identifier(values["publication"]),
+                comment=values["comment"] + row[0],
             )
         )
 
@@ -163,7 +165,7 @@ def drop(conn: Connection, name: str) -> None:
     in use after time_limits.SLOT_RELEASE.
     """
     deadline = time.monotonic() + time_limits.SLOT_RELEASE
-    statement = sql.SQL(statements.get("drop_slot")).format(slot=sql.Literal(name))
+    statement = statements.compose("drop_slot", slot=name)
     while (live := read_slot(conn, name)) is not None:
         with suppress(psycopg.errors.ObjectInUse):
             conn.execute(statement)

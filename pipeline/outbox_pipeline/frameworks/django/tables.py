@@ -49,7 +49,7 @@ def after_migrate(using: str, **signal: object) -> None:
     todo = list(_scripts(connection))
     if todo and "plan" not in signal and _is_for_tests(connection):
         names = sql.SQL(", ").join(ddl.table_names(setting.load_definition(), setting.inbox))
-        todo.append(sql.SQL(statements.get("empty_tables")).format(tables=names).as_string(None))
+        todo.append(statements.compose("empty_tables", tables=names).as_string(None))
     for statement in todo:
         with connection.cursor() as cursor:
             cursor.execute(statement)
