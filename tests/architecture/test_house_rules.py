@@ -89,7 +89,7 @@ def test_sql_files_and_their_users_agree(name: str) -> None:
         for node in nodes_of(path)
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     }
-    assert files - strings == set(), "statements that nobody uses"
+    assert {one.removesuffix("_adopted") for one in files} - strings == set(), "statements that nobody uses"
     assert _loaded_names(PACKAGES[name]) - files == set(), "statements that have no file"
 
 
