@@ -46,7 +46,7 @@ def test_looking_needs_only_name_and_address(
     doctor = existing.run(*look, "doctor", exits=ExitCode.CRITICAL).out
     assert "no_row_trigger" in doctor
     assert "literal_secret" in doctor
-    assert "connector_" not in doctor
+    assert not re.search(r"\b(connector_|task_failed)", doctor)
     assert existing.run(*look, "--json", "audit").document()["delivered"] == len(existing.written)
     assert "outboxctl adopt" in existing.run(*look, "apply", exits=ExitCode.USAGE).err
 
