@@ -382,9 +382,8 @@ class Consumer:
         `wait` is how many seconds to wait for a batch to fill. The loop ends after `stop` is called.
         This method installs no signal handlers. It raises the same errors as `run`.
 
-        An event is stale if it is too old for the inbox to tell whether it is a duplicate. By default,
-        `batch.transaction` raises Stopped for a stale event. To continue instead, create the consumer
-        with stale="process" or stale="skip".
+        By default, `batch.transaction` raises Stopped for a stale event. To continue instead, create the
+        consumer with stale="process" or stale="skip".
         """
         if self._orm is not None:
             raise UsageError("batches() yields no session of an ORM", remedy="use @app.batch_handler")
@@ -492,11 +491,7 @@ class Consumer:
         return retention.window_of(retentions(self._settings, self.topics), keep)
 
     def subscription(self) -> Subscription:
-        """Return this consumer's topics, its event types, and its rules for deriving event ids.
-
-        A consumer that reads events with `batches` has no handlers. Its subscription covers all event
-        types.
-        """
+        """Return this consumer's topics, its event types, and its rules for deriving event ids."""
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
         return Subscription(self.topics, types, self._naming, self._layout)
 

@@ -94,7 +94,7 @@ class Event(Generic[Data]):
         partition: int = 0,
         offset: int = 0,
     ) -> None:
-        """Build an event for a unit test. A consumer makes its events from Kafka records."""
+        """Build an event for a unit test."""
         type, data = type_and_data(type, data)
         packed = id.bytes if id and id.int else position_id(topic, partition, offset)
         record: Headers = [
@@ -118,11 +118,7 @@ class Event(Generic[Data]):
 
     @classmethod
     def of(cls, message: Message, naming: IdentityRules = USUAL) -> Event:
-        """Create an event from a Kafka record, decoding only its id and type. Never raises.
-
-        If the record's headers cannot be read, the event has no type. Its id is then derived from the
-        record's topic, partition and offset.
-        """
+        """Create an event from a Kafka record, decoding only its id and type. Never raises."""
         event = cls.__new__(cls)
         event.message = message
         headers = read_headers(message) or []
@@ -244,15 +240,11 @@ class Event(Generic[Data]):
             raise UnreadablePayload(f"the payload of {self!r} is not a valid {name}: {error}") from None
 
     def forget_data(self) -> None:
-        """Drop the parsed payload, which a handler may have changed. `data` parses it again."""
+        """Drop the parsed payload, which a handler may have changed."""
         if hasattr(self, "_data"):
             del self._data
 
     def _upcast(self, data: Any) -> Any:
-        """Convert the payload `data` to the version that the handler expects, one version at a time.
-
-        Raises UnreadablePayload if the upcasts do not lead to that version.
-        """
         route = getattr(self, "_route", None)
         if route is None or (route.version is None and not route.upcasts):
             return data

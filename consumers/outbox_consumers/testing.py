@@ -4,9 +4,6 @@
         result = app.test([Event("OrderPlaced", {"total": 5}, key="42")], conn)
         assert result.processed == 1
 
-`crash_matrix` starts your application several times and kills it at a different step each time, such as just
-before the commit. A last run is allowed to finish. Your test then checks that each event took effect once.
-
 STEPS names the steps of a process that reads from Kafka, and JOB_STEPS those of a durable inbox's worker.
 """
 
@@ -150,11 +147,6 @@ def _died(child: subprocess.Popen[bytes], patience: float) -> bool:
 
 
 def _kill_at(place: tuple[type, str, str], nth: int) -> None:
-    """Patch a method so that its `nth` call kills this process with SIGKILL.
-
-    `place` is (class, method name, when), where `when` is "before" or "after" the call. For methods that poll
-    for work (_MAY_BE_EMPTY), calls that return nothing are not counted.
-    """
     owner, name, when = place
     original = getattr(owner, name)
     calls = 0

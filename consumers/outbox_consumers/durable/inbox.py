@@ -196,7 +196,6 @@ class DurableInbox(JobApplication):
     def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:
         """Register a function `(data)` that converts a payload from `from_version` to the next version.
 
-        Upcasts form a chain: a payload of version 1 passes through the upcasts from version 1, 2 and so on.
         The rows in the table are not changed.
         """
         return self._routes.upcast(event_type, from_version)
@@ -336,8 +335,7 @@ class DurableInbox(JobApplication):
         """Repair the job queue after its rows were deleted or changed by hand.
 
         Jobs with the same key run in order, so deleting one job can leave the next one blocked forever.
-        This method scans all waiting jobs and unblocks the stranded ones. Returns the number of keys
-        whose jobs were unblocked.
+        Returns the number of keys whose jobs were unblocked.
         """
         count = cursor_of(conn).execute(
             job_tables.compose("durable_repair_queues", self._table), {"consumer": self.name}, prepare=False

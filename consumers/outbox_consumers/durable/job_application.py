@@ -155,9 +155,8 @@ class JobApplication(ABC):
     def window(self, keep: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-        The minimum follows from the retention of the Kafka topics, because an id must outlive its
-        record. Pass `keep` to request a longer time. Raises RefusedWindow if `keep` is below the
-        minimum. If the application reads no topics, the minimum is a day and the default is forever.
+        Pass `keep` to request a longer time. Raises RefusedWindow if `keep` is below the minimum. If the
+        application reads no topics, the minimum is a day and the default is forever.
         """
         if self._receiver is None:
             return None if keep is None else window_of({}, keep)
@@ -183,8 +182,7 @@ class JobApplication(ABC):
     def _new_worker(self, name: str, kill: bool) -> RegisteredWorker:
         """Create a worker.
 
-        `kill=True` lets the worker end its process when a handler hangs. Pass it only for a worker that has a
-        process to itself.
+        `kill=True` lets the worker end its process when a handler hangs.
         """
 
     @abstractmethod

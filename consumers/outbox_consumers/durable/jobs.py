@@ -142,8 +142,7 @@ class JobWriter:
     ) -> Steps[None]:
         """Insert events as jobs, in order, and notify the workers on commit.
 
-        `jobs`, if given, has one Job per event and supplies its priority and `run_at`. Raises InboxUnusable
-        if the job table is missing.
+        Raises InboxUnusable if the job table is missing.
         """
         try:
             yield self._enqueue, columns(transaction, self._consumer, events, jobs)

@@ -72,7 +72,6 @@ class JobsInProgress:
             self._running = None
 
     def add_handled(self, job: LeasedJob) -> None:
-        """Record a handled job that made no database writes, to be marked as done later in a batch."""
         with self._lock:
             self._handled.append(job)
 
@@ -161,11 +160,7 @@ class LeaseRenewal:
         self._thread.join(2 * RETRY_SECONDS + 10)
 
     def set_worker(self, worker: int | None, session: psycopg.Connection[Any] | None = None) -> None:
-        """Start renewing the lease of the worker with the id `worker`, or stop renewing if it is None.
-
-        `session` is the connection on which that worker runs its handlers. It is needed to cancel the
-        statement of a handler that exceeds its time limit.
-        """
+        """Start renewing the lease of the worker with the id `worker`, or stop renewing if it is None."""
         self._expires_at = self._clock() + self._lease.seconds
         self._worker, self._worker_conn = worker, session
 
@@ -180,7 +175,6 @@ class LeaseRenewal:
         return self._jobs.running_seconds(self._clock())
 
     def wait(self, seconds: float) -> None:
-        """Sleep for up to `seconds`. Return early if jobs become available or `wake` is called."""
         self._woken.wait(seconds)
         self._woken.clear()
 

@@ -1,8 +1,7 @@
 """A worker's operations on the job queue. No method commits.
 
-A worker cannot change a job that it has lost to another worker. Each job has a fencing token, a number that
-grows whenever the job is taken. An update of a leased job succeeds only if the row still has the worker's id
-and the token that the worker received.
+A worker cannot change a job that it has lost to another worker. An update of a leased job succeeds only if
+the row still has the worker's id and the token that the worker received.
 
 States of a job:
 
@@ -61,7 +60,6 @@ class JobQueue(KeyQueues):
         self._purge = job_tables.compose("durable_purge", table)
 
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
-        """Lease and return up to `limit` jobs, highest priority first. An unregistered worker gets none."""
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         values = {"consumer": self._consumer, "worker": worker, "limit": limit}
         cursor.execute(self._take, values, prepare=False)
@@ -74,7 +72,7 @@ class JobQueue(KeyQueues):
     def finish(
         self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob], *, prepare: bool = False
     ) -> int:
-        """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped.
+        """Mark jobs as done and return the number marked.
 
         `prepare` is only for the session that calls `take`.
         """

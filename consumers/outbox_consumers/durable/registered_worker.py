@@ -38,8 +38,7 @@ class WorkerSession(ConsumerSession):
     def connection(self) -> psycopg.Connection[Any]:
         """Return the open connection; connect if there is none or it is broken.
 
-        The next transaction is READ COMMITTED, whatever a handler chose for the last one. Raises
-        psycopg.OperationalError while the server cannot be reached.
+        The next transaction is READ COMMITTED, whatever a handler chose for the last one.
         """
         conn = super().connection()
         if conn.isolation_level != psycopg.IsolationLevel.READ_COMMITTED and self.status() == Status.IDLE:

@@ -1,14 +1,5 @@
 """A worker that leases jobs, calls their handlers, and commits each job's writes and completion atomically.
 
-    register --> take (lease) --> handler --wrote----------> mark as done, COMMIT
-                                     |     --wrote nothing--> mark as done in a batch
-                                     |raised
-                                     v
-                              ROLLBACK, then schedule a retry or mark as dead
-
-Quick handlers registered with `together=True` share a transaction. If it fails, each handler is called again
-in its own transaction.
-
 The statement that marks a job as done runs in the handler's transaction and checks that this worker still
 holds the job. A worker that has lost its lease therefore commits nothing, however late it resumes.
 """
@@ -122,7 +113,6 @@ class JobWorker(RegisteredWorker):
             self._handle_alone(job, route)
 
     def _transaction(self, *, shared: bool = False) -> HandlerTransaction:
-        """Return a transaction for handlers. On an ORM's connection, its label lets others end it."""
         own, orm = self._session, self._settings.orm
         if orm is None:
             return own.transaction(shared=shared)
@@ -252,8 +242,7 @@ class JobWorker(RegisteredWorker):
     def _record_failure(self, job: LeasedJob, route: Route, error: Exception) -> None:
         """Schedule a retry of a failed job, or mark it as dead.
 
-        This is also safe when the outcome of a COMMIT is unknown. If the transaction did commit, the job is
-        already done and the update matches no row.
+        This is also safe when the outcome of a COMMIT is unknown.
         """
         if is_transient(error, connected=self._session.usable()):
             self._counters.transient += 1
@@ -283,8 +272,7 @@ class JobWorker(RegisteredWorker):
     def _write(self, statement: Callable[[psycopg.Connection[Any]], int]) -> int | None:
         """Call `statement`, commit, and return its result: the number of jobs that this worker still held.
 
-        After a database error it returns None. The worker then gives up its lease and takes a new one. This
-        releases its jobs for another attempt.
+        After a database error it returns None. The worker then gives up its lease and takes a new one.
         """
         try:
             count = statement(self._session.connection())

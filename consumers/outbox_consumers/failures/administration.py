@@ -138,7 +138,7 @@ def dead_job(found: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
 def redrive_jobs(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0) -> int:
     """Requeue dead jobs in their original order and return the number requeued.
 
-    `rate` is the number of jobs released per second, or 0 for no limit. Does not commit.
+    Does not commit.
     """
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
     return cursor_of(conn).execute(job_tables.compose("durable_redrive", table), values).rowcount

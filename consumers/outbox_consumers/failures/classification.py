@@ -61,9 +61,8 @@ class Disposition(Enum):
 def disposition(kind: FailureKind, on_failure: OnFailure, *, exhausted: bool) -> Disposition:
     """Decide whether to retry, park or dead-letter a failed event, or to stop the consumer.
 
-    `exhausted` means that the event has no attempts left. An outage or a transient error is not the event's
-    fault, so it leads to a retry. For a transient error, `exhausted` means that it keeps recurring: an event
-    that may be parked then stops blocking its partition.
+    An outage or a transient error is not the event's fault, so it leads to a retry. For a transient error,
+    `exhausted` means that it keeps recurring: an event that may be parked then stops blocking its partition.
     """
     if kind is FailureKind.TRANSIENT and on_failure == "park" and exhausted:
         return Disposition.PARKED

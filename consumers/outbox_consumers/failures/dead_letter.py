@@ -1,8 +1,7 @@
 """Dead letters: failed events that the consumer no longer retries.
 
-A dead letter is stored byte for byte in the consumer's database. It is committed in the same
-transaction that adds the event's id to the inbox. An operator can redrive a dead letter. Redriving
-parks the event (see the `parked` module).
+A dead letter is stored byte for byte in the consumer's database. It is committed in the same transaction that
+adds the event's id to the inbox.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ class FailureHistory:
     """The failures of an event so far.
 
     `attempts` counts the failures that use up the event's allowed attempts. `setbacks` counts temporary
-    database errors, which do not. `since` is the time of the first failure.
+    database errors, which do not.
     """
 
     attempts: int = 0
@@ -86,13 +85,11 @@ class DeadLetterLimiter:
         self._good = self._bad = 0.0
 
     def note_handled(self, events: int) -> None:
-        """Count successfully handled events. Any success resets the count of consecutive dead letters."""
         if events:
             self._row = 0
             self._note(events, 0)
 
     def check(self) -> None:
-        """Raise TooManyDeadLetters if the limit does not allow another dead letter."""
         if self._row >= self._limit.in_a_row:
             raise TooManyDeadLetters(
                 f"{self._row} events in a row became dead letters",
@@ -105,7 +102,6 @@ class DeadLetterLimiter:
             )
 
     def note_dead_letter(self) -> None:
-        """Count a dead letter."""
         self._row += 1
         self._note(0, 1)
 
@@ -156,7 +152,7 @@ class DeadLetters:
 
         The brokers have acknowledged the copy when this returns. The caller must call `note_added` after its
         commit. Raises TooManyDeadLetters when the limit is exceeded, and NotDelivered when the brokers do not
-        accept the copy. `position` is the one that a redriven event had as a dead letter before.
+        accept the copy.
         """
         self._limiter.check()
         values = row(self._consumer, event, history, describe(error), cursor.connection) | {
@@ -176,7 +172,6 @@ class DeadLetters:
         )
 
     def note_handled(self, events: int) -> None:
-        """Count events that were handled successfully."""
         self._limiter.note_handled(events)
 
 
@@ -191,9 +186,9 @@ def row(
 
     `event_of` can rebuild the original Kafka record from these values.
 
-    The `key` column holds the event's key. With a custom RecordLayout, the event's key can differ from
-    the Kafka record's key. The record's key is then saved as an extra header, so that it is not lost.
-    So is a type that the database of `conn` cannot store as it is.
+    With a custom RecordLayout, the event's key can differ from the Kafka record's key. The record's key is
+    then saved as an extra header, so that it is not lost. So is a type that the database of `conn` cannot
+    store as it is.
     """
     topic, partition, offset = event.position
     key, headers = event.raw_key, event.record_headers
@@ -292,10 +287,9 @@ def _bytes(value: object) -> bytes | None:
 class ListCursor:
     """A pagination cursor for the combined list of dead letters and dead jobs.
 
-    The two kinds are in separate tables, so the cursor remembers the last row listed from each. `letter` is
-    the row id of the last dead letter. Dead jobs are sorted by when they died, so the last one is identified
-    by both that time (`job_microseconds`) and its row id (`job`). For parked events, `job` is the row id
-    plus REDRIVE_SHIFT, which is never negative.
+    Dead jobs are sorted by when they died, so the last one is identified by both that time
+    (`job_microseconds`) and its row id (`job`). For parked events, `job` is the row id plus REDRIVE_SHIFT,
+    which is never negative.
     """
 
     letter: int = 0
@@ -310,7 +304,7 @@ class ListCursor:
 class DeadLetterFilter:
     """Criteria for selecting dead letters.
 
-    Fields set to None are ignored. `error` matches a substring of the error text.
+    `error` matches a substring of the error text.
     """
 
     consumer: str | None = None
@@ -347,13 +341,7 @@ def find(
 
 
 def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float) -> int:
-    """Queue dead letters for another attempt, and return how many were queued. Does not commit.
-
-    The events are parked before the later events of their aggregates, and the consumer handles them in
-    order. `rate` limits how many events become due per second; 0 means no limit.
-
-    The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
-    """
+    """Queue dead letters for another attempt, and return how many were queued. Does not commit."""
     statement = sql.compose("redrive_dead_letters", dead_letter=sql.dead_letter(table), job=sql.job(table))
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
     return conn.execute(statement, values | {"shift": REDRIVE_SHIFT, "suffix": sql.PARKED_SUFFIX}).rowcount
@@ -362,7 +350,7 @@ def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str,
 def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
     """Delete the dead letters at `positions`, and return how many were deleted.
 
-    The event ids stay in the inbox, so the events still count as handled. Does not commit.
+    Does not commit.
     """
     statement = sql.compose("discard_dead_letters", dead_letter=sql.dead_letter(table))
     return conn.execute(statement, {"positions": list(positions)}).rowcount

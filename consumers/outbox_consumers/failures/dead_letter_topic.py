@@ -1,8 +1,8 @@
 """The dead letter topic: a copy of each dead letter, for tools that read such topics.
 
-The copy has the key and value of the original record. Its headers record where the event came from and why it
-failed. Their names and encoding follow Spring Kafka (numbers are big-endian), which other tools understand.
-Another header contains the event's id, so that the event keeps its id if the copy is republished.
+Its headers record where the event came from and why it failed. Their names and encoding follow Spring Kafka
+(numbers are big-endian), which other tools understand. Another header contains the event's id, so that the
+event keeps its id if the copy is republished.
 """
 
 from __future__ import annotations
@@ -28,10 +28,7 @@ _ATTEMPTS: Final = "retry_topic-attempts"
 
 
 class DeadLetterTopic:
-    """Sends the dead letters of one consumer to its topic. Connects when the first one is sent.
-
-    `connection` holds the properties with which a Kafka client connects to the brokers.
-    """
+    """Sends the dead letters of one consumer to its topic."""
 
     def __init__(self, connection: Mapping[str, Any], topic: str, group: str) -> None:
         self._connection = connection
@@ -43,8 +40,7 @@ class DeadLetterTopic:
         """Send a copy of a failed event to the dead letter topic, and wait for Kafka's acknowledgement.
 
         If Kafka rejects the copy as too large, a stub is sent instead, so that the event does not block its
-        partition forever. The stub holds only the event's id, the headers that describe the failure, and
-        OMITTED_HEADER.
+        partition forever.
 
         Raises NotDelivered if Kafka does not acknowledge the record.
         """
@@ -59,7 +55,6 @@ class DeadLetterTopic:
             raise self._not_delivered(problem)
 
     def _deliver(self, value: bytes | None, key: bytes | None, headers: Headers) -> KafkaError | None:
-        """Send a record and return the delivery error, or None if the brokers acknowledged it."""
         results: list[KafkaError | None] = []
 
         def delivered(problem: KafkaError | None, _: Message) -> None:

@@ -1,11 +1,9 @@
 """Park failed events: store them in the job table, where they wait for a retry.
 
-Later events with the same key are parked behind the failed event, in order (see `inbox.key_order`). Events
-with other keys are not delayed, even in the same partition. The rows carry the consumer's name with
-PARKED_SUFFIX, so the workers of a DurableInbox of the same name do not take them.
+The rows carry the consumer's name with PARKED_SUFFIX, so the workers of a DurableInbox of the same name do
+not take them.
 
-The transaction that parks an event also records its id in the inbox. If Kafka delivers the event
-again, the consumer skips it as a duplicate. A parked event is retried only from the table.
+The transaction that parks an event also records its id in the inbox.
 """
 
 from __future__ import annotations
@@ -99,8 +97,8 @@ class Parked:
         partition's previous consumer may still be parking events from the same batch. The insert waits for
         that consumer's transaction to end, so this method sees those events.
 
-        An event that is too old for the inbox's duplicate check always goes into the first list, where it
-        is rejected as a dead letter. If it were parked, it would later reach its handler.
+        An event that is too old for the inbox's duplicate check always goes into the first list, where it is
+        rejected as a dead letter.
         """
         if not events or self._run(transaction, "parked_any") == [(False,)]:
             return events, ()
@@ -120,7 +118,6 @@ class Parked:
         error: BaseException | None = None,
         delay: float = 0.0,
     ) -> None:
-        """Park an event behind any others of its key, to be tried in `delay` seconds at the earliest."""
         text = describe(error) if error else "waits behind a failed event of the same key"
         values = row(self._name, event, history, text, transaction) | {
             "queue": queue_of(event),
@@ -151,10 +148,7 @@ class Parked:
         """Return a parked event ready for handling, or None if it turns out to be a duplicate.
 
         If `stored` has no event type, its Kafka record is decoded again, because the application may have
-        fixed its RecordLayout since the event was parked. If decoding still fails, the error is raised.
-
-        Decoding may give the event a new id. If the inbox already has that id, the event is a duplicate. If
-        not, the id is inserted into the inbox in the caller's transaction.
+        fixed its RecordLayout since the event was parked.
         """
         if stored.raw_type is not None:
             return stored
@@ -178,7 +172,6 @@ class Parked:
     def postpone(
         self, transaction: Statements, parked: ParkedEvent, attempts: int, error: str, delay: float
     ) -> None:
-        """Schedule a taken event for a retry in `delay` seconds. Later events of its key keep waiting."""
         text = storable(error, transaction)
         self._run(
             transaction, "parked_postpone", attempts=attempts, error=text, delay=delay, **_fence(parked)
@@ -211,7 +204,7 @@ def discard(
 ) -> list[dict[str, Any]]:
     """Delete the parked events in `found`, and return those that were still parked. Does not commit.
 
-    Later events of their keys follow. Their ids stay in the inbox, so the events count as handled.
+    Later events of their keys follow.
     """
     cursor, values = cursor_of(conn), {"positions": [one["position"] for one in found]}
     gone = cursor.execute(job_tables.compose("parked_discard", table), values).fetchall()

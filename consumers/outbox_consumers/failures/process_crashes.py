@@ -1,11 +1,5 @@
 """Identify events that crash the consumer process and turn them into dead letters.
 
-1. Each running process registers itself in a table and holds an advisory lock.
-2. A starting process looks for registrations whose lock is free. These belong to processes that crashed.
-3. If it finds one, it handles its first batch one event at a time. It counts each attempt in the database
-   beforehand, so that the count survives another crash.
-4. An event that has caused MAX_CRASHES crashes becomes a dead letter.
-
 Attempts are counted in the database only after a crash, because this costs a commit per event.
 """
 
@@ -35,9 +29,6 @@ class CrashedTooOften(Exception):
 class ProcessCrashes:
     """Detects that a consumer process has crashed, and helps to find the event that caused it.
 
-    After a crash, the next events are handled one at a time, and each attempt is counted in the database.
-    `suspects` is the number of events still to be handled that way.
-
     Set `disabled` when using a transaction pooler, because detection needs a session-level advisory lock.
     """
 
@@ -56,9 +47,6 @@ class ProcessCrashes:
         """Register this process as running, so that other processes can detect if it crashes.
 
         Call this on every new connection, in autocommit mode.
-
-        When a connection is lost, this process may leave counts of unfinished attempts in the database.
-        This method deletes those counts, so that they are not mistaken for crashes.
         """
         if not self._disabled:
             self._run(conn, "join_members", member=self._member)
@@ -67,11 +55,6 @@ class ProcessCrashes:
             self._uncleared.clear()
 
     def find_crashed(self, conn: psycopg.Connection[Any]) -> None:
-        """Find crashed processes of this consumer, and delete their registrations from the database.
-
-        To isolate the event that caused a crash, this method sets `suspects` to the batch size. The consumer
-        then handles that many events one at a time.
-        """
         if self._disabled:
             return
         crashed = self._run(conn, "remove_crashed_members", member=self._member).fetchall()
@@ -84,15 +67,10 @@ class ProcessCrashes:
             )
 
     def leave(self, conn: psycopg.Connection[Any]) -> None:
-        """Unregister this process on a clean shutdown, so that its exit is not mistaken for a crash."""
         if not self._disabled:
             self._run(conn, "leave_members", member=self._member)
 
     def not_handled(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> list[Event]:
-        """Return the events that the inbox table does not yet record as handled.
-
-        An event that was handled successfully cannot be the cause of a process crash.
-        """
         ids = PackedIds.of([event.packed_id for event in events])
         cursor = cursor_of(conn).execute(
             self._statements["seen_events"], {"consumer": self._consumer, "ids": ids}, binary=True
@@ -101,7 +79,6 @@ class ProcessCrashes:
         return [event for event in events if event.packed_id not in seen]
 
     def was_counted(self, conn: psycopg.Connection[Any], event: Event) -> bool:
-        """Return whether an attempt of this event was recorded and has not ended."""
         return self._run(conn, "find_attempt", event_id=event.id).fetchone() is not None
 
     def count_attempt(self, conn: psycopg.Connection[Any], event: Event) -> int:
@@ -112,7 +89,6 @@ class ProcessCrashes:
         return int(row[0])
 
     def clear_attempts(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> None:
-        """Delete the attempt counts of events that were tried without crashing the process."""
         self._run(conn, "clear_attempts", ids=[event.id for event in events])
         self._uncleared.difference_update(event.id for event in events)
         self.suspects = max(0, self.suspects - len(events))

@@ -77,7 +77,6 @@ def _refuse(*arguments: Any, **options: Any) -> NoReturn:
 
 
 def _noted(method: Callable[..., Any]) -> Any:
-    """Make a coroutine method note its coroutines, so that one that is never awaited can be found."""
 
     @wraps(method)
     def call(self: Any, *arguments: Any, **options: Any) -> Any:
@@ -166,7 +165,6 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
     async def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
     ) -> AsyncIterator[psycopg.AsyncTransaction]:
-        """Open a savepoint, as `HandlerConnection.transaction` does."""
         if not self.state.guarded:
             await self.execute("SELECT")
         async with super().transaction(savepoint_name, force_rollback) as part:
@@ -195,7 +193,7 @@ class _InspectingCursor(BaseCursor[Any, Any]):
 
 
 class _PipelineCursor(_InspectingCursor, psycopg.Cursor[Any]):
-    """The cursor of a handler with `pipeline=True`. It waits for a result where psycopg would guess."""
+    """The cursor of a handler with `pipeline=True`."""
 
     _sent = False  # whether it has sent a statement
 
@@ -251,7 +249,6 @@ class HandlerView:
             self.connection.cursor_factory = _PipelineCursor
 
     def make_asynchronous(self) -> None:
-        """Turn `connection` into an AsyncHandlerConnection, which can be used until the block ends."""
         conn = self.connection
         conn.__class__ = AsyncHandlerConnection
         if not hasattr(conn.lock, "__aenter__"):

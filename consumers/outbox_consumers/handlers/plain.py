@@ -1,4 +1,4 @@
-"""The transaction of handlers that receive a psycopg connection. See `connection` for what it refuses."""
+"""The transaction of handlers that receive a psycopg connection."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class PlainSession(Protocol):
 
 
 class PlainTransaction(HandlerTransaction):
-    """A transaction on a psycopg connection. `cursor` is for our own statements."""
+    """A transaction on a psycopg connection."""
 
     def __init__(self, session: PlainSession, *, shared: bool = False) -> None:
         super().__init__(shared=shared)
@@ -81,7 +81,6 @@ class PlainTransaction(HandlerTransaction):
 
     @contextmanager
     def calling(self, events: Sequence[Event]) -> Iterator[psycopg.Connection[Any]]:
-        """Treat a block as the handler of `events`, and yield its connection."""
         self._open_guard(savepoint=False)
         self.called += events
         with self._view:
@@ -90,7 +89,6 @@ class PlainTransaction(HandlerTransaction):
 
     @contextmanager
     def pipeline(self) -> Iterator[None]:
-        """Run the calls of the block in pipeline mode. One call may then raise the error of another."""
         self._open_guard(savepoint=False)
         self._view.pipelined = True
         try:

@@ -74,7 +74,6 @@ class Pool:
             self._idle.append(session)
 
     def close(self) -> None:
-        """Close the connections: the idle ones now, the others when they are given back."""
         with self._lock:
             self._closed = True
             for session in self._idle:
@@ -233,7 +232,6 @@ class PooledSession(ConsumerSession):
         self._reached = True
 
     def connection(self) -> psycopg.Connection[Any]:
-        """Return the connection object of the current transaction."""
         if self._loan is None or self._conn is None:
             self._reached = False
             self._loan = _Loan(self._pool)
@@ -241,19 +239,15 @@ class PooledSession(ConsumerSession):
         return cast(psycopg.Connection[Any], self._loan.conn)
 
     def begin(self) -> psycopg.Cursor[Any]:
-        """Return a cursor for own statements. The transaction begins with the first statement of anybody."""
         return cursor_of(self.connection())
 
     def transaction(self, *, shared: bool = False) -> PlainTransaction:
-        """Return a transaction that has no connection yet."""
         return _PooledTransaction(self, shared=shared)
 
     def usable(self) -> bool:
-        """Return whether the database could be reached the last time that it was needed."""
         return self._reached
 
     def commit(self, first: bytes = b"", /) -> None:
-        """Commit as `ConsumerSession` does, and give the connection back."""
         super().commit(first)
         self.close()
 
@@ -262,12 +256,10 @@ class PooledSession(ConsumerSession):
         return (_last_result(conn.pgconn).command_status or b"").decode()
 
     def rollback(self) -> None:
-        """Roll back and give the connection back. Never raises."""
         super().rollback()
         self.close()
 
     def close(self) -> None:
-        """Give the connection back."""
         loan, self._loan, self._conn = self._loan, None, None
         if loan is not None:
             self._reached = loan.end()

@@ -66,7 +66,6 @@ class RetryStrategy:
         return backoff.spread(min(seconds, self.max_wait), self.jitter, chance)
 
     def exhausted(self, attempts: int) -> bool:
-        """Return whether no attempt is left."""
         return self.max_attempts is not None and attempts >= self.max_attempts
 
 
@@ -105,9 +104,8 @@ def is_database_error(error: BaseException) -> bool:
 def _is_stale_plan(error: BaseException) -> bool:
     """Return whether the error is "cached plan must not change result type".
 
-    This error occurs when a table is altered after a statement was prepared. A retry succeeds, because
-    psycopg then prepares the statement again. The message text may be translated, so the error is recognised
-    by the name of the PostgreSQL function that raised it.
+    A retry succeeds, because psycopg then prepares the statement again. The message text may be translated,
+    so the error is recognised by the name of the PostgreSQL function that raised it.
     """
     if sqlstate_of(error) != "0A000":
         return False

@@ -61,7 +61,6 @@ class Route:
     seconds: float = _NOT_CALLED  # estimated duration of a call
 
     def prepare(self, events: Sequence[Event]) -> None:
-        """Ready events for this handler. Raises UnreadablePayload if one does not fit its class."""
         events[0]._route = self
         if self.payload_class is not None:
             for event in events:
@@ -70,22 +69,10 @@ class Route:
                 _ = event.data
 
     def note_duration(self, seconds: float) -> None:
-        """Update the estimated duration of this route's handler after a call that took `seconds`.
-
-        After a slower call, the estimate jumps to `seconds`. After a faster call, it falls by at most 10 %.
-        Workers use the estimate to recognise fast handlers, and commit the jobs of those in batches.
-        """
+        """Update the estimated duration of this route's handler after a call that took `seconds`."""
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
 
     def gives_up(self, attempts: int, retry: RetryStrategy) -> bool:
-        """Return whether a Consumer should stop retrying an event after `attempts` failures.
-
-        The limit depends on this handler's `on_failure`:
-
-        - "block": no limit.
-        - "park": `retry.max_attempts`, or no limit if that is not set.
-        - "dead_letter" and "stop": `retry.max_attempts`, or DEFAULT_ATTEMPTS if that is not set.
-        """
         if self.on_failure in ("dead_letter", "stop") and retry.max_attempts is None:
             return attempts >= DEFAULT_ATTEMPTS
         return self.on_failure != "block" and retry.exhausted(attempts)
@@ -99,12 +86,6 @@ class Routes:
     - `fallback` handles an event whose type has no handler of its own.
     - `untyped` handles a record that has no event type.
     - `stale` handles an event that is too old to be checked for duplicates.
-
-    Two flags change these rules:
-
-    - If `trusts_stale` is true, old events go to the normal handler for their type.
-    - If `stops_untyped` is true, a record without a type stops the consumer, unless a record with a
-      type has been seen. This catches a misconfigured name for the type header.
     """
 
     def __init__(
@@ -134,8 +115,6 @@ class Routes:
     def add(self, route: Route, declared: str | type = "") -> None:
         """Register a handler, which may be a function or a coroutine function.
 
-        `declared` is the event type as the application gave it: a name or a payload class.
-
         Raises UsageError for a wrong signature or option, and for a second handler of an event type.
         """
         if not route.event_type:
@@ -162,7 +141,6 @@ class Routes:
         self.by_type[key] = route
 
     def upcast(self, declared: str | type, from_version: int) -> Callable[[U], U]:
-        """Return a decorator that registers an upcast. It raises UsageError for a second one of a version."""
         event_type = type_name(declared)
 
         def register(function: U) -> U:
@@ -174,12 +152,10 @@ class Routes:
         return register
 
     def add_fallback(self, route: Route) -> None:
-        """Register a handler, and also use it for every event type that has no handler of its own."""
         self.add(route)
         self.fallback = route
 
     def find(self, event_type: bytes | None) -> Route | None:
-        """Return the route for `event_type`, or the fallback route if that type has no handler."""
         return self.by_type.get(event_type, self.fallback)
 
 
@@ -196,7 +172,6 @@ def type_name(declared: object) -> str:
 
 
 def _payload_class(route: Route, declared: str | type) -> type | None:
-    """Return the class of a handler's payloads, so that `event.data` is what its annotation says."""
     try:
         annotated = _annotated_class(route.function)
     except NameError as error:
@@ -218,7 +193,6 @@ def _payload_class(route: Route, declared: str | type) -> type | None:
 
 
 def _annotated_class(function: Callable[..., object]) -> type | None:
-    """Return the payload class in a second parameter `Event[...]` or `list[Event[...]]`, if there is one."""
     parameters = list(inspect.signature(function).parameters.values())
     hint = parameters[1].annotation if len(parameters) > 1 else None
     names = getattr(inspect.unwrap(function), "__globals__", {})
@@ -263,7 +237,6 @@ REJECT_STALE: Final = _rejecting(
 
 
 def _check_signature(function: Callable[..., object], second: str) -> None:
-    """Raise UsageError unless the function can be called with two positional arguments."""
     name = getattr(function, "__name__", repr(function))
     if not callable(function):
         raise UsageError(f"{name} is not a function")

@@ -42,7 +42,6 @@ class PrivateLoop:
         self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
 
     def run(self, awaitable: Awaitable[Result]) -> Result:
-        """Run the loop until the result is there."""
         return self._runner.run(_awaited(awaitable), context=contextvars.copy_context())
 
     def call(self, awaitable: Awaitable[Result]) -> Result:
@@ -58,7 +57,6 @@ class PrivateLoop:
                 loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
 
     def close(self) -> None:
-        """Close the event loop."""
         self._runner.close()
         self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
 
@@ -93,11 +91,9 @@ class SharedLoop:
         self._cancelled = cancelled
 
     def also_cancelled_by(self, cancelled: Callable[[], bool]) -> SharedLoop:
-        """Return a runner on the same loop with a further reason to cancel."""
         return SharedLoop(self._loop, lambda: cancelled() or self._cancelled())
 
     def run(self, awaitable: Awaitable[Result]) -> Result:
-        """Await something in the loop and return its result."""
         return self._wait(awaitable, bool)
 
     def call(self, awaitable: Awaitable[Result]) -> Result:

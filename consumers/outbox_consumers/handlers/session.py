@@ -35,11 +35,7 @@ Status: Final = pq.TransactionStatus
 
 @dataclass(frozen=True, slots=True)
 class Database:
-    """Connection settings for the database that a consumer writes to. Time-outs are in seconds.
-
-    If `pooler` is true, the connection goes through a transaction pooler and must not leave session state
-    behind. Time-outs are then set in each transaction, and statements are not prepared.
-    """
+    """Connection settings for the database that a consumer writes to. Time-outs are in seconds."""
 
     dsn: Secret
     consumer: str
@@ -58,14 +54,12 @@ class Database:
         return settings
 
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
-        """Begin a transaction with the configured time-outs and synchronous commit."""
         cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
         if self.pooler:
             cursor.execute(sql.get("set_transaction"), self.timeouts)
 
     @property
     def timeouts(self) -> dict[str, str]:
-        """The lock timeout and the idle-in-transaction timeout in PostgreSQL's format, such as `500ms`."""
         return {
             "lock_timeout": f"{round(self.lock_timeout * 1000)}ms",
             "idle_timeout": f"{round(self.idle_timeout * 1000)}ms",
@@ -98,10 +92,7 @@ class ConsumerSession:
             raise _unreachable(error) from error
 
     def connection(self) -> psycopg.Connection[Any]:
-        """Return the open connection; connect if there is none or it is broken.
-
-        Raises psycopg.OperationalError while the server cannot be reached.
-        """
+        """Return the open connection; connect if there is none or it is broken."""
         if self._conn is None or self._conn.closed:
             self._conn = self._connect()
             if self._on_connect is not None:
@@ -109,21 +100,17 @@ class ConsumerSession:
         return self._conn
 
     def transaction(self, *, shared: bool = False) -> PlainTransaction:
-        """Begin a transaction. See `Session.transaction`."""
         return PlainTransaction(self, shared=shared)
 
     def begin(self) -> psycopg.Cursor[Any]:
-        """Begin a transaction and return a cursor for the consumer's own statements."""
         cursor = cursor_of(self.connection())
         self.database.begin(cursor)
         return cursor
 
     def usable(self) -> bool:
-        """Return whether there is a connection that is not known to be broken."""
         return self._conn is not None and not self._conn.closed
 
     def status(self) -> pq.TransactionStatus:
-        """Return the state of the transaction; UNKNOWN without a connection."""
         return Status.UNKNOWN if self._conn is None else Status(self._conn.pgconn.transaction_status)
 
     def commit(self, first: bytes = b"", /) -> None:
@@ -168,7 +155,6 @@ class ConsumerSession:
             self._conn.close()
 
     def close(self) -> None:
-        """Close the connection, which rolls back any open transaction, and the event loop."""
         self.runner.close()
         if self._conn is not None:
             self._conn.close()
@@ -182,8 +168,7 @@ def located(database: Database) -> Database:
     """Return a copy of `database` whose inbox table name includes the schema, such as `public.inbox`.
 
     The consumer needs the full name because a handler may change search_path, for example to a tenant's
-    schema. If the name has no schema yet, it is looked up on a new connection. Raises the same errors as
-    `ConsumerSession.open`.
+    schema.
     """
     if "." in database.table:
         return database
@@ -233,10 +218,6 @@ def connect(database: Database, purpose: str) -> psycopg.Connection[Any]:
 
 
 def _refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> None:
-    """Raise SharedSession if `conn` goes through a transaction pooler. Does not change session state.
-
-    Raises psycopg.Error if the connection fails.
-    """
     if shares_sessions(conn, lambda: psycopg.connect("", autocommit=True, **settings)):
         raise SharedSession(
             "the dsn points to a pooler that gives its server sessions to other clients between transactions",

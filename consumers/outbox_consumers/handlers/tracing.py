@@ -53,7 +53,6 @@ def _event_span(
 def _batch_span(
     tracer: Tracer, attributes: Attributes, events: Sequence[Event]
 ) -> AbstractContextManager[None]:
-    """Return a span that links to the trace of every event, named after their type if they share one."""
     about = {**_KAFKA, "messaging.batch.message_count": len(events)}
     kinds = {event.raw_type or b"" for event in events}
     name = kinds.pop().decode(errors="backslashreplace") if len(kinds) == 1 else "events"
@@ -91,7 +90,6 @@ def _span(
 
 
 def _context(event: Event) -> Context:
-    """Return the trace context from the event's headers, or an empty context if there is none."""
     found = event.record_headers
     values = {name: header_value(found, name, place) for name, place in _CONTEXT_HEADERS.items()}
     carrier = {name: value.decode(errors="replace") for name, value in values.items() if value}
@@ -99,10 +97,6 @@ def _context(event: Event) -> Context:
 
 
 def _about(event: Event) -> Attributes:
-    """Return the attributes that describe an event in a tracing span.
-
-    Topic, partition and offset are included only if the event came from Kafka.
-    """
     topic, partition, offset = event.position
     kind = event.raw_type or b""
     about = {

@@ -1,9 +1,6 @@
 """Call handlers, verify what they left, and commit. Every path that calls a handler does it here.
 
 The rule: a handler behaves as it would alone, in a transaction of its own.
-
-What a handler receives, and how its transaction begins and ends, is up to a subclass: `plain` for a psycopg
-connection, and the modules of `orm` for SQLAlchemy and Django.
 """
 
 from __future__ import annotations
@@ -40,14 +37,7 @@ class Session(Protocol):
 
 
 class HandlerTransaction(ABC):
-    """A transaction for the writes of handlers and the record that their events are done.
-
-        with session.transaction() as transaction:
-            inbox.claim(transaction, [event])
-            transaction.call(route, [event])
-
-    The block commits, or rolls back if it raises.
-    """
+    """A transaction for the writes of handlers and the record that their events are done."""
 
     django_alias: str | None = None  # of the Django connection that holds the transaction
 
@@ -85,7 +75,6 @@ class HandlerTransaction(ABC):
 
     @property
     def restartable(self) -> bool:
-        """Whether no handler has been called."""
         return not self.called
 
     @abstractmethod
@@ -93,10 +82,7 @@ class HandlerTransaction(ABC):
         """Roll back our own statements and begin again."""
 
     def call(self, route: Route, events: Sequence[Event]) -> None:
-        """Call a handler with one event, or a batch handler with several. Returns if they are done.
-
-        Otherwise it raises an Exception, and the transaction must be rolled back.
-        """
+        """Call a handler with one event, or a batch handler with several."""
         if not self.called:
             other_connections.watch()
         self.called += events
@@ -123,7 +109,6 @@ class HandlerTransaction(ABC):
 
     @contextmanager
     def pipeline(self) -> Iterator[None]:
-        """Run the calls of the block in pipeline mode, where there is one."""
         yield
 
     def commit(self) -> None:

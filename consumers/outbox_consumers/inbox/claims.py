@@ -318,9 +318,6 @@ class Inbox:
     Normally a claim is a plain INSERT, which fails on a duplicate. While the `careful` flag is set, it is an
     INSERT ... ON CONFLICT, which skips duplicates but is twice as expensive.
 
-    The flag is set at the start and whenever a duplicate is found. The caller also sets it after a
-    rebalance, because Kafka then redelivers records. A batch without duplicates clears the flag.
-
     `keep_stale` is asked whether to handle a new event that may have been handled and forgotten.
     """
 
@@ -342,8 +339,7 @@ class Inbox:
     def claim(self, transaction: ClaimingTransaction, events: Sequence[Event]) -> Sequence[Event]:
         """Claim a batch of events and return the ones that are not duplicates.
 
-        Nothing but handlers may have used the transaction, because it may be restarted. When no duplicates
-        are expected and no handler has been called, a plain INSERT is tried first.
+        Nothing but handlers may have used the transaction, because it may be restarted.
         """
         fresh = self._insert(transaction, events)
         dropped = [event for event in self.stale(transaction, fresh) if not self._keep_stale(event)]
@@ -353,7 +349,6 @@ class Inbox:
         return first_occurrences(fresh, {e.packed_id for e in fresh} - {e.packed_id for e in dropped})
 
     def stale(self, transaction: Statements, events: Sequence[Event]) -> list[Event]:
-        """Return those of the new events that are so old that the inbox may have forgotten them."""
         if not _old([event.packed_id for event in events]):
             return []
         found = transaction.execute(self._read_window, {"consumer": self._consumer}, prepare=True)
@@ -375,12 +370,10 @@ class Inbox:
         return fresh
 
     def insert_missing(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
-        """Claim those of the events that are not in the inbox, however old they are, and return them."""
         rows = transaction.execute(self._claim, self._values(events), prepare=True)
         return events if len(rows) == len(events) else first_occurrences(events, {row[0] for row in rows})
 
     def give_back(self, transaction: Statements, events: Sequence[Event]) -> None:
-        """Delete the ids of claimed but unhandled events from the inbox, so they can be claimed again."""
         transaction.execute(self._give_back, self._values(events), prepare=True)
 
     def _values(self, events: Sequence[Event]) -> dict[str, object]:

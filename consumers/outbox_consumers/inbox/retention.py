@@ -46,12 +46,7 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class RetentionPlan:
-    """What one maintenance run of the inbox has to do.
-
-    `create` lists the days that need a partition. The rows of `consumers` that were received earlier than
-    `before` have expired. They are removed by dropping the partitions in `drop`, and deleted from those in
-    `prune`.
-    """
+    """What one maintenance run of the inbox has to do."""
 
     create: tuple[date, ...]
     drop: tuple[Partition, ...]
@@ -85,9 +80,7 @@ def is_stale(packed_id: bytes, window: bytes) -> bool:
 def window_of(retentions: Mapping[str, timedelta | None], keep: timedelta | None) -> timedelta | None:
     """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-    `retentions` says how long each topic may hold a record. The minimum is the longest of these plus MARGIN.
-    If a topic's records never expire, ids must be kept forever. `keep` can extend the period. Raises
-    RefusedWindow if `keep` is below the minimum.
+    Raises RefusedWindow if `keep` is below the minimum.
     """
     endless = sorted(topic for topic, retention in retentions.items() if retention is None)
     if endless:
@@ -167,7 +160,6 @@ def create_day(table: str, day: date) -> bytes:
 
 
 def _ids_of(day: date) -> tuple[UUID, UUID]:
-    """Return the lower bound (inclusive) and the upper bound (exclusive) of a day's UUIDv7 ids."""
     start = datetime.combine(day, time(), UTC)
     return first_id(start), first_id(start + timedelta(days=1))
 
@@ -209,7 +201,6 @@ def _kept(
 
 
 def _drop(conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan) -> None:
-    """Drop a day, and move its rows that have not expired to the default partition."""
     assert partition.day is not None
     conn.execute(sql.compose("lock_inbox", inbox=sql.table(table)))  # first, or a new claim could be missed
     kept = _kept(conn, table, partition, todo, None)
@@ -233,7 +224,6 @@ def _record_dropped(
 def _prune(
     conn: psycopg.Connection[Any], table: str, partition: Partition, consumer: str, before: datetime
 ) -> int:
-    """Delete a batch of a consumer's rows that were received before `before`, and return their number."""
     statement = sql.compose("prune_inbox", partition=_identifier(table, partition))
     values = {"consumer": consumer, "before": before, "first": first_id(before)}
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
@@ -255,9 +245,9 @@ def forget(
 ) -> int:
     """Delete event ids from a consumer's inbox, so that it handles these events again if they arrive.
 
-    Pass either `ids`, or a time range from `since` (inclusive) to `until` (exclusive). The range refers to
-    the timestamp inside UUIDv7 ids, and never selects other ids. The deletion is logged with `reason` in the
-    inbox's journal table. The ids of dead letters, parked events and unfinished jobs are kept.
+    The range refers to the timestamp inside UUIDv7 ids, and never selects other ids. The deletion is logged
+    with `reason` in the inbox's journal table. The ids of dead letters, parked events and unfinished jobs are
+    kept.
 
     Runs in the caller's transaction. Returns the number of ids deleted.
     """
@@ -277,10 +267,7 @@ def forget(
 
 
 def last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
-    """Return the latest journal entries about event ids that `forget` deleted from the inbox.
-
-    The newest entry comes first.
-    """
+    """Return the latest journal entries about event ids that `forget` deleted from the inbox."""
     query = sql.compose("read_forgotten", journal=sql.journal(table))
     return psycopg.Cursor(conn, row_factory=dict_row).execute(query).fetchall()
 

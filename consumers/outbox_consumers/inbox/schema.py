@@ -48,8 +48,7 @@ def steps(
 ) -> tuple[Step, ...]:
     """Return the idempotent steps that create the inbox, in order.
 
-    `roles` are granted the rights that a consumer needs. Daily partitions are created from the day before
-    `today` until `today` + AHEAD.
+    `roles` are granted the rights that a consumer needs.
     """
     today = today or datetime.now(UTC).date()
     days = [today + timedelta(days=n) for n in range(-1, AHEAD.days + 1)]

@@ -1,7 +1,4 @@
-"""Let an application iterate over batches of events instead of calling `Consumer.run`.
-
-The delivery guarantees are the same in both cases.
-"""
+"""Let an application iterate over batches of events instead of calling `Consumer.run`."""
 
 from __future__ import annotations
 
@@ -50,8 +47,7 @@ class Batch:
     def transaction(self) -> Iterator[tuple[psycopg.Connection[Any], Sequence[Event]]]:
         """Open a transaction for the batch, and yield (connection, new events in order).
 
-        The event ids are inserted into the inbox in this transaction. An event is new if its id was not
-        there yet.
+        The event ids are inserted into the inbox in this transaction.
 
         The transaction commits at the end of the `with` block, or rolls back if the block raises. Raises
         SwallowedDatabaseError, TransactionEndedByHandler or UnprovenTransaction if the commit cannot be

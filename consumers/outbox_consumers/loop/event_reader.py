@@ -1,8 +1,4 @@
-"""Turn Kafka records into events: find their type, id and handler, and report suspicious ids.
-
-In general, a malformed record raises no error here. There is one exception: if no record so far has had an
-event type, UntypedRecords is raised to stop the consumer.
-"""
+"""Turn Kafka records into events: find their type, id and handler, and report suspicious ids."""
 
 from __future__ import annotations
 
@@ -42,9 +38,7 @@ _RAISE_ERROR: Final = Route("", lambda conn, event: event.data)
 class RecordBatch:
     """A batch of Kafka records in delivery order, and the events read from them.
 
-    A record without a handler produces no event, so `events` can be shorter than `records`. To link
-    the two, `event._place` holds the index of the event's record in `records`. `untyped` holds the indexes
-    of the records that were skipped because they have no type.
+    `untyped` holds the indexes of the records that were skipped because they have no type.
     """
 
     records: Sequence[Message]

@@ -5,9 +5,6 @@ separate thread.
 
 The client runs this module's callbacks inside `poll`, `consume` and `close`. The callbacks never
 raise. If a callback raised, the client would lose the records that it had already taken from its queue.
-
-Where a partition is read is decided when it is assigned (see `offsets`). To change that later, the member
-leaves the group and joins it again.
 """
 
 from __future__ import annotations
@@ -172,8 +169,7 @@ class GroupMember:
     def fetch(self, limit: int, timeout: float) -> list[Message]:
         """Return up to `limit` records, waiting at most `timeout` seconds for the first.
 
-        After the first record, it adds only those that the client has already received, and does not wait for
-        more. Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
+        Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
         unread. Call it between transactions.
         """
         if self._fatal is not None:
@@ -203,7 +199,6 @@ class GroupMember:
         return [message for message in messages if partition_of(message) in self._next]
 
     def _check(self, client: Consumer) -> None:
-        """Look for recreated topics, and settle the offsets of the partitions without unfinished records."""
         self._check_at = self._clock() + CHECK_SECONDS
         try:
             self._store_positions(client)
@@ -228,7 +223,6 @@ class GroupMember:
                 self._store((place.topic, place.partition), place.offset, place.leader_epoch)
 
     def _give_up(self, partitions: list[Partition], delay: float = 0.0) -> None:
-        """Return no more records of these partitions, and join the group again after `delay` seconds."""
         if partitions:
             self._forget(partitions)
             self._rejoin_at = min(self._rejoin_at, self._clock() + delay)
@@ -240,7 +234,6 @@ class GroupMember:
                 state.pop(partition, None)
 
     def changed_partitions(self) -> list[Partition]:
-        """Return the partitions that were revoked or assigned since the last call."""
         changed, self._changed = self._changed, []
         return changed
 
@@ -272,7 +265,6 @@ class GroupMember:
         return True
 
     def pause(self, wanted: Collection[Partition]) -> None:
-        """Pause these partitions and resume all others. Resuming takes up to a second."""
         client = self._required()
         fresh = [p for p in wanted if p not in self._paused]
         over = [p for p in self._paused if p not in wanted]
@@ -284,11 +276,7 @@ class GroupMember:
         self._paused_before |= self._paused
 
     def lag(self) -> dict[Partition, int]:
-        """Return how many records of each assigned partition are not fetched yet. Sends no request.
-
-        Uses the end offset reported by each partition's last fetch. Partitions that have not been fetched
-        from yet are omitted.
-        """
+        """Return how many records of each assigned partition are not fetched yet. Sends no request."""
         client, behind = self._required(), {}
         for position in client.position(client.assignment()):
             _, end = client.get_watermark_offsets(position, cached=True)
@@ -420,8 +408,7 @@ class GroupMember:
     def _request_commit(self, client: Consumer) -> None:
         """Start an asynchronous offset commit to test whether this consumer is still in its group.
 
-        The broker rejects the commit if another consumer has replaced this one. At most one commit is
-        started every COMMIT_REQUEST_SECONDS.
+        The broker rejects the commit if another consumer has replaced this one.
         """
         if self._clock() < self._request_at:
             return

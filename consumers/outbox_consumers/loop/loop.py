@@ -1,12 +1,6 @@
 """The consumer's main loop: fetch records from Kafka, handle them and store their offsets.
 
-Each batch is handled in one database transaction. Its offsets are stored after the transaction has
-committed. If the batch fails, the events that may be the cause are tried alone, and the others in batches
-again. An event that fails alone is retried later, is parked, becomes a dead letter, or stops the consumer
-(see `failures`).
-
-While a partition waits for a retry, its records are kept in memory, in order. The loop keeps
-polling Kafka during the wait.
+Each batch is handled in one database transaction. Its offsets are stored after the transaction has committed.
 """
 
 from __future__ import annotations
@@ -100,7 +94,6 @@ class Backlog:
         return free
 
     def drop(self, partitions: Iterable[Partition]) -> None:
-        """Discard the records of partitions that were revoked: Kafka delivers them to the next owner."""
         for partition in partitions:
             self._held.pop(partition, None)
 
@@ -119,10 +112,7 @@ class Backlog:
 
 
 class Outage:
-    """The current outage of the database, from the first failed attempt to the first success.
-
-    The object is falsy while there is no outage.
-    """
+    """The current outage of the database, from the first failed attempt to the first success."""
 
     def __init__(self, counters: ConsumerCounters) -> None:
         self._counters = counters
@@ -265,7 +255,6 @@ class Loop:
         return lambda: time.monotonic() > end or self._stopping()
 
     def _apply(self, messages: list[Message], late: Late) -> None:
-        """Process records in order, in as many transactions as they need. The backlog takes what is left."""
         while messages := self._backlog.hold_or_return(messages):
             if self._outage.waiting() or late():
                 self._backlog.hold_each(messages, max(self._outage.retry_at, time.monotonic()))
@@ -379,7 +368,6 @@ class Loop:
         return time.monotonic() + delay, history
 
     def _move(self, event: Event, failure: Failure, history: FailureHistory, delay: float) -> bool:
-        """Apply the failure policy to a failed event, and return whether the event was moved to a table."""
         route: Route = event._route
         exhausted = route.gives_up(history.attempts, self._settings.retry)
         if failure.kind is FailureKind.TRANSIENT:
@@ -408,7 +396,6 @@ class Loop:
         )  # fmt: skip
 
     def _classified(self, error: Exception) -> Failure:
-        """Classify an error and return the Failure, or re-raise the error if it is fatal to the consumer."""
         return classify(error, connected=self._session.usable())
 
     def _handle_parked(self) -> None:
@@ -460,7 +447,6 @@ def _place(message: Message) -> tuple[Partition, int | None]:
 
 
 def _without_own_frames(error: Exception) -> Exception:
-    """Remove this package's frames from the traceback, so that it begins in the handler."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("outbox_consumers."):
         trace = trace.tb_next

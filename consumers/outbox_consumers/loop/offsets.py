@@ -60,7 +60,6 @@ class Offsets:
     _starts: dict[str, Any] = field(default_factory=dict)  # topic: [its id, the offset in each partition]
 
     def open(self, client: Consumer, listing: TopicListing, group: str, topics: Iterable[str]) -> None:
-        """Record where the group begins in the topics that are new to it. `start` applies to a new group."""
         self._key = {"consumer": self.database.consumer, "cluster": listing.cluster_id, "group": group}
         known = self._query("read_group")
         self._starts = known or {}
@@ -105,8 +104,7 @@ class Offsets:
     def reset(self, client: Consumer, place: TopicPartition, *, refused: bool) -> bool:
         """Commit the first offset of a partition if `place` is not in its log; return whether it was done.
 
-        `refused` says that the client has given up this offset. Raises Stopped for records that expired
-        unread, unless the rules say to continue.
+        Raises Stopped for records that expired unread, unless the rules say to continue.
         """
         low, _ = watermarks(client, place.topic, place.partition, REQUEST_SECONDS)
         name, lost = f"{place.topic}/{place.partition}", low - place.offset if place.offset >= 0 else 0

@@ -53,7 +53,6 @@ class Schedule(Generic[Record, Work]):
 
     @property
     def ready(self) -> int:
-        """The number of events that wait for nothing but to be taken."""
         return len(self._ready)
 
     def sizes(self) -> dict[Partition, int]:
@@ -64,7 +63,6 @@ class Schedule(Generic[Record, Work]):
         return sum(len(self._partitions[e.partition].by_key.get(e.key, (e,))) for *_, e in self._later)
 
     def add(self, partition: Partition, record: Record, work: Work | None, key: Hashable | None) -> None:
-        """Add the next record of a partition. Without `work`, it is finished at once."""
         if (progress := self._partitions.get(partition)) is None:
             progress = self._partitions[partition] = _Progress()
         before, progress.last = progress.last, record

@@ -28,11 +28,7 @@ TRANSACTION_SECONDS: Final = 0.2  # after this time, no further handler is calle
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """How a transaction of handlers went.
-
-    `cut` is the index of the first record that was left for later, or None if all are done. `stateful` says
-    that a handler needed the commit before the next one could be called.
-    """
+    """How a transaction of handlers went."""
 
     cut: int | None
     seconds: float
@@ -69,7 +65,7 @@ class EventTransaction:
         """Record events in the inbox and call their handlers, in one transaction.
 
         After TRANSACTION_SECONDS, or once `stopping()` is true, the events handled so far are committed and
-        the others are left for later. An error is re-raised after a rollback.
+        the others are left for later.
         """
         self.suspects = events
         with self._handlers.transaction(shared=len(events) > 1) as transaction:
@@ -127,9 +123,8 @@ class EventTransaction:
     def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Record an event in the inbox and store it as a dead letter, without calling its handler.
 
-        Does nothing if the event is already in the inbox. Raises TooManyDeadLetters if the limit on
-        dead letters is exceeded. Raises NotDelivered if the event cannot be copied to the dead letter
-        topic.
+        Raises TooManyDeadLetters if the limit on dead letters is exceeded. Raises NotDelivered if the event
+        cannot be copied to the dead letter topic.
         """
         with self._session.transaction() as transaction:
             if not self._claims.claim(transaction, [event]):
@@ -155,7 +150,6 @@ class EventTransaction:
         end: float,
         stopping: Callable[[], bool],
     ) -> int:
-        """Call the handlers in order until the transaction has to end. Returns the number of events done."""
         done = 0
         for pipelined, run in groupby(_calls(events), lambda call: call[0].pipeline and len(events) > 1):
             called, over = list[Event](), False

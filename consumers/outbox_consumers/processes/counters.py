@@ -1,8 +1,5 @@
 """Counters of a consumer, and histograms of its latencies.
 
-Both latencies start at the event's `occurred_at`, which the writer sets before its commit. The first ends at
-the Kafka record's timestamp, which Debezium or the relay sets. The second ends after the consumer's commit.
-
 Writer, publisher and consumer each use their own clock, and differences between these are not corrected. A
 negative latency counts as 0.
 """
@@ -43,13 +40,11 @@ class LatencyHistogram:
         self._sum = 0.0
 
     def observe(self, seconds: float) -> None:
-        """Count one latency."""
         seconds = max(0.0, seconds)
         self._counts[bisect_left(BOUNDS, seconds)] += 1
         self._sum += seconds
 
     def add_to(self, family: HistogramMetricFamily, labels: Sequence[str]) -> None:
-        """Add the histogram to a metric, with cumulative buckets."""
         total, buckets = 0, []
         for bound, count in zip((*BOUNDS, None), tuple(self._counts), strict=True):
             total += count
@@ -69,8 +64,7 @@ class EventLatencies:
     def note(self, events: Sequence[TimedEvent], now: float) -> None:
         """Record the latencies of a batch of events that the consumer has handled.
 
-        `now` is the time at which the consumer committed the batch, in epoch seconds. At most SAMPLED
-        events of the batch are measured.
+        `now` is the time at which the consumer committed the batch, in epoch seconds.
         """
         for event in events[:: -(-len(events) // SAMPLED) or 1]:
             occurred = _occurred_at(event)
@@ -83,7 +77,6 @@ class EventLatencies:
 
 
 def _occurred_at(event: TimedEvent) -> float | None:
-    """Return `occurred_at` in epoch seconds, or None if it is missing, unreadable or has no time zone."""
     try:
         found = event.occurred_at
     except Exception:  # includes errors from custom decoders: the event is committed and must not fail now
@@ -123,5 +116,4 @@ class ConsumerCounters:
         return ", ".join(parts) or "nothing done"
 
     def document(self) -> dict[str, int]:
-        """Return the counters by name, for JSON and metrics."""
         return {each.name: getattr(self, each.name) for each in fields(self) if each.name != "latencies"}

@@ -1,7 +1,4 @@
-"""Start child processes, restart them when they exit, and stop them together.
-
-Each caller defines the work of its processes as a `Role`.
-"""
+"""Start child processes, restart them when they exit, and stop them together."""
 
 from __future__ import annotations
 
@@ -39,11 +36,7 @@ MAX_RESTART_PAUSE: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """What one process does, for example run a consumer or a job worker.
-
-    `run` takes the name of the process and blocks until `stop` is called. `shown` supplies the health and
-    metrics that the process serves over HTTP.
-    """
+    """What one process does, for example run a consumer or a job worker."""
 
     run: Callable[[str], None]
     stop: Callable[[], None]
@@ -63,11 +56,9 @@ class _Place:
 class Fleet:
     """Runs and restarts child processes until the parent is asked to stop.
 
-    With `listen`, the first child serves health and metrics on that port, and the others use the following
-    ports. `grace` is the shutdown time-out in seconds.
+    `grace` is the shutdown time-out in seconds.
 
-    Children are forked, so the parent must not have an open connection or Kafka client. A child stops by
-    itself if the parent exits.
+    Children are forked, so the parent must not have an open connection or Kafka client.
     """
 
     def __init__(
@@ -105,11 +96,6 @@ class Fleet:
             supervisor.run(stop.is_set)
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
-        """Return the function that a new child process runs, and its arguments.
-
-        The child gets a new process name at each start. If it fails, it sends its error to the parent through
-        `channel`.
-        """
         self._count += 1
         member = self._places[place]
         member.name = f"{self._run}/{place}.{self._count}"
@@ -117,11 +103,9 @@ class Fleet:
         return _child, (member.role, member.name, member.listen, os.getpid(), channel)
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
-        """Send SIGTERM, which makes the process finish its current work and exit."""
         process.terminate()
 
     def receive(self, place: str, message: object) -> None:
-        """Save the failure reason that a child process reported, for later use by `handle_exit`."""
         assert isinstance(message, tuple)
         reason, temporary = message
         self._places[place].reason, self._places[place].temporary = str(reason), bool(temporary)
@@ -142,7 +126,6 @@ class Fleet:
         return True
 
     def report(self, place: str, text: str) -> None:
-        """Log a message from the supervisor about a child process."""
         log.error("%s %s", self._places[place].name, text)
 
     def _report_exit(self, name: str) -> None:

@@ -74,11 +74,7 @@ class MonitoredConsumer:
     def health(self) -> Health:
         """Report the consumer as healthy if it has polled Kafka recently and can reach the database.
 
-        "Recently" means within max.poll.interval.ms. After that time, Kafka reassigns the consumer's
-        partitions.
-
-        This check does not cover a consumer that Kafka has removed permanently. Such a consumer exits,
-        which closes its health port.
+        "Recently" means within max.poll.interval.ms.
         """
         state = self.state
         silent = time.monotonic() - state.polled_at if state.polled_at else 0.0
@@ -94,7 +90,6 @@ class MonitoredConsumer:
         )
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the metrics."""
         label = ["consumer"]
         numbers = self.counters.document()
         events = CounterMetricFamily(

@@ -19,18 +19,12 @@ from outbox_consumers.records.record_layout import RecordLayout
 class MappedEvent(Event):
     """An event whose fields are read according to a RecordLayout.
 
-    If the id, type or key could not be read, `error` holds the exception, and reading `data` raises it. The
-    event then has no type, and its id is derived from the record's topic, partition and offset.
+    If the id, type or key could not be read, `error` holds the exception, and reading `data` raises it.
     """
 
     __slots__ = ("_fields", "_raw_key", "error")
 
     def __init__(self, message: Message, layout: RecordLayout) -> None:
-        """Wrap a record without reading its id and type.
-
-        The caller must set them next: `identify` reads them from the record, `restore` takes them from a
-        table row, and `fail` marks the record as unreadable.
-        """
         self.message = message
         self.error: Exception | None = None
         self._fields = RecordFields(message, layout)
@@ -52,30 +46,22 @@ class MappedEvent(Event):
             self.id_text = hashed
 
     def fail(self, error: Exception, naming: IdentityRules) -> None:
-        """Mark the record as unreadable because of `error`."""
         self.error, self._raw_type = error, None
         self.packed_id = identity_of(None, "", self.record_headers, self.position, naming)[0]
 
     def restore(self, packed_id: bytes, raw_type: bytes, key: bytes | None) -> None:
-        """Set the id, type and key of an event that is being reloaded from the database."""
         self.packed_id, self._raw_type, self._raw_key = packed_id, raw_type or None, key
 
     @property
     def raw_key(self) -> bytes | None:
-        """The event's key as bytes.
-
-        This is the Kafka record's key, unless the RecordLayout specifies another source.
-        """
         return self._raw_key
 
     @property
     def key(self) -> str:
-        """The aggregate's id."""
         return decoded_text("key", self._fields.text("key")) or ""
 
     @property
     def version(self) -> int:
-        """Version of the payload as it was written. 1 for a record without a version."""
         text = self._fields.text("version")
         try:
             return int(text or 1)
@@ -84,7 +70,6 @@ class MappedEvent(Event):
 
     @property
     def occurred_at(self) -> datetime | None:
-        """The time of the event by the writer's clock (UTC), or None if the record has no valid time."""
         return parse_time(self._fields.text("occurred_at") or b"")
 
     def _parse(self) -> Any:
@@ -103,8 +88,8 @@ class MappedEvent(Event):
 def read_event(message: Message, naming: IdentityRules, layout: RecordLayout | None) -> Event:
     """Convert a Kafka record to an `Event`.
 
-    An `Event` is returned even if the record is malformed. An exception is raised only if decoding
-    fails for an external reason, such as an unreachable schema registry.
+    An exception is raised only if decoding fails for an external reason, such as an unreachable schema
+    registry.
     """
     if layout is None:
         return Event.of(message, naming)

@@ -26,7 +26,7 @@ _MALFORMED: Final = (ValueError, EOFError, IndexError, OverflowError, RecursionE
 
 
 class RecordFields:
-    """The fields of a Kafka record. Its key and value are decoded on demand.
+    """The fields of a Kafka record.
 
     Methods raise UnreadablePayload for malformed content. An error with a cause outside the record, such as
     an unreachable schema registry, propagates unchanged.
@@ -40,14 +40,12 @@ class RecordFields:
         self._decoded: dict[str, Any] = {}
 
     def headers(self) -> Headers:
-        """Return the headers of the record."""
         headers = read_headers(self._message)
         if headers is None:
             raise UnreadablePayload("the headers of the record cannot be read: a header name is not UTF-8")
         return headers
 
     def text(self, name: str) -> bytes | None:
-        """Return a field's text as bytes; None if the record does not have it."""
         for location in self._layout.locations[name]:
             found = self._of_change(name) if location.part == "change" else self._find(location)
             text = _as_text(found, location)
@@ -56,7 +54,6 @@ class RecordFields:
         return None
 
     def data(self) -> Any:
-        """Return the payload; None if the record does not have one."""
         layout = self._layout
         for location in layout.locations["data"]:
             found = self._find(location)
@@ -137,8 +134,7 @@ class RecordFields:
 def parse_time(text: bytes) -> datetime | None:
     """Parse an ISO 8601 time or a Unix timestamp, or return None if the text is neither.
 
-    A time without an offset is taken as UTC. The unit of a Unix timestamp, from seconds to nanoseconds, is
-    inferred from its magnitude.
+    The unit of a Unix timestamp, from seconds to nanoseconds, is inferred from its magnitude.
     """
     with suppress(ValueError, ArithmeticError):
         if not text.replace(b".", b"", 1).isdigit():

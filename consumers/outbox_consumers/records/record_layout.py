@@ -37,10 +37,7 @@ _SYNTAX: Final[Mapping[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class FieldLocation:
-    """A parsed field location.
-
-    For `value:meta.id`, `part` is "value", `argument` is "meta.id" and `members` is ("meta", "id").
-    """
+    """A parsed field location."""
 
     part: str
     argument: str
@@ -127,7 +124,6 @@ class RecordLayout:
         return value is None and any(one.part == "change" for one in self.locations["id"])
 
     def where(self, name: str) -> str:
-        """Describe where in a Kafka record the field `name` is expected, for an error or log message."""
         return " or ".join(map(str, self.locations[name])) or "no location"
 
 

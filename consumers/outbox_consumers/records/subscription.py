@@ -29,11 +29,7 @@ class Subscription:
     unscoped: bool = False
 
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
-        """Return the ids under which the inbox may have stored this record.
-
-        There is none if the consumer does not subscribe to the record's topic or event type. With
-        `unscoped`, the hash of a non-UUID id alone is a second one. Raises as `read_event`.
-        """
+        """Return the ids under which the inbox may have stored this record."""
         topic = message.topic() or ""
         if self.topics and not includes_topic(self.topics, topic):
             return ()

@@ -12,11 +12,7 @@ PARKED_SUFFIX: Final = " (parked)"  # follows the consumer's name in the job tab
 
 
 def get(name: str, server_major: int = 0) -> LiteralString:
-    """Return the text of the SQL statement `name`.
-
-    If it has variants for several PostgreSQL versions, the newest one that runs on the major version
-    `server_major` is chosen.
-    """
+    """Return the text of the SQL statement `name`."""
     return statements.read(__name__, name, server_major)
 
 
@@ -46,10 +42,7 @@ def job(inbox: str) -> sql.Identifier:
 
 
 def journal(inbox: str) -> sql.Identifier:
-    """Return the quoted name of an inbox's journal table.
-
-    The journal logs which inbox partitions were dropped and which inbox rows were deleted by hand.
-    """
+    """Return the quoted name of an inbox's journal table."""
     return table(f"{inbox}_journal")
 
 

@@ -67,10 +67,7 @@ class DeliveryPolicy:
 
 @dataclass(frozen=True, slots=True)
 class AttemptResult:
-    """The result of one delivery attempt.
-
-    `status` is the HTTP status code. If there was no response, it is None and `detail` gives the reason.
-    """
+    """The result of one delivery attempt."""
 
     status: int | None
     detail: str = ""  # with a status other than 2xx: the first kilobyte of the body
@@ -97,10 +94,7 @@ class AttemptOutcome(StrEnum):
 
 
 def outcome_of(result: AttemptResult, attempts: int, policy: DeliveryPolicy) -> AttemptOutcome:
-    """Classify an attempt's result as delivered, retry, dead or gone (HTTP 410).
-
-    `attempts` is the number of attempts so far, including this one.
-    """
+    """Classify an attempt's result as delivered, retry, dead or gone (HTTP 410)."""
     if result.delivered:
         return AttemptOutcome.DELIVERED
     if result.status == HTTPStatus.GONE:
@@ -162,18 +156,7 @@ RESERVED: Final = 64  # for endpoints without a request in progress
 
 
 class RequestLimits:
-    """Adaptive limits on the number of concurrent requests per endpoint.
-
-    An endpoint starts with a limit of one request. Each success adds one, up to `highest`. Each failure
-    halves the limit, so a hanging endpoint is soon down to one connection.
-
-    A worker runs at most TOTAL_LIMIT (512) requests in all. Two more rules keep hanging endpoints from using
-    them all up:
-
-    - The endpoints with requests in progress share half of TOTAL_LIMIT equally. If there are 8 of them, each
-      gets at most 32 requests.
-    - When the worker is close to TOTAL_LIMIT, only an endpoint with no request in progress may start one.
-    """
+    """Adaptive limits on the number of concurrent requests per endpoint."""
 
     def __init__(self, highest: int) -> None:
         self._highest = highest
@@ -185,10 +168,7 @@ class RequestLimits:
         return self._running.total()
 
     def free(self) -> dict[str, int]:
-        """Return the number of additional requests that can be started for each endpoint.
-
-        An endpoint that is missing from the result is allowed FIRST_LIMIT requests.
-        """
+        """Return the number of additional requests that can be started for each endpoint."""
         share = max(FIRST_LIMIT, TOTAL_LIMIT // 2 // max(1, len(+self._running)))
         if self.running + START_AT_ONCE > TOTAL_LIMIT - RESERVED:
             share = FIRST_LIMIT

@@ -1,8 +1,5 @@
 """A job queue worker that sends many webhook requests concurrently without blocking on them.
 
-One transaction records the results of finished requests and leases new jobs. The requests for these jobs
-start after the commit.
-
 A job can be leased only after the previous job for the same endpoint and key is recorded as delivered or
 dead. A crash can therefore repeat requests, but never lets a new event overtake an earlier one.
 """
@@ -105,7 +102,6 @@ class DeliveryQueue:
     def take(
         self, conn: psycopg.Connection[Any], worker: int, limits: RequestLimits, now: datetime
     ) -> list[tuple[Endpoint, LeasedJob]]:
-        """Lease as many jobs for active endpoints as `limits` allows, and return (endpoint, job) pairs."""
         free = limits.free()
         values = {
             "names": list(free),
@@ -120,7 +116,6 @@ class DeliveryQueue:
     def update_health(
         self, conn: psycopg.Connection[Any], attempts: Sequence[DeliveryAttempt], now: datetime
     ) -> list[EndpointHealth]:
-        """Update each endpoint's health from the attempts, and return the endpoints that changed state."""
         names = list({attempt.endpoint for attempt in attempts})
         failed = list({attempt.endpoint for attempt in attempts if not attempt.result.delivered})
         changed = []
@@ -137,10 +132,7 @@ class DeliveryQueue:
         return changed
 
     def record(self, conn: psycopg.Connection[Any], worker: int, attempts: Sequence[DeliveryAttempt]) -> int:
-        """Log the attempts, and mark each job as done, dead or due for a retry.
-
-        Returns the number of jobs updated, which excludes any job whose lease the worker has lost.
-        """
+        """Log the attempts, and mark each job as done, dead or due for a retry."""
         rows = json.dumps([attempt.log_row(conn) for attempt in attempts])
         execute(conn, self._table, "webhook_log_attempts", attempts=rows)
         held = self._jobs.finish(
@@ -154,7 +146,6 @@ class DeliveryQueue:
         return held
 
     def prune(self, conn: psycopg.Connection[Any], keep: float) -> bool:
-        """Delete a batch of log rows that are older than `keep` seconds; return whether more may be left."""
         pruned = execute(conn, self._table, "webhook_prune_attempts", keep=keep, limit=PRUNE_AT_ONCE)
         return pruned.rowcount == PRUNE_AT_ONCE
 
@@ -215,7 +206,6 @@ class MonitoredDeliveries(MonitoredWorker):
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the worker's metrics, omitting the backlog gauges if the database cannot be queried."""
         yield from super().collect()
         yield from self._counts.collect()
         try:
@@ -255,7 +245,6 @@ class DeliveryWorker(RegisteredWorker):
         self._prune_at = 0.0
 
     def run(self, stopping: Callable[[], bool]) -> None:
-        """Deliver webhooks until `stopping` returns True, then finish and record the in-flight requests."""
         with self._client, rare_collections(_OBJECTS_PER_REQUEST * TOTAL_LIMIT):
             super().run(stopping)
 
@@ -278,10 +267,6 @@ class DeliveryWorker(RegisteredWorker):
             self._round(take=False)
 
     def _round(self, *, take: bool) -> bool:
-        """Save the results of finished webhook requests, and optionally start new requests.
-
-        Returns True if a full batch of jobs was read, which means that more jobs may be waiting.
-        """
         conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
         changed, taken, held, new = [], [], 0, 0
         if self._unrecorded:

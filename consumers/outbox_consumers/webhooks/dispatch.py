@@ -220,8 +220,8 @@ def _jobs(events: Sequence[Event], subscribers: Mapping[str, Sequence[str]]) -> 
 def body_of(event: Event) -> bytes:
     """Build the JSON request body for an event.
 
-    The event type goes in the body, where the signature covers it. In a header it would not be signed. Raises
-    UnreadablePayload if the payload is not valid JSON.
+    The event type goes in the body, where the signature covers it. Raises UnreadablePayload if the payload is
+    not valid JSON.
     """
     try:
         at = event.occurred_at

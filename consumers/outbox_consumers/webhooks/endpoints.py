@@ -40,10 +40,6 @@ class Endpoint:
     previous_until: datetime | None = None
 
     def secrets(self, now: float) -> tuple[str, ...]:
-        """Return references to the signing secrets that are valid at `now` (epoch seconds).
-
-        The current secret comes first. During a secret rotation, the previous secret follows.
-        """
         if self.previous_secret and self.previous_until and now < self.previous_until.timestamp():
             return self.secret, self.previous_secret
         return (self.secret,)
@@ -102,7 +98,6 @@ class Endpoints:
             )
 
     def _atomic(self) -> AbstractContextManager[object]:
-        """Return a transaction on an autocommit connection; any other one has the caller's transaction."""
         return self._conn.transaction() if self._conn.autocommit else nullcontext()
 
     def find(self, names: Collection[str]) -> dict[str, Endpoint]:

@@ -108,7 +108,7 @@ def check_reference(reference: str) -> None:
 
 
 class SigningKeys:
-    """A cache of webhook signing keys. A cached key is used for up to REREAD_SECONDS."""
+    """A cache of webhook signing keys."""
 
     def __init__(self) -> None:
         self._keys: dict[str, bytes] = {}

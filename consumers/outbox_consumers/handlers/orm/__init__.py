@@ -83,7 +83,6 @@ def check_handler(orm: Orm | None, function: Callable[..., object], *, pipeline:
 def handler_session(orm: Orm | None, own: ConsumerSession, *, own_loop: bool) -> Iterator[Session]:
     """Yield the session of the handlers: the ORM's, after checking it, or else our own.
 
-    `own_loop` says that the event loop of `own` is not the application's.
     Raises UsageError if the ORM's transactions cannot hold the claims, and Unreachable if it cannot connect.
     """
     if orm is None:

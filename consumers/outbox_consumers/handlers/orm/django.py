@@ -33,7 +33,7 @@ def adapt(connection: Any) -> Django:
 
 @dataclass
 class Django:
-    """One of Django's databases. See `Orm`."""
+    """One of Django's databases."""
 
     alias: str
     asynchronous: bool = False

@@ -27,7 +27,6 @@ class PendingRows:
         return bool(self._objects)
 
     def take_from(self, session: Session, engine: Engine) -> bool:
-        """Take over the new objects of a session that has not used the database, if their flush may wait."""
         objects = list(session.new)
         if not objects or session.identity_map or not _has_no_hooks(session, engine):
             return False
@@ -42,7 +41,6 @@ class PendingRows:
         return True
 
     def flush(self, connection: Connection) -> None:
-        """Insert the objects, and forget them even if that fails."""
         objects, self._objects = self._objects, []
         with Session(connection, join_transaction_mode="control_fully", expire_on_commit=False) as session:
             vars(session)["outbox_committed"] = False  # not the handler's own
@@ -63,7 +61,6 @@ def _has_no_hooks(session: Any, engine: Engine) -> bool:
 
 @lru_cache(maxsize=1024)
 def _is_independent(mapper: Mapper[Any]) -> bool:
-    """Return whether the types and Python defaults of the columns are all from known packages."""
     parts: list[Any] = [mapper.version_id_generator] if mapper.version_id_col is not None else []
     for column in (one for table in mapper.tables for one in table.columns):
         parts += [type(column.type), type(getattr(column.type, "item_type", column.type))]

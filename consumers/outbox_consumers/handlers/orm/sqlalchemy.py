@@ -50,7 +50,7 @@ _TO_AWAIT: Final = ("execute", "scalar", "scalars", "merge", "delete", "rollback
 
 
 class SqlAlchemy:
-    """A sessionmaker or an async_sessionmaker. See `Orm`."""
+    """A sessionmaker or an async_sessionmaker."""
 
     def __init__(self, maker: Any) -> None:
         self.maker = maker
@@ -254,7 +254,6 @@ class SqlAlchemyTransaction(OrmTransaction):
         super()._commit()
 
     def _flush_pending(self) -> None:
-        """Insert what earlier handlers have added. If that fails, their events are tried alone."""
         self._flushing = True
         try:
             self._begin()

@@ -136,7 +136,6 @@ class OrmTransaction(HandlerTransaction):
                 log.exception("a callback failed after the commit of %r; it is not repeated", self.called[-1])
 
     def _begin(self, *, savepoint: bool = False) -> None:
-        """Begin unless that is done. Called before every statement."""
         if self._raw is None:
             self._raw, self._active_at = self._connect(), time.monotonic()
             self._script(_opening(self._database) + (f"; {_SAVEPOINT}" if savepoint else ""))
@@ -157,7 +156,6 @@ class OrmTransaction(HandlerTransaction):
             raise self._ended()
 
     def _inspect(self, statement: str) -> None:
-        """Called before each statement of a handler."""
         kind = StatementKind.PLAIN if statement.startswith(_OF_SAVEPOINTS) else kind_of(statement)
         if kind is StatementKind.REFUSED:
             raise self._ended()
@@ -167,7 +165,6 @@ class OrmTransaction(HandlerTransaction):
             self._role |= "role" in statement.lower()
 
     def _undo_handler(self) -> bool:
-        """Return to the handler's savepoint, and return whether there is one."""
         if self._marked:
             self._script(f"ROLLBACK TO {_SAVEPOINT}")
         return self._marked
