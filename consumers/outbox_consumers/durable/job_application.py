@@ -193,12 +193,9 @@ class JobApplication(ABC):
         return MonitoredWorker(self.name, self.counters, lambda: self._renewal)
 
     def _check(self) -> None:
-        session = WorkerSession(self._database)
-        session.open()
-        try:
+        with closing(WorkerSession(self._database)) as session:
+            session.open()
             self._check_tables(session.connection())
-        finally:
-            session.close()
 
     def _embedded(self, workers: int) -> Embedded:
         _check_number(workers)
@@ -218,15 +215,12 @@ class JobApplication(ABC):
 
     def _expire(self, name: str) -> None:
         """Expire the lease of a dead process, so that other workers can take its jobs immediately."""
-        session = WorkerSession(self._database)
-        try:
+        with closing(WorkerSession(self._database)) as session:
             values = {"consumer": self._database.consumer, "name": name}
             cursor_of(session.connection()).execute(
                 job_tables.compose("durable_expire_lease", self._table), values
             )
             session.commit()
-        finally:
-            session.close()
 
 
 def _check_number(workers: int) -> None:

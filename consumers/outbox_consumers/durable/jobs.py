@@ -26,14 +26,13 @@ from outbox_connectors.shared.clients.drivers import (
 )
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.failures.dead_letter import FailureHistory, event_of, row
+from outbox_consumers.failures.dead_letter import NO_FAILURES, event_of, row
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.records.record_layout import RecordLayout
 
 PRIORITIES: Final = range(-32768, 32768)  # smallint
-_NO_FAILURES: Final = FailureHistory()
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +169,7 @@ def columns(
     jobs: Sequence[Job] | None = None,
 ) -> dict[str, object]:
     """Return the parameters of the statement that inserts events as jobs: one list for each column."""
-    rows = [row(consumer, event, _NO_FAILURES, "", conn) for event in events]
+    rows = [row(consumer, event, NO_FAILURES, "", conn) for event in events]
     return {
         "consumer": consumer,
         "queues": [queue_of(event) for event in events],

@@ -77,7 +77,8 @@ class JobWorker(RegisteredWorker):
         self._adapt_take_size(len(jobs), self._now() - begun)
 
     def _finish(self) -> None:
-        self._flush()
+        self._flush_group()
+        self._flush_handled()
         self._give_back(self._jobs.take_waiting())
 
     def _take(self) -> list[LeasedJob]:
@@ -145,10 +146,6 @@ class JobWorker(RegisteredWorker):
         else:
             if self._shared.stateful or self._now() - self._group_began > GROUP_SECONDS:
                 self._flush_group()
-
-    def _flush(self) -> None:
-        self._flush_group()
-        self._flush_handled()
 
     def _flush_group(self) -> None:
         if self._shared is None:

@@ -45,12 +45,12 @@ class TransactionState:
     statements: list[Coroutine[Any, Any, Any]] = field(default_factory=list)  # that a handler has to await
 
 
-def transaction_ended() -> TransactionEndedByHandler:
+def transaction_ended(savepoint: str = "with conn.transaction():") -> TransactionEndedByHandler:
     """Return the error for a handler that tried to end the transaction."""
     return TransactionEndedByHandler(
         "a handler tried to end the transaction that records its event, or to make it read only",
         remedy="return from the handler to commit, raise an exception to roll back, "
-        "or use `with conn.transaction():` for a savepoint",
+        f"or use `{savepoint}` for a savepoint",
     )
 
 

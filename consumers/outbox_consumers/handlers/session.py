@@ -31,6 +31,7 @@ from outbox_consumers.inbox.claims import cursor_of, inbox_missing
 log = logging.getLogger("outbox_consumers")
 
 Status: Final = pq.TransactionStatus
+CONNECT_SECONDS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,14 +43,13 @@ class Database:
     table: str
     lock_timeout: float = 10.0
     idle_timeout: float = 60.0
-    connect_timeout: float = 5.0
     pooler: bool = False
     label: str = ""  # the application_name of transactions on an ORM's connections
 
     def connection_settings(self, purpose: str) -> dict[str, Any]:
         """Return the parameters of a new connection. Its application_name starts with `purpose`."""
         settings = conninfo_of(self.dsn)
-        settings.setdefault("connect_timeout", str(int(self.connect_timeout)))
+        settings.setdefault("connect_timeout", str(CONNECT_SECONDS))
         settings["application_name"] = f"{purpose} {self.consumer}"[:63]
         return settings
 

@@ -129,9 +129,9 @@ class KeyQueues:
         self._execute(conn, self._make_heads, decided.heads)
         return len(new)
 
-    def activate_due(self, conn: psycopg.Connection[Any]) -> int:
+    def activate_due(self, conn: psycopg.Connection[Any]) -> None:
         values = {"consumer": self._consumer, "limit": ACTIVATE_AT_ONCE}
-        return cursor_of(conn).execute(self._activate, values, prepare=False).rowcount
+        cursor_of(conn).execute(self._activate, values, prepare=False)
 
     def advance(self, transaction: Statements, queues: Sequence[bytes | None]) -> None:
         """Let the next job in each of these queues run.

@@ -25,10 +25,9 @@ from outbox_consumers import sql
 from outbox_consumers.errors import (
     NoConnection,
     SwallowedDatabaseError,
-    TransactionEndedByHandler,
     UsageError,
 )
-from outbox_consumers.handlers.connection import CLOSE_GUARD, OPEN_GUARD
+from outbox_consumers.handlers.connection import CLOSE_GUARD, OPEN_GUARD, transaction_ended
 from outbox_consumers.handlers.retry import is_database_error, is_transient
 from outbox_consumers.handlers.runner import Runner
 from outbox_consumers.handlers.session import Database
@@ -153,12 +152,12 @@ class OrmTransaction(HandlerTransaction):
             raise self._refusal
         self._begin(savepoint=not self._shared and not self._marked)
         if self._status() == Status.IDLE:
-            raise self._ended()
+            raise transaction_ended(self.savepoint_advice)
 
     def _inspect(self, statement: str) -> None:
         kind = StatementKind.PLAIN if statement.startswith(_OF_SAVEPOINTS) else kind_of(statement)
         if kind is StatementKind.REFUSED:
-            raise self._ended()
+            raise transaction_ended(self.savepoint_advice)
         self._begin_for_handler()
         if kind is not StatementKind.PLAIN:
             self._stateful = True
@@ -196,7 +195,7 @@ class OrmTransaction(HandlerTransaction):
         if (status := self._status()) == Status.INERROR:
             raise self._swallowed()
         if status == Status.IDLE:
-            raise self._ended()
+            raise transaction_ended(self.savepoint_advice)
         if self._role:  # a tenant's role has no rights on the inbox
             self._role = False
             self.execute(_RESTORE_ROLE.encode(), {})
@@ -214,7 +213,7 @@ class OrmTransaction(HandlerTransaction):
         if sqlstate_of(error) == "25P02":
             raise self._swallowed() from error
         if sqlstate_of(error) == "34000" and "outbox_guard" in str(error):
-            raise self._ended() from error
+            raise transaction_ended(self.savepoint_advice) from error
 
     def _commit(self) -> None:
         def work() -> None:
@@ -232,7 +231,7 @@ class OrmTransaction(HandlerTransaction):
                 if self._raw is not None and self._database is None:
                     self._script("ROLLBACK TO outbox_event; RELEASE outbox_event")
             except Exception as error:
-                raise self._ended() from error
+                raise transaction_ended(self.savepoint_advice) from error
             finally:
                 self._end(commit=False)
             self._raw, self._callbacks = None, []
@@ -246,13 +245,6 @@ class OrmTransaction(HandlerTransaction):
         if self._raw.is_closed():
             return Status.UNKNOWN
         return Status.INTRANS if self._raw.is_in_transaction() else Status.IDLE
-
-    def _ended(self) -> TransactionEndedByHandler:
-        return TransactionEndedByHandler(
-            "a handler tried to end the transaction that records its event, or to make it read only",
-            remedy="return from the handler to commit, raise an exception to roll back, "
-            f"or use `{self.savepoint_advice}` for a savepoint",
-        )
 
     def _swallowed(self) -> SwallowedDatabaseError:
         return SwallowedDatabaseError(
