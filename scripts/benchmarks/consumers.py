@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -12,6 +14,7 @@ from benchmarks.rounds import Bench, Measured
 from benchmarks.servers import Servers, value, wait_until
 
 PROGRAM, DATABASE = "benchmarks.consumer_program", "billing"
+TURN_SECONDS = 3.0  # at most, because the rate depends on the disk
 PLAIN = "the same loop without an inbox"
 BULK = Work("consumer: an INSERT for each batch", "events/s")
 SINGLE = Work("consumer: an INSERT for each event", "events/s")
@@ -53,10 +56,14 @@ def compared(
     def consume(code: Code, program: Sequence[str]) -> Measured:
         prepare(bench.servers, code)
         with bench.servers.connect(DATABASE) as conn, code.running(bench.servers, *program, topic) as process:
+
+            def reached(rows: int, deadline: float = math.inf) -> bool:
+                ended = process.poll() is not None or time.monotonic() > deadline
+                return ended or value(conn, "SELECT count(*) FROM effect") >= rows
+
+            wait_until(partial(reached, 1), f"{' '.join(program)} handles nothing")
             wait_until(
-                lambda: process.poll() is not None or value(conn, "SELECT count(*) FROM effect") >= events,
-                f"{' '.join(program)} does not finish",
-                every=0.2,
+                partial(reached, events, time.monotonic() + TURN_SECONDS), "time stands still", every=0.2
             )
             return {work: value(conn, RATE)}
 

@@ -72,11 +72,10 @@ class Bench:
 def is_warm(speeds: Sequence[float], compiling: float) -> bool:
     """Decide from the speeds of the rounds so far, and the share of a core that compiled in the last one.
 
-    A first round is enough only if the compilers were all but idle in it.
+    While the compilers are all but idle, a faster round is only noise.
     """
-    if len(speeds) == 1:
-        return compiling < COMPILING / 2
-    return compiling < COMPILING and speeds[-1] < GAIN * max(speeds[:-1])
+    steady = len(speeds) > 1 and speeds[-1] < GAIN * max(speeds[:-1])
+    return compiling < (COMPILING if steady else COMPILING / 2)
 
 
 def _speed(found: Mapping[str, Measured]) -> float:

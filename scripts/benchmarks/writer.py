@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -13,6 +12,7 @@ from benchmarks.product import ProgramFailed, defined
 from benchmarks.rounds import Bench, Measured
 from benchmarks.servers import Connection, wal_position
 
+TURN_SECONDS = 0.25
 NO_EVENT, BY_HAND = "no event", "INSERT by hand"
 TIME = {1: Work("writer: a transaction, 1 writer", "µs"), 8: Work("writer: a transaction, 8 writers", "µs")}
 WAL = {1: Work("writer: WAL, 1 writer", "B"), 8: Work("writer: WAL, 8 writers", "B")}
@@ -40,22 +40,28 @@ def measure(bench: Bench) -> list[Figure]:
             ]
             for code in bench.codes
         }
+        for own in processes.values():
+            _turn(pipeline.conn, own, "none", 0)  # all have started
         plans = {name: (own, "add") for name, own in processes.items()}
         plans |= {BY_HAND: (processes[OURS], "insert"), NO_EVENT: (processes[OURS], "none")}
-        for writers, each in ((1, bench.events(200)), (8, bench.events(100))):
+        for writers in TIME:
             trials = {
-                name: partial(_turn, pipeline.conn, own[:writers], how, each)
+                name: partial(_turn, pipeline.conn, own[:writers], how, TURN_SECONDS * bench.scale)
                 for name, (own, how) in plans.items()
             }
             figures += bench.alternate(trials, 15)
     return figures
 
 
-def _turn(conn: Connection, writers: Sequence[Popen[str]], how: str, each: int) -> Measured:
-    position, began = wal_position(conn), time.perf_counter()
+def _turn(conn: Connection, writers: Sequence[Popen[str]], how: str, seconds: float) -> Measured:
+    position = wal_position(conn)
     for writer in writers:
-        print(how, each, file=writer.stdin, flush=True)
-    if not all(writer.stdout and writer.stdout.readline() for writer in writers):
+        print(how, seconds, file=writer.stdin, flush=True)
+    answers = [writer.stdout.readline().split() for writer in writers if writer.stdout]
+    if not all(answers):
         raise ProgramFailed("a writer has ended")
-    seconds, count = time.perf_counter() - began, len(writers)
-    return {TIME[count]: seconds / each * 1e6, WAL[count]: (wal_position(conn) - position) / each / count}
+    count, taken = (sum(map(float, column)) for column in zip(*answers, strict=True))
+    return {
+        TIME[len(writers)]: taken / count * 1e6,
+        WAL[len(writers)]: (wal_position(conn) - position) / count,
+    }

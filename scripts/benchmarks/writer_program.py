@@ -1,10 +1,14 @@
-"""An application: `python -m benchmarks.writer_program DATABASE` obeys lines of `HOW TRANSACTIONS`."""
+"""An application: `python -m benchmarks.writer_program DATABASE` obeys lines of `HOW SECONDS`.
+
+It answers each line with the number of transactions and the seconds that they took.
+"""
 
 from __future__ import annotations
 
 import json
 import random
 import sys
+import time
 from typing import Any
 
 import psycopg
@@ -34,10 +38,13 @@ def place_order(conn: psycopg.Connection[Any], how: str) -> None:
 
 def main(database: str) -> None:
     with psycopg.connect(dbname=database) as conn:
-        for how, transactions in map(str.split, sys.stdin):
-            for _ in range(int(transactions)):
+        place_order(conn, "add")  # loads the driver's adapter
+        for how, seconds in map(str.split, sys.stdin):
+            began, count = time.perf_counter(), 0
+            while not count or time.perf_counter() - began < float(seconds):
                 place_order(conn, how)
-            print("done", flush=True)
+                count += 1
+            print(count, time.perf_counter() - began, flush=True)
 
 
 if __name__ == "__main__":

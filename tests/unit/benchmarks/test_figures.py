@@ -83,7 +83,7 @@ def test_an_earlier_revision_is_a_reference_in_the_direction_of_the_work() -> No
     [
         ([10], 0.01, True),
         ([10], 0.07, False),
-        ([10, 12], 0.01, False),
+        ([10, 12], 0.07, False),
         ([12, 10, 12], 0.07, True),
         ([10, 10], 0.3, False),
     ],
