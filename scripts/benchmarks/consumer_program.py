@@ -9,7 +9,7 @@ import os
 import sys
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from typing import Any
 
@@ -35,7 +35,7 @@ SETTINGS = {
 }
 EFFECT = "INSERT INTO effect (key, payload) VALUES (%s, %s)"
 EFFECTS = "INSERT INTO effect (key, payload) SELECT * FROM unnest(%b::text[], %b::text[])"
-TIMED = "INSERT INTO timed_effect VALUES (%s, %s, %s)"
+TIMED = "INSERT INTO timed_effect SELECT *, %s FROM unnest(%b::text[], %b::float8[])"
 RECORD_ID = "INSERT INTO by_hand (consumer, event_id) VALUES ('bench', %s) ON CONFLICT DO NOTHING"
 
 
@@ -67,11 +67,6 @@ def _insert(conn: Connection, message: Any) -> None:
     conn.execute(EFFECT, (text(message.key()), text(message.value())))
 
 
-def _insert_timed(conn: Connection, message: Any) -> None:
-    # The broker cuts its time to whole milliseconds, which takes off half of one on average.
-    conn.execute(TIMED, (text(message.headers()[0][1]), (message.timestamp()[1] + 0.5) / 1000, time.time()))
-
-
 def _insert_once(conn: Connection, message: Any) -> None:
     if conn.execute(RECORD_ID, (event_id(message),)).rowcount:
         _insert(conn, message)
@@ -81,41 +76,46 @@ def _insert_all(conn: Connection, messages: Sequence[Any]) -> None:
     conn.execute(EFFECTS, ([text(one.key()) for one in messages], [text(one.value()) for one in messages]))
 
 
+def _insert_timed(conn: Connection, messages: Sequence[Any]) -> None:
+    # The broker cuts its time to whole milliseconds, which takes off half of one on average.
+    handled, appended = time.time(), [(one.timestamp()[1] + 0.5) / 1000 for one in messages]
+    conn.execute(TIMED, (handled, [text(one.headers()[0][1]) for one in messages], appended))
+
+
+BATCH_WRITES = {"bulk": _insert_all, "timed": _insert_timed}
+
+
 def _by_hand(style: str, topic: str) -> None:
-    write = {"timed": _insert_timed, "alone": _insert_once}.get(style, _insert)
+    write = _insert_once if style == "alone" else _insert
     with psycopg.connect(DSN, autocommit=True) as conn:
         for batch in batches(topic, 1 if style == "alone" else BATCH):
             with conn.transaction(), conn.pipeline() if style == "pipelined" else nullcontext():
-                if style == "bulk":
-                    _insert_all(conn, batch)
+                if style in BATCH_WRITES:
+                    BATCH_WRITES[style](conn, batch)
                 else:
                     for message in batch:
                         write(conn, message)
 
 
-def _handler(write: Callable[[Connection, Any], None]) -> Callable[[Connection, Event], None]:
-    def placed(conn: Connection, event: Event) -> None:
-        write(conn, event.message)
-
-    return placed
-
-
 def _library(style: str, topic: str) -> None:
+    def placed(conn: Connection, event: Event) -> None:
+        _insert(conn, event.message)
+
     def all_placed(conn: Connection, events: Sequence[Event]) -> None:
-        _insert_all(conn, [event.message for event in events])
+        BATCH_WRITES[style](conn, [event.message for event in events])
 
     if style == "alone":
         durable = DurableInbox(NAME, kafka=kafka(), dsn=DSN, topics=[topic])
-        durable.handler("OrderPlaced")(_handler(_insert))
+        durable.handler("OrderPlaced")(placed)
         durable.run(workers=1)
         return
     app = Consumer(NAME, kafka=kafka(), dsn=DSN, topics=[topic])
-    if style == "bulk":
+    if style in BATCH_WRITES:
         app.batch_handler("OrderPlaced")(all_placed)
     elif style == "pipelined":
-        app.handler("OrderPlaced", pipeline=True)(_handler(_insert))
+        app.handler("OrderPlaced", pipeline=True)(placed)
     else:
-        app.handler("OrderPlaced")(_handler(_insert_timed if style == "timed" else _insert))
+        app.handler("OrderPlaced")(placed)
     app.run()
 
 

@@ -49,7 +49,7 @@ def measure(bench: Bench) -> list[Figure]:
         relayed, bare = (stack.enter_context(relay.initialized(servers)) for _ in range(2))
         connectors = captured.apply()
         relaying = stack.enter_context(relayed.relaying())
-        producer = Producer({**servers.kafka, "linger.ms": 0})
+        producer = Producer({**servers.kafka, "linger.ms": 0, "enable.idempotence": True})
 
         def dual_write(due: Sequence[float]) -> load.Moments:
             for event in (moments := load.commit(bare.conn, due)):

@@ -177,7 +177,7 @@ class Pipeline:
 
 @contextmanager
 def defined(servers: Servers, code: Code = WORKING_TREE, shards: int = 1) -> Iterator[Pipeline]:
-    """Create a database and a definition with default settings. Connectors and slots go at the end."""
+    """Create a database and a definition with default settings. Its connectors must be stopped at the end."""
     name = f"bench{uuid.uuid4().hex[:8]}"
     with servers.connect("postgres") as conn:
         conn.execute(f"CREATE DATABASE {name}".encode())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from subprocess import Popen
@@ -72,16 +73,18 @@ def initialized(servers: Servers, code: Code = WORKING_TREE) -> Iterator[Pipelin
 
 def warm_up_broker(bench: Bench) -> None:
     """Run transactions without a pause. At 200 a second, the broker would need minutes to get warm."""
-    producer = BareProducer(bench.servers, load.new_topic(bench.servers), 0)
+    topic, seconds = load.new_topic(bench.servers), 4 * bench.scale
+    producers = [BareProducer(bench.servers, topic, 0) for _ in range(WORKERS)]
 
-    def hurry() -> Measured:
+    def hurry(producer: BareProducer) -> float:
         began, count = time.perf_counter(), 0
-        while time.perf_counter() - began < 3 * bench.scale:
+        while time.perf_counter() - began < seconds:
             producer.publish(_events(6))
             count += 1
-        return {TRANSACTIONS: count / (time.perf_counter() - began)}
+        return count / seconds
 
-    bench.warm_up({BARE: hurry})
+    with ThreadPoolExecutor(len(producers)) as threads:
+        bench.warm_up({BARE: lambda: {TRANSACTIONS: sum(threads.map(hurry, producers))}})
 
 
 def measure(bench: Bench) -> list[Figure]:
