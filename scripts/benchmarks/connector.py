@@ -38,7 +38,7 @@ def measure(bench: Bench) -> list[Figure]:
         configs[TUNED] = connector_configs.tuned(pipeline.name, login)
         names = {variant: _create(pipeline, n, one) for n, (variant, one) in enumerate(configs.items())}
         backlogs = {variant: partial(_backlog, pipeline, name, events) for variant, name in names.items()}
-        figures = bench.alternate(backlogs, 5, before=partial(load.write_backlog, pipeline.conn, events))
+        figures = bench.alternate(backlogs, 4, before=partial(load.write_backlog, pipeline.conn, events))
         names[DEFAULTS] = _create(pipeline, len(names), connector_configs.defaults(pipeline.name, login))
         trials = {variant: partial(_latency, pipeline, name, bench.scale) for variant, name in names.items()}
         return figures + bench.alternate(trials, 3)
@@ -65,7 +65,7 @@ def _backlog(pipeline: Pipeline, connector: str, events: int) -> Measured:
 
 def _latency(pipeline: Pipeline, connector: str, scale: float) -> Measured:
     with pipeline.capturing(connector):
-        taken = load.latencies(pipeline, 3 * scale)
+        taken = load.latencies(pipeline, 2.5 * scale)
         worker = pipeline.servers.pids("connect")
         began, used = time.perf_counter(), cpu_seconds(worker)
         time.sleep(scale)

@@ -14,7 +14,7 @@ from benchmarks.rounds import Bench, Measured
 from benchmarks.servers import Servers, value, wait_until
 
 PROGRAM, DATABASE = "benchmarks.consumer_program", "billing"
-TURN_SECONDS = 3.0  # at most, because the rate depends on the disk
+TURN_SECONDS = 2.5  # at most, because the rate depends on the disk
 PLAIN = "the same loop without an inbox"
 BULK = Work("consumer: an INSERT for each batch", "events/s")
 SINGLE = Work("consumer: an INSERT for each event", "events/s")

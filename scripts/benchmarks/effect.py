@@ -83,7 +83,7 @@ def _turn(
         _times(effects, send([time.time()] * 50))  # publisher and consumer have caught up
         pids = {user: find() for user, find in users.items()}
         began, used = time.perf_counter(), {user: cpu_seconds(own) for user, own in pids.items()}
-        sent = load.paced(send, rate, (3 if rate == load.RATE else 2) * scale)
+        sent = load.paced(send, rate, (3 if rate == load.RATE else 1.5) * scale)
         seconds = time.perf_counter() - began
         cores = {user: (cpu_seconds(own) - used[user]) / seconds for user, own in pids.items() if own}
         times = _times(effects, sent)

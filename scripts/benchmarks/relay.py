@@ -100,7 +100,7 @@ def measure(bench: Bench) -> list[Figure]:
                 relays.enter_context(pipeline.relaying())
                 trials[name] = partial(_latency, pipeline, bench.scale, None)
             trials[BARE] = partial(_latency, bare, bench.scale, BareProducer(servers, bare.topic, 0).send)
-            figures = bench.alternate(trials, 5)
+            figures = bench.alternate(trials, 4)
         for name, pipeline in pipelines.items():
             trials[name] = backlog_trial(stack, pipeline, events)
         producer = BareProducer(servers, bare.topic, 5)

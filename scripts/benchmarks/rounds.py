@@ -12,6 +12,7 @@ from benchmarks.product import Code
 from benchmarks.servers import Servers
 
 Measured = Mapping[Work, float]
+Round = Mapping[str, Measured]  # by variant
 Trial = Callable[[], Measured]  # one turn of one variant; its first work shows whether it still gets faster
 
 COMPILING = 0.1  # of a core. The compilers of a JVM never rest entirely
@@ -37,8 +38,12 @@ class Bench:
         self, trials: Mapping[str, Trial], rounds: int, before: Callable[[], object] = lambda: None
     ) -> list[Figure]:
         """Warm up, then run `rounds` rounds; each begins with `before` and then with another variant."""
-        warm = self.warm_up(trials, before)
-        found = [self._round(trials, before, turn) for turn in range(self.rounds or rounds)]
+        found = self.warm_up(trials, before)
+        warm, turn = bool(found), len(found)
+        found = found[1:][-1:]  # the round that was found warm counts, unless our programs were new in it
+        while len(found) < (self.rounds or rounds):
+            found.append(self._round(trials, before, turn))
+            turn += 1
         return [
             Figure(work, variant, tuple(round(one[variant][work], 4) for one in found), warm)
             for work in dict.fromkeys(work for variant in trials for work in found[0][variant])
@@ -46,21 +51,22 @@ class Bench:
             if work in found[0][variant]
         ]
 
-    def warm_up(self, trials: Mapping[str, Trial], before: Callable[[], object] = lambda: None) -> bool:
-        """Run rounds until one shows that the servers are warm. Returns False if time ran out first."""
-        deadline, speeds = time.monotonic() + self.warm_up_seconds, list[float]()
+    def warm_up(
+        self, trials: Mapping[str, Trial], before: Callable[[], object] = lambda: None
+    ) -> list[Round]:
+        """Run rounds until one shows that the servers are warm. Returns them; none if time ran out first."""
+        deadline, found = time.monotonic() + self.warm_up_seconds, list[Round]()
         while (began := time.monotonic()) < deadline:
             compiled = self.servers.compiler_seconds()
-            speeds.append(_speed(self._round(trials, before, len(speeds))))
+            found.append(self._round(trials, before, len(found)))
             compiling = (self.servers.compiler_seconds() - compiled) / (time.monotonic() - began)
-            self.log(f"that was warm-up: the JVMs compiled with {compiling:.0%} of a core")
-            if is_warm(speeds, compiling):
-                return True
-        return False
+            warm = is_warm([_speed(one) for one in found], compiling)
+            self.log(f"{'warm' if warm else 'cold'}: the JVMs compiled with {compiling:.0%} of a core")
+            if warm:
+                return found
+        return []
 
-    def _round(
-        self, trials: Mapping[str, Trial], before: Callable[[], object], turn: int
-    ) -> dict[str, Measured]:
+    def _round(self, trials: Mapping[str, Trial], before: Callable[[], object], turn: int) -> Round:
         before()
         found = {variant: trials[variant]() for variant in rotated(list(trials), turn)}
         for work in list(found[next(iter(trials))])[:1]:
@@ -78,7 +84,7 @@ def is_warm(speeds: Sequence[float], compiling: float) -> bool:
     return compiling < (COMPILING if steady else COMPILING / 2)
 
 
-def _speed(found: Mapping[str, Measured]) -> float:
+def _speed(found: Round) -> float:
     firsts = (next(iter(measured.items())) for measured in found.values())
     return geometric_mean(value if work.more_is_better else 1 / value for work, value in firsts)
 
