@@ -172,8 +172,8 @@
   value: "10"
   why: This interval delays every event, by half a second with the default. A shorter one costs CPU while the connector is idle.
 - key: producer.override.linger.ms
-  value: "0"
-  why: The default delays every event by 5 ms. In a backlog the producer's batches fill without waiting.
+  value: "2"
+  why: Events wait this long for others, by default 5 ms. With 0, a backlog was delivered up to a quarter more slowly.
 - key: max.queue.size.in.bytes
   value: "67108864"
   why: By default, the queue is limited only by its number of rows, and 8,192 large payloads can take 8 GB.
