@@ -8,7 +8,7 @@ import click
 
 from outbox_pipeline.cli import Invocation, pass_invocation
 from outbox_pipeline.cli.output import CommandResult
-from outbox_pipeline.watch.output import alerting, runbook
+from outbox_pipeline.watch.output import runbook
 
 
 @click.command()
@@ -23,6 +23,8 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> CommandResult:
 
     Example: outboxctl alerts > outbox-alerts.yml && promtool check rules outbox-alerts.yml
     """
+    from outbox_pipeline.watch.output import alerting  # loads every rule, which runbook does not need
+
     invocation.require("--postgres-exporter", postgres_exporter)
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
     text = alerting.rules(invocation.definition(), file)
