@@ -313,6 +313,8 @@ def audit_confirms(
     live = relay_objects.read(conn, names)
     if not live.dead_letter:
         raise Failed(f"outbox {shape.table} is not set up for a relay", remedy="run outboxctl apply")
+    if other := publisher.other_relay(conn, definition):
+        raise Failed(other, where=f"table {shape.table}", remedy="run audit with its definition file")
     if inbox and not live.history:
         raise UsageError("--inbox needs the published rows, but the relay deletes them", remedy=_ARCHIVE)
     limits = _LIMITS.format(

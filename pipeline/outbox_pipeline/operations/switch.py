@@ -41,7 +41,6 @@ from outbox_pipeline.reconciliation import Comparison, compare
 from outbox_pipeline.relay import Mode, RelaySettings, admission, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
-from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import (
     Connection,
     catalog,
@@ -148,7 +147,7 @@ def _check_relay(pipeline: Pipeline) -> None:
     cutover.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)
     tables.refuse_referenced(conn, definition.outbox.table)
-    found, remedy = read_settings(conn, names), "run outboxctl relay --init --archive"
+    found, remedy = publisher.read_relay_settings(conn, names), "run outboxctl relay --init --archive"
     if found is None:
         raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=remedy)
     if found[0] != definition.pipeline:

@@ -252,6 +252,8 @@ def plan_renames(conn: Connection, definition: Definition) -> ObjectPlan:
     name = str(definition.outbox.table)
     if not publisher.is_outdated(conn, definition):
         return ObjectPlan(NAMES, name, State.PRESENT)
+    if publisher.relay_runs(conn, definition):
+        return replace(blocked(NAMES, name, "a relay of an earlier version runs", "stop it"), guarded=True)
     changes, todo = zip(*_renames(conn, definition), strict=True)
     return ObjectPlan(NAMES, name, State.DIFFERENT, changes, text_of(todo), sql=todo)
 

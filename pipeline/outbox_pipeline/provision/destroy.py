@@ -274,7 +274,7 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
 
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
     outbox = definition.outbox.table
-    keep = "" if data else HOLDS_EVENTS
+    keep = _other_user(conn, definition) if data else HOLDS_EVENTS
     if not definition.ownership.our_table and tables.read(conn, outbox) is not None:
         keep = "apply did not create the outbox"
     found = [outbox]
@@ -287,6 +287,17 @@ def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterat
         yield RemovalStep(
             partial(_plan_table, conn, name, keep), partial(_remove_table, conn, definition, name)
         )
+
+
+def _other_user(conn: Connection, definition: Definition) -> str:
+    """Say who else still publishes the outbox; empty if nobody does."""
+    own = [shard.postgres.publication for shard in _all_shards(conn, definition)]
+    values = {"table": tables.identifier(definition.outbox.table).as_string(None), "own": own}
+    if found := conn.execute(statements.get("publication_find_other"), values).fetchone():
+        return f"publication {found[0]} publishes the outbox too"
+    if publisher.relay_runs(conn, definition):
+        return "a relay runs on the outbox: stop it first"
+    return publisher.other_relay(conn, definition)
 
 
 def _plan_table(conn: Connection, name: TableName, keep: str) -> Removal:

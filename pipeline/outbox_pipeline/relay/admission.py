@@ -24,7 +24,7 @@ from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.settings import Mode, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
-from outbox_pipeline.relay.worker_session import RelaySession, read_settings
+from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import (
     Connection,
     catalog,
@@ -66,7 +66,7 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
     destination = destination_of(definition)
     destination.check_definition()
     names = relay_names(definition)
-    found = read_settings(conn, names)
+    found = publisher.read_relay_settings(conn, names)
     if found is None:
         raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=_SET_UP)
     pipeline, stripes = found

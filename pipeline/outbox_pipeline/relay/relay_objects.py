@@ -30,7 +30,7 @@ from outbox_pipeline.provision.pipeline import (
     upgrade_steps,
 )
 from outbox_pipeline.relay.settings import DEFAULT_STRIPES
-from outbox_pipeline.relay.worker_session import identifiers, index_key, read_settings
+from outbox_pipeline.relay.worker_session import identifiers, index_key
 from outbox_pipeline.servers import (
     Connection,
     Say,
@@ -96,7 +96,7 @@ def read(conn: Connection, names: RelayNames) -> RelayObjects:
 def current_options(conn: Connection, definition: Definition) -> SetUpOptions:
     """Return the relay's current setup options, or the defaults if it has not been set up."""
     names = relay_names(definition)
-    stored = read_settings(conn, names)
+    stored = publisher.read_relay_settings(conn, names)
     return (
         SetUpOptions(stored[1], notify=read(conn, names).notify) if stored else SetUpOptions(DEFAULT_STRIPES)
     )
@@ -126,7 +126,9 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
         if not definition.ownership.our_table:
             check_adopted(conn, definition, shape)
         rows = RowFormat(definition, shape)
-        return plan_objects(read(conn, names), read_settings(conn, names), names, rows, options)
+        return plan_objects(
+            read(conn, names), publisher.read_relay_settings(conn, names), names, rows, options
+        )
 
     def create_objects(planned: ObjectPlan) -> None:
         publisher.create_table(conn, definition)  # the relay's own role may have no right to create it

@@ -222,20 +222,6 @@ def _workers_seen(workers: int, held: Sequence[int], mine: Sequence[int], slot: 
     return WorkersSeen(workers, frozenset(held), frozenset(mine), slot)
 
 
-def read_settings(conn: Connection, names: RelayNames) -> tuple[str, int] | None:
-    """Read the relay's settings from the database, and return (pipeline name, number of stripes).
-
-    Returns None if the outbox is not set up for a relay.
-    """
-    placeholders = {"settings": names.qualified(names.settings)}
-    query = statements.compose("relay_read_settings", **placeholders)
-    try:
-        row = conn.execute(query).fetchone()
-    except psycopg.errors.UndefinedTable:
-        return None
-    return (str(row[0]), int(row[1])) if row else None
-
-
 def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str, sql.Composable]:
     """Return the SQL to substitute for each placeholder in the relay's SQL templates."""
     binary = rows.definition.outbox.payload is Payload.BYTEA

@@ -21,7 +21,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import Connection, slots, trust
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.relay_names import RelayNames, relay_names
 
 # The reason during and after a switch. It is stored and compared later, so it must not be reworded.
 SWITCH_TO_RELAY = "switch to relay"
@@ -66,6 +66,30 @@ def read_current(conn: Connection, definition: Definition) -> Publisher | None:
     if slots.find_any(conn, definition):
         return Publisher.CDC
     return read_stored(conn, definition)
+
+
+def read_relay_settings(conn: Connection, names: RelayNames) -> tuple[str, int] | None:
+    """Return the pipeline whose relay is set up on the outbox and its number of stripes, if there is one."""
+    query = statements.compose("relay_read_settings", settings=names.qualified(names.settings))
+    try:
+        row = conn.execute(query).fetchone()
+    except psycopg.errors.UndefinedTable:
+        return None
+    return (str(row[0]), int(row[1])) if row else None
+
+
+def other_relay(conn: Connection, definition: Definition) -> str:
+    """Say that the relay of another pipeline publishes the outbox; empty if none does."""
+    found = read_relay_settings(conn, relay_names(definition))
+    other = found and found[0] != definition.pipeline and found[0]
+    return f"the relay of pipeline {other} publishes the outbox" if other else ""
+
+
+def relay_runs(conn: Connection, definition: Definition) -> bool:
+    """Return whether a worker of any relay has a session on the outbox."""
+    values = {"lock": relay_names(definition).lock, "slot": definition.postgres.slot}
+    [(workers, *_)] = conn.execute(statements.get("relay_read_workers"), values)
+    return bool(workers)
 
 
 def is_outdated(conn: Connection, definition: Definition) -> bool:

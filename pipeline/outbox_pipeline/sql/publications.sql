@@ -20,6 +20,14 @@ CREATE PUBLICATION {publication} FOR TABLE {table} WITH (publish = 'insert', pub
 -- Drop the publication. Needs ownership of it.
 DROP PUBLICATION {publication}
 
+-- name: publication_find_other
+-- Find a publication that names a table, apart from some of our own.
+SELECT p.pubname::text
+FROM pg_publication AS p
+JOIN pg_publication_rel AS r ON r.prpubid = p.oid
+WHERE r.prrelid = to_regclass(%(table)s) AND p.pubname <> ALL(%(own)s::text[])
+ORDER BY 1
+
 -- name: publish_operations
 -- Publish inserts in addition to the operations that the publication publishes already. Needs ownership of the publication.
 ALTER PUBLICATION {publication} SET (publish = {operations})

@@ -182,6 +182,8 @@ WITH tables AS (
     FROM unnest(%(suffixes)s::text[], %(names)s::text[]) AS wanted (suffix, name)
     JOIN pg_namespace AS n ON n.nspname = %(schema)s::text
     JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = wanted.name::name AND c.relname = wanted.name
+    -- The application may have a table with the history's name.
+    WHERE wanted.suffix <> 'history' OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'relayed_at')
 ),
 family AS (
     SELECT suffix, oid FROM tables WHERE suffix IN ('', 'history')

@@ -65,7 +65,7 @@ SELECT
     to_regclass(%(settings)s) IS NOT NULL AS settings,
     to_regclass(%(batch)s) IS NOT NULL AS batch,
     to_regclass(%(dead_letter)s) IS NOT NULL AS dead_letter,
-    to_regclass(%(history)s) IS NOT NULL AS history,
+    EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(%(history)s) AND attname = 'relayed_at') AS history,
     to_regprocedure(%(notify)s) IS NOT NULL AS notify,
     (SELECT pg_get_indexdef(indexrelid, 1, true) FROM pg_index WHERE indexrelid = to_regclass(%(index)s)) AS stripe_of,
     coalesce((SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(index)s)), false) AS index_valid,

@@ -128,6 +128,28 @@ def test_destroy_keeps_rows_and_whatever_others_use(to_rabbitmq: ToRabbitMQ) -> 
     assert len(site.take()) == 3
 
 
+def test_an_outbox_that_somebody_else_publishes_is_not_ours(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+
+    def why_kept() -> str:
+        found = site.run("--json", "destroy", "--yes", "--data").document()["objects"]
+        return str(next(one["why"] for one in found if one["name"] == "public.outbox"))
+
+    site.write(3)
+    with site.site.database.connect() as conn:
+        conn.execute("CREATE PUBLICATION theirs FOR TABLE outbox")
+        assert "theirs" in why_kept()
+        conn.execute("DROP PUBLICATION theirs; UPDATE outbox_relay SET pipeline = 'other'")
+        assert "pipeline other" in why_kept()
+        assert "pipeline other" in site.run("audit").err
+        conn.execute("UPDATE outbox_relay SET pipeline = %s", [site.definition.pipeline])
+        conn.execute(
+            "SELECT pg_advisory_lock_shared(hashtext('outbox-relay public.outbox'), 0)"
+        )  # as a worker
+        assert "a relay runs" in why_kept()
+    assert site.carry() == 3
+
+
 def test_destroy_leaves_an_outbox_that_a_connector_reads(to_rabbitmq: ToRabbitMQ) -> None:
     site, slot = to_rabbitmq, to_rabbitmq.definition.postgres.slot
     with site.site.database.connect() as conn:

@@ -30,6 +30,10 @@ def test_a_published_batch_in_flight_survives_the_upgrade(
     assert killed.returncode == -signal.SIGKILL
     with relayed.connect() as conn:
         conn.execute(AS_IT_WAS)
+        conn.execute(
+            "SELECT pg_advisory_lock_shared(hashtext('outbox-relay public.outbox'), 0)"
+        )  # as a worker
+        assert "stop it" in relayed.outboxctl(*upgrade.split()).stderr
 
     for command in "relay --until-empty", "prune":
         refused = relayed.outboxctl(*command.split())

@@ -168,3 +168,13 @@ def test_a_program_that_workers_cannot_import(relayed: Relayed) -> None:
     done = subprocess.run([sys.executable, program], capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "a worker process cannot start" in done.stderr.strip().splitlines()[-1]
+
+
+def test_the_application_s_own_table_is_not_taken_for_the_history(relayed: Relayed) -> None:
+    with relayed.connect() as conn:
+        conn.execute("CREATE TABLE outbox_history (note text)")
+        relayed.write(5)
+        assert relayed.outboxctl("relay", "--init").returncode == ExitCode.OK
+        assert relayed.until_empty()["published"] == 5
+        assert relayed.outboxctl("audit").returncode == ExitCode.OK
+        assert len(conn.execute("TABLE outbox_history").description or ()) == 1
