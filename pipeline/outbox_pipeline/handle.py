@@ -48,17 +48,14 @@ class Pipeline:
 
     @property
     def connector(self) -> str:
-        """The connector's name."""
         return self.definition.connect.connector
 
     @property
     def slot(self) -> str:
-        """The slot's name."""
         return self.definition.postgres.slot
 
     @property
     def shards(self) -> tuple[Pipeline, ...]:
-        """A handle for each shard, on the same connections."""
         return tuple(map(self.of, self.definition.shards))
 
     def of(self, definition: Definition) -> Pipeline:

@@ -369,7 +369,6 @@ def _parameters(event: OutboxEvent) -> tuple[Payload | None, dict[str, Any]]:
 
 
 def _traced(event: OutboxEvent, table: Table) -> OutboxEvent:
-    """Give an event without a trace context the current one, if the table has a column for it."""
     if event.traceparent is not None or (
         isinstance(table, OutboxTable) and "traceparent" not in table.columns
     ):

@@ -84,7 +84,6 @@ class PositionSet:
         return number * _BITS + self.blocks[number].bit_length() - 1
 
     def up_to(self, position: int) -> PositionSet:
-        """Return the positions that are at most `position`."""
         edge, bit = divmod(position, _BITS)
         blocks = {number: bits for number, bits in self.blocks.items() if number < edge}
         if kept := self.blocks.get(edge, 0) & ((2 << bit) - 1):
@@ -98,7 +97,6 @@ class PositionSet:
             yield PositionSet({number: self.blocks[number] for number in numbers[at : at + step]})
 
     def multirange(self) -> str:
-        """Return the set as the text of a PostgreSQL int8multirange."""
         return "{" + ",".join(f"[{start},{stop})" for start, stop in self._runs()) + "}"
 
     def _runs(self) -> Iterator[tuple[int, int]]:

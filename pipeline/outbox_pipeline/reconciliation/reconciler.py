@@ -244,7 +244,6 @@ class Reconciler:
 
     @contextmanager
     def _loaded(self) -> Iterator[Rows]:
-        """Connect if needed, take over a checkpoint that another process has stored, and yield the rows."""
         try:
             rows = self._connected()
             state = rows.state

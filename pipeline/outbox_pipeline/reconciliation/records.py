@@ -127,7 +127,6 @@ class KafkaClients:
         return {name: found.get(name, ("", [])) for name in names}
 
     def starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
-        """Return the offset of the oldest record that retention has left in each partition."""
         return self._offsets.offsets(partitions, OFFSET_BEGINNING)
 
     def tombstone_retention(self, name: str) -> int | None:

@@ -60,11 +60,7 @@ class ScanStarts:
             self._lowest.pop(stripe, None)
 
     def settled(self, seen: Horizon, now: float) -> int | None:
-        """Return an outbox position at or below which no new row can appear, or None if not yet known.
-
-        The method remembers one `seen` and returns None until all of its transactions have ended. It then
-        returns the remembered sequence value, and remembers the current `seen` instead.
-        """
+        """Return an outbox position at or below which no new row can appear, or None if not yet known."""
         if now >= self._since + FORGET_SECONDS:
             self.forget()
             self._since = now

@@ -40,7 +40,6 @@ class Waiter:
 
     @property
     def readable(self) -> int:
-        """The file descriptor of a pipe that becomes readable when `wake` is called."""
         return self._read
 
     def watch(self, descriptor: int | None) -> None:

@@ -142,10 +142,6 @@ class RelayWorker:
         return failures
 
     def _abandon(self) -> None:
-        """Give up all stripes and cancel their broker calls.
-
-        Called when the database session ends, because that releases the stripes' locks.
-        """
         self._waiter.watch(None)
         for owned in list(self._mine.values()):
             owned.producer.abandoned.set()
@@ -207,18 +203,12 @@ class RelayWorker:
                 self._take_over(session, stripe)
 
     def _take_over(self, session: RelaySession, stripe: int) -> None:
-        """Start taking over a stripe from the worker that published it before.
-
-        This worker's database session must already hold the lock on the stripe.
-        """
+        """This worker's database session must already hold the lock on the stripe."""
         producer = self._new_producer(stripe, session.row_format)
         self._mine[stripe] = StripePublisher(stripe, producer, self._in_thread(producer.take_over))
 
     def _in_thread(self, function: Callable[..., int | None], *args: Any) -> Future[int | None]:
-        """Run a blocking broker call in a background thread, and return a future for its result.
-
-        The thread is a daemon, so a hung call cannot prevent the process from exiting.
-        """
+        """The thread is a daemon, so a hung call cannot prevent the process from exiting."""
         future: Future[int | None] = Future()
 
         def work() -> None:

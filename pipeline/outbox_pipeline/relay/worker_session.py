@@ -96,10 +96,7 @@ class RelaySession:
     # -- ownership -----------------------------------------------------------------------------------
 
     def try_enter(self) -> bool:
-        """Try to register this database session as a relay worker. Return True on success.
-
-        Registration fails while `outboxctl switch` is changing the outbox's publisher.
-        """
+        """Registration fails while `outboxctl switch` is changing the outbox's publisher."""
         row = self.conn.execute(
             statements.get("relay_try_worker_lock"), {"lock": self._names.lock}
         ).fetchone()
@@ -112,7 +109,6 @@ class RelaySession:
         return found or WorkersSeen(0, frozenset(), frozenset())
 
     def try_stripe(self, stripe: int) -> bool:
-        """Try to acquire a stripe's lock; return whether this session holds it now."""
         values = {"lock": self._names.lock, "stripe": stripe}
         self._starts.forget(stripe)
         row = self.conn.execute(statements.get("relay_try_stripe_lock"), values).fetchone()
@@ -125,7 +121,6 @@ class RelaySession:
     # -- scan starts --------------------------------------------------------------------------------------
 
     def raise_scan_starts(self, stripes: Collection[int], now: float) -> None:
-        """Advance the position at which scans of these stripes start, as far as is safe."""
         settled = self._starts.settled(self._horizon(), now)
         if settled is None:
             return
@@ -149,7 +144,6 @@ class RelaySession:
     # -- batches -------------------------------------------------------------------------------------
 
     def waiting(self, stripes: Collection[int], unwritable: Collection[str]) -> frozenset[int]:
-        """Return the subset of `stripes` with rows to publish, ignoring the `unwritable` aggregate types."""
         values = {
             "stripes": list(stripes),
             "starts": [self._starts.of(stripe) for stripe in stripes],
@@ -161,7 +155,6 @@ class RelaySession:
         )
 
     def noted(self, stripe: int) -> int | None:
-        """Return the stripe's last batch number in PostgreSQL, or None if there has been no batch."""
         row = self.conn.execute(self._statement("relay_read_batch"), {"stripe": stripe}).fetchone()
         return int(row[0]) if row else None
 
@@ -204,15 +197,11 @@ class RelaySession:
         self.conn.execute(self._statement(name), {"stripe": stripe, "n": published})
 
     def note(self, stripe: int, n: int, rows: Sequence[Row]) -> None:
-        """Store the ids of `rows` in the database as the contents of the stripe's batch number `n`.
-
-        Call this before any of the rows has been published.
-        """
+        """Call this before any of the rows has been published."""
         values = {"stripe": stripe, "n": n, "ids": [row.id for row in rows]}
         self.conn.execute(self._statement("relay_write_batch_ids"), values)
 
     def add_dead_letter(self, row: Row, cause: str, *, attempts: int, blocks: bool) -> None:
-        """Move a row from the outbox to the dead-letter table, recording `cause` and `attempts`."""
         values = {"id": row.id, "cause": cause, "attempts": attempts, "blocks": blocks}
         name = self.row_format.shape.variant("relay_add_dead_letter")
         self.conn.execute(self._statement(name), values)

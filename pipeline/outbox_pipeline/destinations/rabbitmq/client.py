@@ -268,7 +268,6 @@ class ExchangeClient:
         return channel
 
     def _wait(self, request: Callable[..., object], seconds: float = time_limits.RABBITMQ_ANSWER) -> Any:
-        """Send a request and run the event loop until the reply arrives, then return the reply."""
         assert self._connection is not None
         loop = self._connection.ioloop
         self._answer = TimeoutError()

@@ -304,7 +304,6 @@ class SharedExchange:
                 self._next_queue_check = time.monotonic() + QUEUE_CHECK_SECONDS
 
     def report_failure(self, stripe: int, error: Unreachable) -> None:
-        """Record a stripe's error, and print it unless the same problem has already been reported."""
         with self._lock:
             if error.remedy not in self._problems.values():
                 self._say(f"{error}; the rows wait in the outbox")
@@ -337,10 +336,7 @@ class ExchangeProducer(Producer):
         self._exchange.forget(self._stripe)
 
     def send(self, rows: Sequence[Row], n: int) -> None:
-        """Publish `rows` and wait until RabbitMQ has confirmed every row and routed it to a queue.
-
-        A retry with the same number skips the rows that were already delivered.
-        """
+        """A retry with the same number skips the rows that were already delivered."""
         if n != self._batch:
             self._batch, self._delivered, self._sent = n, set(), set()
         try:
