@@ -315,11 +315,11 @@ class RelayWorker:
         if error.spent or not owned.producer.survives_refusal:
             self._replace_producer(session, owned, Fenced(error.problem))
         elif not decision.wait:
-            self._send(session, owned)
+            self._send(owned)
 
     # -- batches -------------------------------------------------------------------------------------
 
-    def _send(self, session: RelaySession, owned: StripePublisher) -> None:
+    def _send(self, owned: StripePublisher) -> None:
         if not owned.rows:
             self._finished(owned)
             return
@@ -343,7 +343,7 @@ class RelayWorker:
             if owned.phase is Phase.PAUSING and owned.to_release and owned.producer.hands_over_unsent:
                 owned.phase = Phase.READY  # the next owner sends the batch
             if owned.phase is Phase.PAUSING and now >= owned.resume_at:
-                self._send(session, owned)
+                self._send(owned)
             if owned.phase is not Phase.READY:
                 continue
             if owned.to_release:
@@ -389,7 +389,7 @@ class RelayWorker:
         elif owned.rows and time.monotonic() < owned.resume_at:
             owned.phase = Phase.PAUSING  # the previous producer's backoff has not ended
         else:
-            self._send(session, owned)
+            self._send(owned)
 
     def _empty(self, session: RelaySession) -> bool:
         """Return whether the outbox has no rows left to publish, for this worker or any other.
