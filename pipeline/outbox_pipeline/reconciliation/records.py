@@ -69,9 +69,6 @@ class RecordForm:
     payloads: bool = False  # whether to take a digest of each value
     since: bytes = b""  # if set, records of events that occurred earlier are left out
 
-    def key_text(self, key: bytes) -> bytes:
-        return key if self.key is Encoding.PLAIN else unwrapped(key)
-
 
 @dataclass(slots=True)
 class RecordIds:
@@ -254,7 +251,7 @@ class _Reading:
             if not self._keep:  # held any longer, the headers cost a third of the time in garbage collection
                 give_up_headers(message)
         keys: list[Any] = [message.key() or b"" for message in kept]
-        batch.keys += keys if form.key is Encoding.PLAIN else map(form.key_text, keys)
+        batch.keys += keys if form.key is Encoding.PLAIN else map(unwrapped, keys)
         if form.payloads:
             values: list[Any] = [message.value() for message in kept]
             batch.digests += (sha256(value).digest() if value else b"" for value in values)

@@ -103,10 +103,9 @@ class RelaySession:
         return bool(row and row[0])
 
     def workers(self) -> WorkersSeen:
-        with self.conn.cursor(row_factory=args_row(_workers_seen)) as cursor:
-            asked = {"lock": self._names.lock, "slot": self.row_format.definition.postgres.slot}
-            found = cursor.execute(statements.get("relay_read_workers"), asked).fetchone()
-        return found or WorkersSeen(0, frozenset(), frozenset())
+        asked = {"lock": self._names.lock, "slot": self.row_format.definition.postgres.slot}
+        workers, held, mine, slot = next(self.conn.execute(statements.get("relay_read_workers"), asked))
+        return WorkersSeen(workers, frozenset(held), frozenset(mine), slot)
 
     def try_stripe(self, stripe: int) -> bool:
         values = {"lock": self._names.lock, "stripe": stripe}
@@ -205,10 +204,6 @@ class RelaySession:
         values = {"id": row.id, "cause": cause, "attempts": attempts, "blocks": blocks}
         name = self.row_format.shape.variant("relay_add_dead_letter")
         self.conn.execute(self._statement(name), values)
-
-
-def _workers_seen(workers: int, held: Sequence[int], mine: Sequence[int], slot: bool) -> WorkersSeen:
-    return WorkersSeen(workers, frozenset(held), frozenset(mine), slot)
 
 
 def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str, sql.Composable]:
