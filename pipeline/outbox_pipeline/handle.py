@@ -11,10 +11,10 @@ from functools import cache
 from psycopg.pq import TransactionStatus
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, OutboxError
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Failed, OutboxError
 from outbox_pipeline.servers import Connection, Say, gap_table, postgres, time_limits
 
 LOCK_SECONDS = 120.0

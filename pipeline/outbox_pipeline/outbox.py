@@ -38,6 +38,7 @@ from psycopg import errors, sql
 from uuid_utils.compat import uuid7
 
 from outbox_connectors.definition import Payload, TableName
+from outbox_connectors.errors import EventError, UsageError
 from outbox_connectors.event import Encoded, InvalidField, InvalidJson, encode
 from outbox_connectors.event.payload_classes import is_encoded, is_payload_class
 from outbox_connectors.event.trace_context import current_traceparent
@@ -53,7 +54,6 @@ from outbox_connectors.shared.clients.drivers import (
     transaction_of,
 )
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import EventError, UsageError
 from outbox_pipeline.outbox_table import (
     OutboxTable,
     dedup_table,

@@ -12,10 +12,10 @@ from typing import Any, Final, LiteralString
 from psycopg import sql
 
 from outbox_connectors.definition import TableName
+from outbox_connectors.errors import EventError, UsageError
 from outbox_connectors.event import encode
 from outbox_connectors.record import WRITTEN, OutboxEvent
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import EventError, UsageError
 
 _FIELDS: Final = tuple(column.name for column in WRITTEN)
 _USUAL: Final[Mapping[str, object]] = {"event_version": 1}  # the default values of an event

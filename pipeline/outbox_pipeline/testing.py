@@ -15,6 +15,7 @@ from uuid import UUID
 
 from psycopg import errors, sql
 
+from outbox_connectors.errors import UsageError
 from outbox_connectors.record import WRITTEN, OutboxEvent
 from outbox_connectors.shared.clients.drivers import (
     Steps,
@@ -26,7 +27,6 @@ from outbox_connectors.shared.clients.drivers import (
     transaction_of,
 )
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import UsageError
 from outbox_pipeline.outbox import DEFAULT_TABLE
 from outbox_pipeline.outbox_table import name_parts
 

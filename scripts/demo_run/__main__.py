@@ -18,7 +18,7 @@ from demo_run.reconciliation import Reconciliation, table
 from demo_run.scenario import Log, RunProgress, Scenario
 from demo_run.stacks import DEFINITION, ROOT, ComposeStack, DemoFailure, DemoStack, LocalStack
 from outbox_connectors.definition_file import loading
-from outbox_pipeline.errors import OutboxError
+from outbox_connectors.errors import OutboxError
 
 ORDERS = 10_000
 BATCH = 10  # orders per transaction

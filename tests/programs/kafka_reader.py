@@ -21,7 +21,7 @@ from functools import partial
 from confluent_kafka import KafkaException
 
 from outbox_connectors.definition import Kafka, TopicSpec
-from outbox_pipeline.errors import Unreachable
+from outbox_connectors.errors import Unreachable
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from support.waiting import until
 

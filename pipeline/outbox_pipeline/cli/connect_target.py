@@ -11,13 +11,13 @@ from typing import Any
 import click
 
 from outbox_connectors.definition import Connect, ConnectAuth, Definition
+from outbox_connectors.errors import OutboxError, UsageError
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.cli import Invocation, options, output
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.control import Target
-from outbox_pipeline.errors import OutboxError, UsageError
 
 
 @dataclass(frozen=True, slots=True)

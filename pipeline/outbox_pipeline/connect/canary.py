@@ -14,11 +14,11 @@ from dataclasses import dataclass
 import psycopg
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, OutboxError, Refused
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
-from outbox_pipeline.errors import Failed, OutboxError, Refused
 from outbox_pipeline.servers import Connection, catalog, lsn, time_limits
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.topic_reader import Reader

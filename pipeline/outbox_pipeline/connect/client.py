@@ -16,6 +16,7 @@ from outbox_connectors.connector.profile import Version
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.definition import Connect
 from outbox_connectors.definition_file import kept_properties
+from outbox_connectors.errors import AccessDenied, Failed
 from outbox_pipeline.connect import answers
 from outbox_pipeline.connect.answers import (
     ConnectorStatus,
@@ -27,7 +28,6 @@ from outbox_pipeline.connect.answers import (
     explained,
 )
 from outbox_pipeline.connect.transport import HttpAnswer, NotKafkaConnect, Transport, growing_delays
-from outbox_pipeline.errors import AccessDenied, Failed
 from outbox_pipeline.servers import time_limits
 
 __all__ = [

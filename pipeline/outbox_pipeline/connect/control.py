@@ -9,11 +9,11 @@ from typing import Any
 import psycopg
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect import offsets, registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import OffsetChange, Positions
-from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.servers import Say, gap_table, postgres
 from outbox_pipeline.servers.gap_table import OFFSET_MOVED, Gap
 

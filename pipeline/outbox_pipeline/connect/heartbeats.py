@@ -21,9 +21,9 @@ from psycopg.rows import tuple_row
 
 from outbox_connectors.connector import ownership
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import OutboxError
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.servers import lsn, time_limits, topics
 
 

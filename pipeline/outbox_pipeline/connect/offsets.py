@@ -22,11 +22,11 @@ from psycopg.rows import class_row
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.definition import Capture, Definition
+from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset
-from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.servers import catalog, lsn, time_limits
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.positions import (

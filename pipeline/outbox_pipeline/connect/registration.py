@@ -25,12 +25,12 @@ from outbox_connectors.connector.profile import Version, render_for_oldest
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, FieldError
-from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.servers.row_format import ONLY_THE_CONNECTOR
 
 POLL_SECONDS = 0.5

@@ -26,8 +26,8 @@ import psycopg
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, Version
+from outbox_connectors.errors import Refused
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.catalog import OpenTransaction
 from outbox_pipeline.servers.positions import publication_of

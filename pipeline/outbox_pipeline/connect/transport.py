@@ -18,10 +18,10 @@ from requests.adapters import HTTPAdapter
 from requests.auth import AuthBase, HTTPBasicAuth
 
 from outbox_connectors.definition import Connect, ConnectAuth, ManagedBy
+from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Refused, Unreachable
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.service.deadline_reader import DeadlineReader
 from outbox_connectors.shared.text.masking import without_passwords
-from outbox_pipeline.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Refused, Unreachable
 from outbox_pipeline.servers import time_limits
 
 FIRST_DELAY_SECONDS = 0.1

@@ -16,8 +16,7 @@ from typing import Any, Final
 import psycopg
 
 from outbox_connectors.definition import TableName
-from outbox_connectors.errors import ExitCode
-from outbox_pipeline.errors import Failed, UsageError
+from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, spool
 from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, temporary_spool

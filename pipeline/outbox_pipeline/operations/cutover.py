@@ -15,11 +15,11 @@ import psycopg
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition, ManagedBy
+from outbox_connectors.errors import Failed, Refused
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.answers import SourceOffset
-from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import captured_table, delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Unreachable, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Unreachable, UsageError
 from outbox_pipeline.servers import Connection, catalog, postgres
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.postgres import read_rows

@@ -8,7 +8,7 @@ from datetime import datetime
 import psycopg
 
 from outbox_connectors.definition import Definition, Partitioning
-from outbox_pipeline.errors import Refused
+from outbox_connectors.errors import Refused
 from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import preflight, tables

@@ -10,8 +10,8 @@ from datetime import datetime
 from typing import Any
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, replay, switch
 from outbox_pipeline.operations.audit import MAX_LISTED

@@ -16,9 +16,9 @@ from typing import Any, Final, LiteralString
 
 from psycopg import sql
 
+from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
 from outbox_pipeline.operations.spool import page_ranges

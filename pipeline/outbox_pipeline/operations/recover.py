@@ -25,12 +25,11 @@ import psycopg
 
 from outbox_connectors.connector.ownership import why_no_heartbeat
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets, registration, restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit, cutover, missing_rows, switch
 from outbox_pipeline.operations.audit import AuditReport

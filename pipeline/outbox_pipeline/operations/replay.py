@@ -22,12 +22,12 @@ from psycopg.rows import args_row
 
 from outbox_connectors.connector.router_records import NoRecord
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.record import Record, Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations.kafka.producers import fault_of, producer_config
-from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects

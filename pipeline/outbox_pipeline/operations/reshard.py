@@ -23,12 +23,12 @@ from psycopg import sql
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import sections
+from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, missing_rows, recover, switch
 from outbox_pipeline.operations.cutover import detach

@@ -17,8 +17,8 @@ import psycopg
 from confluent_kafka import Message
 from psycopg import sql
 
+from outbox_connectors.errors import Failed
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 

@@ -29,10 +29,10 @@ from typing import LiteralString
 import psycopg
 from psycopg import sql
 
+from outbox_connectors.errors import Failed, Refused
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
-from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, delivery
 from outbox_pipeline.operations.cutover import detach

@@ -16,7 +16,7 @@ from psycopg import sql
 from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition, TableName
-from outbox_pipeline.errors import Failed, Refused, UsageError
+from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects

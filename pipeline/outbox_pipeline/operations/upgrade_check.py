@@ -23,10 +23,10 @@ from psycopg import sql
 
 from outbox_connectors import checks
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import offsets, registration
-from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, recover
 from outbox_pipeline.provision import captured_table, message_rights

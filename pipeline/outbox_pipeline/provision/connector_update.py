@@ -12,10 +12,10 @@ import psycopg
 from outbox_connectors.checks import CapturedTable
 from outbox_connectors.connector import profile
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import OutboxError, Refused
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.registration import Registration
-from outbox_pipeline.errors import OutboxError, Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import captured_table, publications, tables
 from outbox_pipeline.provision.pipeline import postgres_steps

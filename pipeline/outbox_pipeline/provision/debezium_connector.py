@@ -19,6 +19,7 @@ from confluent_kafka.admin import (
 
 from outbox_connectors.connector.profile import render
 from outbox_connectors.definition import Definition, ManagedBy
+from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect import offsets, restart_guard
@@ -35,7 +36,6 @@ from outbox_pipeline.connect.registration import (
     is_working,
     require_debezium,
 )
-from outbox_pipeline.errors import Failed, OutboxError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.kafka import administrator

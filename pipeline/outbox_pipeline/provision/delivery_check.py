@@ -14,10 +14,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
+from outbox_connectors.errors import Failed
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.connect.registration import is_working
-from outbox_pipeline.errors import Failed
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import debezium_connector
 from outbox_pipeline.servers import catalog, gap_table, time_limits

@@ -14,9 +14,9 @@ from psycopg import sql
 
 from outbox_connectors.connector.ownership import heartbeat_topics
 from outbox_connectors.definition import DESTINATIONS, Definition, TableName
+from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     auxiliary,

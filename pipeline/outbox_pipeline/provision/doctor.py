@@ -14,12 +14,11 @@ from outbox_connectors import checks
 from outbox_connectors.checks import Finding, Severity, value_rules
 from outbox_connectors.connector.profile import known_losses, protected_overrides
 from outbox_connectors.definition import Capture, Definition
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeats, offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
-from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     auxiliary,

@@ -17,10 +17,10 @@ from confluent_kafka import KafkaError, KafkaException
 from outbox_connectors.connector.ownership import heartbeat_topics
 from outbox_connectors.connector.profile import HEARTBEAT_TOPIC_RETENTION_MS
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
+from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.shared.text.quantities import some_of
-from outbox_pipeline.errors import AccessDenied, Failed
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked

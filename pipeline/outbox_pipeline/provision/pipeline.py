@@ -13,10 +13,10 @@ from psycopg.pq import TransactionStatus
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     auxiliary,

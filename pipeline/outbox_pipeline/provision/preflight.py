@@ -17,8 +17,8 @@ from confluent_kafka.admin import AclOperation, ConfigResource, ResourceType
 from psycopg import sql
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import AccessDenied, OutboxError, Refused, Unreachable
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import AccessDenied, OutboxError, Refused, Unreachable
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.servers import Connection, catalog, outbox_shape, topic_reader, wide_publications

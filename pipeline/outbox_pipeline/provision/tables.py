@@ -16,9 +16,9 @@ from psycopg import sql
 
 from outbox_connectors import record
 from outbox_connectors.definition import Definition, Outbox, Partitioning, Payload, TableName
+from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.catalog import Publication, Rights
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of

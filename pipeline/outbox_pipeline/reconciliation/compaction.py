@@ -12,7 +12,7 @@ from math import inf
 from psycopg import sql
 
 from outbox_connectors.definition import Definition
-from outbox_pipeline.errors import Failed
+from outbox_connectors.errors import Failed
 from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm, RecordIds
 from outbox_pipeline.reconciliation.rounds import Routing, lender
 from outbox_pipeline.reconciliation.rows import Rows, read_state

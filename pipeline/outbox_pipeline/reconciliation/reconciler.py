@@ -19,8 +19,8 @@ from psycopg import sql
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, Refused
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, Mark
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses

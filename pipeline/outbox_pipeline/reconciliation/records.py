@@ -23,6 +23,7 @@ from confluent_kafka import (
 
 from outbox_connectors import record
 from outbox_connectors.definition import Encoding, Kafka
+from outbox_connectors.errors import AccessDenied
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.clients.record_headers import (
     HEADER_ERRORS,
@@ -30,7 +31,6 @@ from outbox_connectors.shared.clients.record_headers import (
     give_up_headers,
     read_headers,
 )
-from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import (
     TO_THE_END,

@@ -16,7 +16,7 @@ from confluent_kafka import KafkaException
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding, Kafka
-from outbox_pipeline.errors import AccessDenied, Unreachable
+from outbox_connectors.errors import AccessDenied, Unreachable
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress, Witness
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import Batches, KafkaClients, OnRecords, RecordForm, RecordIds

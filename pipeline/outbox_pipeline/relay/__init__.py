@@ -20,7 +20,7 @@ from threading import Event
 import psycopg
 
 from outbox_connectors.definition import Definition
-from outbox_pipeline.errors import Unreachable
+from outbox_connectors.errors import Unreachable
 from outbox_pipeline.relay import admission
 from outbox_pipeline.relay.health import MonitoredRelay, RelayCounters, serving_relay
 from outbox_pipeline.relay.settings import Mode, OnPoison, RelaySettings

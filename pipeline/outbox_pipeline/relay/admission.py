@@ -17,8 +17,8 @@ from threading import Event
 from typing import Final
 
 from outbox_connectors.definition import DESTINATIONS, Definition
+from outbox_connectors.errors import Failed, Refused
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.provision import tables
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
 from outbox_pipeline.relay import relay_objects

@@ -11,8 +11,8 @@ from psycopg import sql
 from psycopg.rows import dict_row
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Failed
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay.settings import DEFAULT_STRIPES
 from outbox_pipeline.relay.worker_session import identifiers

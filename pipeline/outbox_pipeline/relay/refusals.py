@@ -9,9 +9,9 @@ from typing import Final
 
 from outbox_connectors import record
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
-from outbox_pipeline.errors import Failed
 from outbox_pipeline.relay.settings import OnPoison
 from outbox_pipeline.servers.destination import UNROUTABLE, BrokenRows, Fault, RefusedBatch
 

@@ -15,9 +15,9 @@ from psycopg import sql
 from psycopg.rows import dict_row
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import auxiliary, indexes, tables
 from outbox_pipeline.provision.pipeline import (

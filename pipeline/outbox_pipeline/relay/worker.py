@@ -19,8 +19,8 @@ from typing import Any, Final
 import psycopg
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import AccessDenied, Failed, Unreachable
 from outbox_connectors.shared.service import backoff
-from outbox_pipeline.errors import AccessDenied, Failed, Unreachable
 from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.health import RelayCounters, WorkerReport
 from outbox_pipeline.relay.refusals import UnwritableTopics

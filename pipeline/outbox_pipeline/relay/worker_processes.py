@@ -19,9 +19,9 @@ from threading import Event, Lock, Thread
 from typing import Final
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.shared.service.signals import trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
-from outbox_pipeline.errors import Failed, OutboxError
 from outbox_pipeline.relay.health import (
     REPORT_SECONDS,
     MonitoredRelay,

@@ -17,9 +17,9 @@ from threading import Event
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import OutboxError, Unreachable
 from outbox_connectors.findings import Finding, NextStep
 from outbox_connectors.record import OutboxEvent, Row
-from outbox_pipeline.errors import OutboxError, Unreachable
 
 if TYPE_CHECKING:
     from outbox_pipeline.servers import Connection, Say

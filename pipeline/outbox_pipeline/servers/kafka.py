@@ -25,8 +25,8 @@ from confluent_kafka import Consumer, KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient
 
 from outbox_connectors.definition import Kafka
+from outbox_connectors.errors import DefinitionError, Unreachable
 from outbox_connectors.shared.clients.kafka_refusals import failed_connection, missing_acl
-from outbox_pipeline.errors import DefinitionError, Unreachable
 from outbox_pipeline.servers import time_limits
 
 Result = TypeVar("Result")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from outbox_pipeline.errors import UsageError
+from outbox_connectors.errors import UsageError
 
 _FORM = re.compile(r"([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})")
 _MAX_LSN = 2**64 - 1

@@ -23,7 +23,7 @@ from typing import TypeVar
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Kafka
-from outbox_pipeline.errors import AccessDenied
+from outbox_connectors.errors import AccessDenied
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
     AUTHORIZATION_ERRORS,

@@ -18,8 +18,8 @@ import psycopg
 from psycopg import sql
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import Connection, slots, trust
 from outbox_pipeline.servers.relay_names import RelayNames, relay_names
 

@@ -16,9 +16,9 @@ from psycopg.rows import args_row
 
 from outbox_connectors.connector.router_records import RUN_ID, NoRecord
 from outbox_connectors.definition import Kafka
+from outbox_connectors.errors import UsageError
 from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import UsageError
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.row_format import RowFormat
 from outbox_pipeline.servers.topic_reader import Arrival, Reader

@@ -28,9 +28,9 @@ import psycopg
 from psycopg import sql
 
 from outbox_connectors.definition import CaptureShard, Definition
+from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Refused
 
 KIND: Final = "shards"
 SHARDS_DIFFER: Final = "shards_differ"

@@ -14,9 +14,9 @@ from psycopg import sql
 from psycopg.pq import DiagnosticField, ExecStatus
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed
 from outbox_connectors.findings import Finding
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import Connection, lsn, postgres, shard_layout, time_limits
 from outbox_pipeline.servers.catalog import Rights, Sender, Slot, read_slot
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of

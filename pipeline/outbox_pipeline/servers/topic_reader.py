@@ -28,12 +28,12 @@ from confluent_kafka import (
 )
 
 from outbox_connectors.definition import Kafka
+from outbox_connectors.errors import Unreachable
 from outbox_connectors.record import HEADERS
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_connectors.shared.clients.watermarks import watermarks
 from outbox_connectors.shared.text.escaping import escaped
-from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
     PERMANENT_ERRORS,

@@ -27,7 +27,7 @@ from confluent_kafka.admin import (
 
 from outbox_connectors import record
 from outbox_connectors.definition import Kafka, TopicSpec
-from outbox_pipeline.errors import Failed, UsageError
+from outbox_connectors.errors import Failed, UsageError
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import Administrator, administrator
 

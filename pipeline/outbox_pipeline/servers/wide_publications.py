@@ -15,7 +15,7 @@ from typing import Any, Final
 import psycopg
 
 from outbox_connectors.definition import TableName
-from outbox_pipeline.errors import Refused
+from outbox_connectors.errors import Refused
 from outbox_pipeline.servers.catalog import DEBEZIUM
 from outbox_pipeline.servers.postgres import read_rows
 

@@ -17,8 +17,8 @@ import pytest
 
 from conformance.publishers import TEMPLATE, ConnectedPipeline, connected_pipeline
 from fixtures.stack import Database, Stack
+from outbox_connectors.errors import Failed
 from outbox_pipeline.connect import canary, heartbeats
-from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import lsn
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until

@@ -11,9 +11,8 @@ from confluent_kafka import Message
 from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.connector.profile import PLACEMENT
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline import handle, outbox
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.operations import audit, replay
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.replay import Selection

@@ -18,10 +18,10 @@ from uuid_utils.compat import uuid7
 from fixtures.stack import Database
 from outbox_connectors.definition import Payload
 from outbox_connectors.definition_file import loading
+from outbox_connectors.errors import UsageError
 from outbox_consumers import claim
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox
-from outbox_pipeline.errors import UsageError
 from outbox_pipeline.provision import tables
 from outbox_pipeline.testing import written
 from support import pages

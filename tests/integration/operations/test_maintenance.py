@@ -11,8 +11,8 @@ from psycopg.conninfo import make_conninfo
 
 from fixtures.provision import PASSWORD, NewSite
 from fixtures.stack import Stack
+from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.operations import maintenance
 from outbox_pipeline.provision import tables
 

@@ -12,9 +12,8 @@ import psycopg
 import pytest
 
 from fixtures.relay import NewRelayed, Relayed
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.shared.clients import table_locks
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.operations.prune import PruneResult

@@ -10,10 +10,9 @@ from confluent_kafka import Producer
 from psycopg import sql
 
 from fixtures.relay import NewRelayed, Relayed
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline import provision, relay
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import recover
 from outbox_pipeline.relay import admission

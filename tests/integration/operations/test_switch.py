@@ -20,9 +20,8 @@ from pathlib import Path
 import pytest
 
 from fixtures.provision import Pipeline
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, OutboxError, Refused
 from outbox_pipeline import handle, relay
-from outbox_pipeline.errors import OutboxError, Refused
 from outbox_pipeline.operations import audit, switch
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.wakeup import Waiter

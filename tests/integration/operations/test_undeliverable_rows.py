@@ -10,8 +10,8 @@ import pytest
 
 from fixtures.provision import Site, overlaid
 from fixtures.relay import Relayed
+from outbox_connectors.errors import OutboxError
 from outbox_pipeline import outbox, provision
-from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import missing_rows
 from outbox_pipeline.provision.dotted_types import CHECK

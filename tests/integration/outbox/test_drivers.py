@@ -24,11 +24,11 @@ from fixtures.pooler import PGBOUNCER, pgbouncer
 from fixtures.stack import Database
 from outbox_connectors.definition import Payload, TableName
 from outbox_connectors.definition_file import loading
+from outbox_connectors.errors import UsageError
 from outbox_consumers import Consumer, DurableInbox, Event, Job
 from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline import outbox
-from outbox_pipeline.errors import UsageError
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import auxiliary_tables
 from support.user_transactions import (

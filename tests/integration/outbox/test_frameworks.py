@@ -17,9 +17,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from fixtures.stack import Database
 from outbox_connectors.definition_file import loading
+from outbox_connectors.errors import UsageError
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox
-from outbox_pipeline.errors import UsageError
 from outbox_pipeline.provision import tables
 from support import pages
 from support.user_transactions import application

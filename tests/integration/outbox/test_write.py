@@ -21,8 +21,8 @@ from psycopg.types.json import set_json_dumps
 from fixtures.stack import Database
 from outbox_connectors.definition import Outbox, Payload, TableName
 from outbox_connectors.definition_file import loading
+from outbox_connectors.errors import EventError, UsageError
 from outbox_pipeline import outbox
-from outbox_pipeline.errors import EventError, UsageError
 from outbox_pipeline.provision import tables
 
 DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})

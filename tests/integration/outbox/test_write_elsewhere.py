@@ -11,8 +11,8 @@ import psycopg
 import pytest
 
 from fixtures.stack import Database
+from outbox_connectors.errors import EventError, UsageError
 from outbox_pipeline import outbox
-from outbox_pipeline.errors import EventError, UsageError
 from outbox_pipeline.outbox import OutboxTable
 
 WHEN = datetime(2026, 11, 29, 12, 0, 0, 123456, tzinfo=UTC)

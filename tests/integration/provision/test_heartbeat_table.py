@@ -10,9 +10,9 @@ import pytest
 from fixtures.provision import NewSite, Pipeline, Site
 from fixtures.stack import Stack
 from outbox_connectors.definition import Definition, TopicSpec
+from outbox_connectors.errors import Refused
 from outbox_pipeline import handle, outbox, provision
 from outbox_pipeline.connect import canary, heartbeats, offsets
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import auxiliary, event_topics
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import catalog, lsn, topics, wide_publications

@@ -17,11 +17,10 @@ from fixtures.provision import NewSite, Site, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from fixtures.stack import Stack
 from outbox_connectors.definition import TableName
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, Failed
 from outbox_connectors.shared.clients import table_locks
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox, provision
-from outbox_pipeline.errors import Failed
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, maintenance
 from outbox_pipeline.provision import indexes, pipeline

@@ -8,8 +8,7 @@ from psycopg import sql
 
 from fixtures.provision import PASSWORD, Pipeline
 from outbox_connectors.definition import TableName
-from outbox_connectors.errors import ExitCode
-from outbox_pipeline.errors import Refused
+from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers.outbox_shape import OutboxShape

@@ -14,9 +14,9 @@ from psycopg.rows import TupleRow
 from fixtures.provision import MAJORS, NewSite, Site
 from fixtures.stack import Stack
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, Refused
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import offsets
-from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import reshard
 from outbox_pipeline.relay import admission

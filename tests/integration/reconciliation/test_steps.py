@@ -11,9 +11,9 @@ from confluent_kafka import Producer
 from psycopg import sql
 
 from fixtures.relay import NewRelayed, Relayed
+from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import outbox
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare, rounds
 from outbox_pipeline.reconciliation.standing import OPEN_TRANSACTION, PUBLISHER

@@ -10,7 +10,7 @@ from confluent_kafka import OFFSET_END
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
-from outbox_pipeline.errors import Refused
+from outbox_connectors.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare

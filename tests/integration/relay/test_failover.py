@@ -12,10 +12,9 @@ import pytest
 from confluent_kafka.admin import NewTopic
 
 from fixtures.relay import NewRelayed, Relayed
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, Unreachable
 from outbox_pipeline import relay
 from outbox_pipeline.destinations.kafka import progress
-from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers.relay_names import relay_names
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until

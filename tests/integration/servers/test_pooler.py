@@ -12,8 +12,8 @@ from psycopg.conninfo import make_conninfo
 
 from fixtures.pooler import PGBOUNCER, left_in, pgbouncer
 from fixtures.provision import Pipeline
+from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.errors import ExitCode, Refused
 from outbox_pipeline.servers import postgres
 from support.waiting import PATIENCE_SECONDS
 

@@ -15,8 +15,8 @@ from psycopg import sql as composed
 
 from fixtures.stack import Database, Stack
 from outbox_connectors.definition import CaptureShard, TableName
+from outbox_connectors.errors import Unreachable
 from outbox_pipeline import sql
-from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.watch.sources.postgres import SETTINGS, PostgresSource, sample_statement
 from outbox_pipeline.watch.sources.sample import PostgresSample, WatchedNames
 from support.waiting import until

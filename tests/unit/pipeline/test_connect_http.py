@@ -17,10 +17,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from outbox_connectors.definition import Connect, ConnectAuth
-from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.connect.transport import NotKafkaConnect
-from outbox_pipeline.errors import (
+from outbox_connectors.errors import (
     AccessDenied,
     DefinitionError,
     ExitCode,
@@ -29,6 +26,9 @@ from outbox_pipeline.errors import (
     OutboxError,
     Unreachable,
 )
+from outbox_connectors.shared.text.masking import Secret
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect.transport import NotKafkaConnect
 
 Scripted = tuple[int, str, str]  # status, content type, body
 WORKER: Scripted = (200, "application/json", json.dumps({"version": "4.3.1", "kafka_cluster_id": "k"}))

@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from outbox_connectors.definition import Kafka, TopicSpec
-from outbox_pipeline.errors import AccessDenied, DefinitionError, ExitCode, LoginFailed, Unreachable
+from outbox_connectors.errors import AccessDenied, DefinitionError, ExitCode, LoginFailed, Unreachable
 from outbox_pipeline.servers import kafka
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_pipeline.errors import UsageError
+from outbox_connectors.errors import UsageError
 from outbox_pipeline.servers import lsn
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import (
@@ -18,7 +19,6 @@ from outbox_pipeline.connect.offsets import (
     refuse_unsafe_start,
     verdicts,
 )
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers.catalog import Slot
 from support import watch_samples
 from support.watch_samples import SENDER

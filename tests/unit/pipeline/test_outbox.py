@@ -15,9 +15,9 @@ from uuid import UUID
 import pytest
 
 from outbox_connectors.definition import TableName
+from outbox_connectors.errors import EventError, UsageError
 from outbox_connectors.record import Json
 from outbox_pipeline import outbox
-from outbox_pipeline.errors import EventError, UsageError
 
 ID = UUID("01a2298c-83fe-7433-9df3-79db46703dab")
 WHEN = datetime(2026, 11, 29, 12, 0, 0, 123, tzinfo=UTC)

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.definition_file import loading
+from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskStatus
 from outbox_pipeline.connect.offsets import Positions, plan_reset, refuse_unsafe_start
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import doctor
 from outbox_pipeline.servers import slots
 from outbox_pipeline.servers.catalog import Rights, Slot

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.connect.client import ConnectorStatus, TaskStatus
 from outbox_pipeline.connect.registration import (
@@ -19,7 +20,6 @@ from outbox_pipeline.connect.registration import (
     reasons_to_keep,
     save_copy,
 )
-from outbox_pipeline.errors import Failed, UsageError
 
 
 def test_differences_are_field_by_field_with_secrets_hidden() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_pipeline.errors import Failed, UsageError
+from outbox_connectors.errors import Failed, UsageError
 from outbox_pipeline.watch.output import notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState, decide
 from outbox_pipeline.watch.verdict import End, SecondsLeft, Unseen, Verdict

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from outbox_pipeline.errors import Refused
+from outbox_connectors.errors import Refused
 from outbox_pipeline.watch.actions.restarts import (
     ATTEMPTS,
     STEADY_SECONDS,

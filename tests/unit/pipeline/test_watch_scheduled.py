@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from outbox_pipeline.errors import Failed
+from outbox_connectors.errors import Failed
 from outbox_pipeline.watch.run.live import FIRST_SECONDS, ScheduledRuns, repeat
 
 

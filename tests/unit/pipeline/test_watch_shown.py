@@ -15,9 +15,9 @@ from uuid import UUID
 import pytest
 from rich.console import Console
 
+from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_pipeline.connect.heartbeats import Heartbeat
-from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.assessment import Assessment, Assessor, Remarks, remarks, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of

@@ -15,10 +15,10 @@ from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AclOperation
 
 from outbox_connectors.definition import Definition, TopicSpec
+from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.record import OutboxEvent
 from outbox_pipeline.destinations.kafka import progress
 from outbox_pipeline.destinations.kafka.producers import PlainProducer, StripeProducer, TopicLimits
-from outbox_pipeline.errors import AccessDenied, Failed
 from outbox_pipeline.servers import Connection, Say, time_limits, topics
 from outbox_pipeline.servers.destination import Destination, DestinationNames, NewProducer
 from outbox_pipeline.servers.kafka import administrator

@@ -16,6 +16,7 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 
 from outbox_connectors.connector.router_records import NoRecord
 from outbox_connectors.definition import Definition, Kafka
+from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES, MAX_TOPIC, Record, Row
 from outbox_pipeline.destinations.kafka.progress import (
     CALL_SECONDS,
@@ -24,7 +25,6 @@ from outbox_pipeline.destinations.kafka.progress import (
     progress_config,
     read_number,
 )
-from outbox_pipeline.errors import AccessDenied, Failed
 from outbox_pipeline.servers import destination, topics
 from outbox_pipeline.servers.destination import Abandoned, Fault, Fenced, RefusedBatch
 from outbox_pipeline.servers.kafka import client_settings, new_client

@@ -18,8 +18,8 @@ from typing import Any, Final
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import AccessDenied, Unreachable
 from outbox_connectors.shared.clients.watermarks import watermarks
-from outbox_pipeline.errors import AccessDenied, Unreachable
 from outbox_pipeline.servers.destination import Abandoned
 from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS, client_settings, new_client, unreachable
 from outbox_pipeline.servers.relay_names import relay_names

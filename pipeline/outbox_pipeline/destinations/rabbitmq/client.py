@@ -18,10 +18,10 @@ from pika.channel import Channel
 from pika.credentials import ExternalCredentials
 
 from outbox_connectors.definition import RabbitMQ
+from outbox_connectors.errors import AccessDenied, DefinitionError, LoginFailed, Unreachable
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.clients import secret_reference
 from outbox_pipeline.connect.transport import TimedSession, limited_content
-from outbox_pipeline.errors import AccessDenied, DefinitionError, LoginFailed, Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.destination import DestinationSample, Gauge, Part
 from outbox_pipeline.servers.plan import ObjectPlan, Removal, State, StillUsed, blocked, removal_of

@@ -32,10 +32,10 @@ from pika.adapters.select_connection import IOLoop
 from pika.channel import Channel
 
 from outbox_connectors.definition import RabbitMQ
+from outbox_connectors.errors import DefinitionError, Failed, Unreachable
 from outbox_connectors.record import Row
 from outbox_pipeline.destinations.rabbitmq.client import CLIENT_ERRORS, ExchangeClient, failure, parameters
 from outbox_pipeline.destinations.rabbitmq.message import AmqpMessage, rounds, row_message, why_unsendable
-from outbox_pipeline.errors import DefinitionError, Failed, Unreachable
 from outbox_pipeline.servers import Say, time_limits
 from outbox_pipeline.servers.destination import UNROUTABLE, Abandoned, BrokenRows, Producer, UnconfirmedBatch
 

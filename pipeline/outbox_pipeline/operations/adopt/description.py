@@ -30,6 +30,7 @@ from outbox_connectors.definition import (
 from outbox_connectors.definition_file import loading
 from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
 from outbox_connectors.definition_file.starting_file import scalar
+from outbox_connectors.errors import UsageError
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.shared.clients import kafka_refusals
 from outbox_connectors.shared.text.masking import (
@@ -39,7 +40,6 @@ from outbox_connectors.shared.text.masking import (
     is_literal_secret,
     refers_to_provider,
 )
-from outbox_pipeline.errors import UsageError
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.corrections import Correction
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, Survey

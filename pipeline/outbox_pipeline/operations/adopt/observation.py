@@ -16,10 +16,10 @@ from psycopg.conninfo import make_conninfo
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.definition_file import loading
 from outbox_connectors.definition_file.loading import DefinitionSet
+from outbox_connectors.errors import OutboxError, Unreachable, UsageError
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import OutboxError, Unreachable, UsageError
 from outbox_pipeline.operations.adopt import survey
 from outbox_pipeline.operations.adopt.description import (
     ADMIN_VARIABLE,

@@ -9,9 +9,9 @@ from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.definition_file import loading
+from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import COLUMNS
-from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.operations.adopt.description import (
     ADMIN_VARIABLE,
     TIME_COLUMNS,

@@ -11,11 +11,11 @@ from outbox_connectors.connector import profile
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description

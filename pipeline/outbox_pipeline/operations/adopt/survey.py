@@ -11,9 +11,9 @@ from outbox_connectors.connector.profile import Version
 from outbox_connectors.connector.record_format import COLUMN_OPTIONS
 from outbox_connectors.connector.wire_form import topic_template
 from outbox_connectors.definition import CaptureShard, Kafka, TableName
+from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers import Connection, catalog, outbox_shape, record_sample, topics, trust
 from outbox_pipeline.servers.catalog import Publication

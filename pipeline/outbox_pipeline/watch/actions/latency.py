@@ -10,8 +10,8 @@ from contextlib import suppress
 from itertools import product
 
 from outbox_connectors.definition import Kafka
+from outbox_connectors.errors import AccessDenied, OutboxError
 from outbox_pipeline.connect.heartbeats import Heartbeat
-from outbox_pipeline.errors import AccessDenied, OutboxError
 from outbox_pipeline.servers.kafka import PerCluster
 from outbox_pipeline.servers.topic_reader import Reader
 

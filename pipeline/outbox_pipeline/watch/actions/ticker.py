@@ -14,10 +14,10 @@ from typing import Any
 import psycopg
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, Refused, Unreachable
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.connect.heartbeats import Heartbeat
-from outbox_pipeline.errors import Failed, Refused, Unreachable
 from outbox_pipeline.servers import lsn, postgres, slots
 
 APPLICATION_NAME = slots.TICKER_APPLICATION  # in pg_stat_activity, where others find tickers

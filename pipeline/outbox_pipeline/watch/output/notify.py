@@ -13,9 +13,9 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlsplit
 
+from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped, excerpt
-from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.watch.verdict import Verdict, rank
 
 SETTLE_SECONDS = 10.0  # a verdict must last this long before it is reported

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 
+from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.service.http_port import JSON, PLAIN, HttpPort, Reply
 from outbox_connectors.shared.text.escaping import json_text
-from outbox_pipeline.errors import Failed, OutboxError
 from outbox_pipeline.watch.assessment import AssessmentLog, WatchCounts
 from outbox_pipeline.watch.output import document, metrics, overview, page
 from outbox_pipeline.watch.output.overview import PipelineStatus

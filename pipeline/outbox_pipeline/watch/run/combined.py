@@ -12,9 +12,9 @@ from functools import partial
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import DefinitionSet
+from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.service.http_port import Reply, listen_address
-from outbox_pipeline.errors import Failed, OutboxError
 from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.output.serve import CombinedPages, StatusServer
 from outbox_pipeline.watch.run.live import RunningWatch

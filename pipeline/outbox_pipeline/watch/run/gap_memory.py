@@ -12,8 +12,8 @@ from dataclasses import replace
 import psycopg
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import Severity
-from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.servers import gap_table, lsn, postgres
 from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.watch.assessment import findings_of

@@ -14,11 +14,11 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import OutboxError, Refused, Unreachable
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_pipeline.connect import control
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.heartbeats import HeartbeatCheck
-from outbox_pipeline.errors import OutboxError, Refused, Unreachable
 from outbox_pipeline.servers import postgres, publisher
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.watch.actions import ticker as heartbeat

@@ -16,9 +16,8 @@ from psycopg.conninfo import make_conninfo
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
-from outbox_connectors.errors import Failed
+from outbox_connectors.errors import AccessDenied, Failed, Refused, Unreachable
 from outbox_pipeline import sql
-from outbox_pipeline.errors import AccessDenied, Refused, Unreachable
 from outbox_pipeline.servers import (
     captured_tables,
     catalog,
