@@ -89,6 +89,7 @@ class Tally:
     offsets: int = 0
 
     def shows_unkept_rows(self, deleted: int) -> bool:
+        """Return whether about as many rows were deleted as positions and records have no row."""
         gone = deleted - self.deleted_before
         published = gone <= 2 * (self.offsets - self.rows) or not self.rows
         return 0 < gone <= 2 * (self.positions - self.rows) and published
@@ -336,6 +337,7 @@ class Checkpoint:
         self.record(Outcome.UNKNOWN if doubt else Outcome.MISSING, name, doubt, due - expired, at)
 
     def record(self, outcome: Outcome, topic: str, reason: str, rows: PositionSet, at: float) -> None:
+        """Give rows an outcome, in place of the one that they had."""
         if not rows:
             return
         self.forget(rows)

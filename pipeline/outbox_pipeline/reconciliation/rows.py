@@ -136,6 +136,7 @@ class Rows:
 
     @property
     def compares_keys(self) -> bool:
+        """Whether a row's key has the same text as its record's."""
         plain = self.shape.type_of("aggregate_id") in _KEY_TYPES
         return plain and self.conn.info.parameter_status("server_encoding") != "SQL_ASCII"
 
@@ -157,6 +158,7 @@ class Rows:
         return int(self._one("reconcile_read_sequence", {"sequence": self.state.sequence})[0])
 
     def writers(self) -> list[str]:
+        """Read the transactions that may have rows which are not visible yet."""
         table = {"table": self._outbox.as_string(self.conn)}
         return [row[0] for row in self.conn.execute(statements.get("relay_read_writers"), table)]
 

@@ -142,6 +142,10 @@ class RelayWorker:
         return failures
 
     def _abandon(self) -> None:
+        """Give up all stripes and cancel their broker calls.
+
+        Called when the database session ends, because that releases the stripes' locks.
+        """
         self._waiter.watch(None)
         for owned in list(self._mine.values()):
             owned.producer.abandoned.set()

@@ -96,7 +96,10 @@ class RelaySession:
     # -- ownership -----------------------------------------------------------------------------------
 
     def try_enter(self) -> bool:
-        """Registration fails while `outboxctl switch` is changing the outbox's publisher."""
+        """Try to register this database session as a relay worker. Return True on success.
+
+        Registration fails while `outboxctl switch` is changing the outbox's publisher.
+        """
         row = self.conn.execute(
             statements.get("relay_try_worker_lock"), {"lock": self._names.lock}
         ).fetchone()
@@ -120,6 +123,7 @@ class RelaySession:
     # -- scan starts --------------------------------------------------------------------------------------
 
     def raise_scan_starts(self, stripes: Collection[int], now: float) -> None:
+        """Advance the position at which scans of these stripes start, as far as is safe."""
         settled = self._starts.settled(self._horizon(), now)
         if settled is None:
             return
@@ -154,6 +158,7 @@ class RelaySession:
         )
 
     def noted(self, stripe: int) -> int | None:
+        """Return the stripe's last batch number in PostgreSQL, or None if there has been no batch."""
         row = self.conn.execute(self._statement("relay_read_batch"), {"stripe": stripe}).fetchone()
         return int(row[0]) if row else None
 
@@ -196,7 +201,10 @@ class RelaySession:
         self.conn.execute(self._statement(name), {"stripe": stripe, "n": published})
 
     def note(self, stripe: int, n: int, rows: Sequence[Row]) -> None:
-        """Call this before any of the rows has been published."""
+        """Store the ids of `rows` in the database as the contents of the stripe's batch number `n`.
+
+        Call this before any of the rows has been published.
+        """
         values = {"stripe": stripe, "n": n, "ids": [row.id for row in rows]}
         self.conn.execute(self._statement("relay_write_batch_ids"), values)
 

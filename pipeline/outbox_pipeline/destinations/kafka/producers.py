@@ -111,7 +111,10 @@ def producer_config(definition: Definition, stripe: int, *, transactions: bool) 
 
 
 def _batch_size(definition: Definition) -> int:
-    """Kafka applies that limit to a whole record batch."""
+    """Return a producer `batch.size` below the smallest `max.message.bytes` of the pipeline's topics.
+
+    Kafka applies that limit to a whole record batch.
+    """
     kafka = definition.kafka
     specs = (kafka.defaults, *kafka.aggregates.values())
     limits = [int(spec.config.get("max.message.bytes", DEFAULT_TOPIC_LIMIT_BYTES)) for spec in specs]
@@ -261,7 +264,10 @@ class StripeProducer(destination.Producer):
         self._call(self._producer.abort_transaction)
 
     def _aborted(self) -> bool:
-        """The abort fails if the broker does not know the transaction."""
+        """Abort the transaction of a rejected batch, and return whether the abort succeeded.
+
+        The abort fails if the broker does not know the transaction.
+        """
         try:
             self._abort()
         except Fenced:

@@ -64,7 +64,10 @@ def _content(payload: str | bytes | None) -> tuple[bytes, str | None]:
 
 
 def _timestamp(printed: str) -> int | None:
-    """Returns None outside the years 1970 to 9999, because AMQP clients cannot decode such timestamps."""
+    """Convert a PostgreSQL timestamp string to Unix seconds.
+
+    Returns None outside the years 1970 to 9999, because AMQP clients cannot decode such timestamps.
+    """
     try:
         moment = datetime.fromisoformat(printed)
     except ValueError:

@@ -336,7 +336,10 @@ class ExchangeProducer(Producer):
         self._exchange.forget(self._stripe)
 
     def send(self, rows: Sequence[Row], n: int) -> None:
-        """A retry with the same number skips the rows that were already delivered."""
+        """Publish `rows` and wait until RabbitMQ has confirmed every row and routed it to a queue.
+
+        A retry with the same number skips the rows that were already delivered.
+        """
         if n != self._batch:
             self._batch, self._delivered, self._sent = n, set(), set()
         try:
