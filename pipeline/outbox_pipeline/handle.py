@@ -87,7 +87,7 @@ class Pipeline:
         conn, name = self.conn, self.definition.pipeline
         key = {"key": f"outbox-pipeline {name}"}
         deadline, announced = clock() + timeout_seconds, False
-        while not next(conn.execute(statements.get("try_pipeline_lock"), key))[0]:
+        while not next(iter(conn.execute(statements.get("try_pipeline_lock"), key)))[0]:
             holder = "another session"
             for pid, user, program, address in conn.execute(statements.get("read_pipeline_lock_holder"), key):
                 holder = f"{user} ({program}, pid {pid}, {address or 'local'})"

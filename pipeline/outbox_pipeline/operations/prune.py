@@ -63,7 +63,7 @@ def read_clock(conn: Connection) -> datetime:
     Partitions are UTC days. In the session's time zone, subtracting a duration would be off by an hour across
     a change of daylight saving time.
     """
-    now: datetime = next(conn.execute(statements.get("prune_read_clock")))[0]
+    now: datetime = next(iter(conn.execute(statements.get("prune_read_clock"))))[0]
     return now.astimezone(UTC)
 
 

@@ -107,7 +107,7 @@ class RelaySession:
 
     def workers(self) -> WorkersSeen:
         asked = {"lock": self._names.lock, "slot": self.row_format.definition.postgres.slot}
-        workers, held, mine, slot = next(self.conn.execute(statements.get("relay_read_workers"), asked))
+        workers, held, mine, slot = next(iter(self.conn.execute(statements.get("relay_read_workers"), asked)))
         return WorkersSeen(workers, frozenset(held), frozenset(mine), slot)
 
     def try_stripe(self, stripe: int) -> bool:

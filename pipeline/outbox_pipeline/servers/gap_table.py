@@ -117,7 +117,7 @@ def checkable(conn: Connection, definition: Definition, seconds: float) -> tuple
     if not gaps:
         return ()
     ((_, first_later),) = conn.execute(statements.get("gap_read_transactions"))
-    while next(conn.execute(statements.get("gap_read_transactions")))[0] < first_later:
+    while next(iter(conn.execute(statements.get("gap_read_transactions"))))[0] < first_later:
         if time.monotonic() >= deadline:
             return ()
         time.sleep(POLL_SECONDS)
