@@ -94,7 +94,10 @@ class KeptProperty:
 
 @dataclass(frozen=True, slots=True)
 class CaptureShard:
-    """One of `count` shards of an outbox, each with its own publication, slot and connector."""
+    """One of `count` shards of an outbox, each with its own publication, slot and connector.
+
+    Rows are assigned to shards by a hash of their aggregate id, so each aggregate keeps its order.
+    """
 
     number: int  # from 1
     count: int

@@ -1,5 +1,15 @@
 """The errors and exit codes of all three packages.
 
+    OutboxError                      exit code
+    ├── DefinitionError              2  the definition file is wrong (names file and line)
+    ├── UsageError                   2  the command line or the arguments of a call are wrong
+    ├── EventError (ValueError)      2  an event that could never be delivered
+    ├── Unreachable                  6  PostgreSQL, Kafka or Connect does not answer, or denies access
+    │   ├── LoginFailed              6  the server rejects the user or password
+    │   └── AccessDenied             6  the user can log in but lacks a privilege
+    ├── Refused                      7  a safety check blocked an operation that could lose or repeat events
+    └── Failed                       1  the operation was attempted and failed
+
 Every error is one line: what is wrong, where, and what to do next. The other packages add subclasses.
 """
 

@@ -22,6 +22,8 @@ def load(reference: str) -> Application:
 
     Raises UsageError if the reference is invalid or the import fails. An OutboxError raised by the module
     itself, such as a refused setting or a wrong handler signature, propagates unchanged.
+
+    If DJANGO_SETTINGS_MODULE is set, Django is set up first, so that the module can import models.
     """
     module_name, colon, attribute = reference.partition(":")
     if not colon or not module_name or not attribute:

@@ -491,7 +491,11 @@ class Consumer:
         return retention.window_of(retentions(self._settings, self.topics), keep)
 
     def subscription(self) -> Subscription:
-        """Return this consumer's topics, its event types, and its rules for deriving event ids."""
+        """Return this consumer's topics, its event types, and its rules for deriving event ids.
+
+        A consumer that reads events with `batches` has no handlers. Its subscription covers all event
+        types.
+        """
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
         return Subscription(self.topics, types, self._naming, self._layout)
 

@@ -1,5 +1,29 @@
 """Consumer errors, and the exceptions that a handler raises to reject or skip an event.
 
+OutboxError                            exit code
+├── UsageError                         2  an invalid handler or setting
+│   └── RefusedSetting                 2  a Kafka property that would lose or skip events
+├── Unreachable                        6  PostgreSQL or Kafka does not answer, or denies access
+├── Refused
+│   ├── ReadOnlyDatabase               7  a standby, or a read-only session
+│   ├── RefusedWindow                  7  the inbox would forget ids of events that Kafka can still redeliver
+│   └── SharedSession                  7  the dsn points to a transaction pooler, but pooler=True is not set
+└── Failed                             1
+    ├── BatchNotCommitted              1  a loop over `batches` never committed its batch
+    ├── FencedConsumer                 1  Kafka removed this consumer from its group permanently
+    ├── HandlerInterrupted             1  a handler ended with CancelledError or SystemExit; a failed attempt
+    ├── InboxUnusable                  1  no inbox table, or one with the wrong definition
+    │   └── InboxDenied                6  the database role lacks rights on the inbox
+    ├── NoConnection                   1  the ORM of `sessions` has no connection; the event is retried
+    ├── NotDelivered                   1  a dead letter was not copied to its topic; the event is retried
+    ├── Stopped                        1  an event failed and its handler has on_failure="stop"
+    │   ├── TooManyDeadLetters         1  too many events became dead letters
+    │   ├── UnknownEventType           1  an event type has no handler, and unknown="fail" is set
+    │   └── UntypedRecords             1  no record so far has an event type; the type header may be wrong
+    └── UnprovenTransaction            1  it is unknown whether the effects are committed
+        ├── SwallowedDatabaseError     1  a handler caught a database error and continued
+        └── TransactionEndedByHandler  1  a handler committed or rolled back
+
 Exception
 ├── Reject                             raised by a handler: this event can never succeed
 │   └── UnreadablePayload              raised by Event for a payload that cannot be read
@@ -57,7 +81,10 @@ class ReadOnlyDatabase(Refused):
 
 
 class RefusedWindow(Refused):
-    """Raised if the requested retention period for the inbox is too short."""
+    """Raised if the requested retention period for the inbox is too short.
+
+    The inbox would forget events that Kafka can still redeliver, so duplicates could go undetected.
+    """
 
 
 class InboxUnusable(Failed):
@@ -97,7 +124,8 @@ class UnknownEventType(Stopped):
 class UntypedRecords(Stopped):
     """The consumer stopped because none of the records that it has read has an event type.
 
-    The consumer is probably looking for the type in the wrong header.
+    The consumer is probably looking for the type in the wrong header. It stops instead of skipping the
+    records, because with a wrong header name it would skip every event.
     """
 
 

@@ -118,7 +118,11 @@ class Event(Generic[Data]):
 
     @classmethod
     def of(cls, message: Message, naming: IdentityRules = USUAL) -> Event:
-        """Create an event from a Kafka record, decoding only its id and type. Never raises."""
+        """Create an event from a Kafka record, decoding only its id and type. Never raises.
+
+        If the record's headers cannot be read, the event has no type. Its id is then derived from the
+        record's topic, partition and offset.
+        """
         event = cls.__new__(cls)
         event.message = message
         headers = read_headers(message) or []
@@ -245,6 +249,10 @@ class Event(Generic[Data]):
             del self._data
 
     def _upcast(self, data: Any) -> Any:
+        """Convert the payload `data` to the version that the handler expects, one version at a time.
+
+        Raises UnreadablePayload if the upcasts do not lead to that version.
+        """
         route = getattr(self, "_route", None)
         if route is None or (route.version is None and not route.upcasts):
             return data

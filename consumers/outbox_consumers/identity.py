@@ -1,4 +1,9 @@
-"""Derive the 16-byte id under which the inbox stores an event."""
+"""Derive the 16-byte id under which the inbox stores an event.
+
+A UUID is globally unique and is used as is. Any other id, such as a sequence number, is unique only within
+its source, so it is hashed together with a scope. The scope is the topic unless the application configures
+another. A placeholder (empty, blank, a word such as "null", the nil UUID) counts as a missing id.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,9 @@ _BLANK: Final = b" \t\r\n\v\f\0"
 class IdentityRules:
     """The rules for reading an event's id from a Kafka record.
 
+    By default, each topic is a separate scope. `scope="shop"` puts all topics in one scope named "shop".
+    `scope={"orders": "shop"}` puts only the topic "orders" in that scope.
+
     Raises UsageError if a scope is empty or contains NUL.
     """
 
@@ -45,7 +53,12 @@ class IdentityRules:
             )
 
     def scope_of(self, topic: str, source: bytes | None = None) -> str:
-        """Return the scope of a record's event id."""
+        """Return the scope of a record's event id.
+
+        Some formats, such as CloudEvents, name the producer of each record. Pass that name as `source` to
+        give each producer its own scope. The result then consists of the configured scope (possibly
+        empty) and `source`.
+        """
         given = self.scope if isinstance(self.scope, str) else self.scope.get(topic, "")
         return f"{given}/{source.hex()}" if source else given or topic
 
@@ -56,7 +69,16 @@ USUAL: Final = IdentityRules()
 def identity_of(
     text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int], naming: IdentityRules
 ) -> tuple[bytes, bytes]:
-    """Return a record's inbox id, and `text` (its raw id field) if that was hashed. Never raises."""
+    """Return a record's inbox id, and `text` (its raw id field) if that was hashed. Never raises.
+
+    The first rule that applies gives the id:
+
+    1. `text` is a UUID other than the nil UUID: it is used as is.
+    2. The record was republished from the dead letter topic: its original inbox id is read from `headers`.
+    3. `text` is missing or is a placeholder such as "null": the id is derived from `position` (topic,
+       partition, offset).
+    4. Otherwise the id is a hash of `text` and `scope`.
+    """
     packed = packed_uuid(text or b"")
     if packed and packed != NIL:
         return packed, b""
@@ -127,6 +149,10 @@ def position_id(topic: str, partition: int, offset: int, topic_id: str = "") -> 
 
 
 def _dead_letter_id(headers: Headers) -> bytes:
+    """Return the original event id of a record that was republished from the dead letter topic.
+
+    Returns b"" for any other record.
+    """
     text = header_value(headers, DEAD_LETTER_ID_HEADER, len(headers))
     packed = b"" if text is None else packed_uuid(text)
     return b"" if packed == NIL else packed

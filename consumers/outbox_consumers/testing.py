@@ -4,6 +4,9 @@
         result = app.test([Event("OrderPlaced", {"total": 5}, key="42")], conn)
         assert result.processed == 1
 
+`crash_matrix` starts your application several times and kills it at a different step each time, such as just
+before the commit. A last run is allowed to finish. Your test then checks that each event took effect once.
+
 STEPS names the steps of a process that reads from Kafka, and JOB_STEPS those of a durable inbox's worker.
 """
 

@@ -49,6 +49,9 @@ def check(
 
     Pass `own_format=True` if the connector uses a custom record format on purpose. The advice is then
     adapted, so that following it does not change the records.
+
+    The result also lists harmless differences from this project's settings. These findings have the kind
+    `differs` and the severity `ok`.
     """
     view = View(config, debezium, postgres_major, table)
     found = [finding for rule in _RULES for finding in rule(view)]
@@ -101,7 +104,10 @@ _OF_MESSAGES: Final = frozenset(("excluded_ticks", "no_heartbeat", "foreign_mess
 
 
 def _about_a_reference(finding: Finding, view: View) -> bool:
-    """Only a Connect worker can resolve such a value, so the finding may be wrong."""
+    """Return whether a finding concerns a property whose value is a `${provider:...}` reference.
+
+    Only a Connect worker can resolve such a value, so the finding may be wrong.
+    """
     for key in view.references:
         if key in finding.assumes:
             return True

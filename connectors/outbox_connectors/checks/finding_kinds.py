@@ -124,7 +124,11 @@ def mistake(
 
 
 def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple[Finding, ...]:
-    """Select the findings to print."""
+    """Select the findings to print.
+
+    Some findings only report a harmless difference between a connector's settings and the ones that
+    this project uses. These findings are left out unless `everything` is true.
+    """
     return tuple(found for found in findings if everything or found.kind is not FindingKind.DIFFERS)
 
 

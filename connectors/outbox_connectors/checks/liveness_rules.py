@@ -1,4 +1,8 @@
-"""Check the settings that keep a slot advancing while no events are written."""
+"""Check the settings that keep a slot advancing while no events are written.
+
+An idle slot is advanced by Debezium's heartbeats, by the rows of a heartbeat table or by logical messages.
+The checks report a connector that has none of them, and heartbeat settings that can lose rows.
+"""
 
 from __future__ import annotations
 

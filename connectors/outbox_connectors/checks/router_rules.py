@@ -1,4 +1,7 @@
-"""Check the connector properties that configure Debezium's outbox Event Router."""
+"""Check the connector properties that configure Debezium's outbox Event Router.
+
+Kafka Connect's own validation misses most typos in these properties.
+"""
 
 from __future__ import annotations
 

@@ -51,7 +51,10 @@ class CapturedTable:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The input to the checks: a connector's configuration, the server versions and the outbox table."""
+    """The input to the checks: a connector's configuration, the server versions and the outbox table.
+
+    The versions and the table are None if unknown.
+    """
 
     config: Mapping[str, str]
     debezium: Version | None = None
@@ -77,6 +80,7 @@ class View:
         return self.get(f"transforms.{alias}.{name}")
 
     def number(self, key: str, default: int) -> int:
+        """Return a property as an integer, or the default if it is absent or not a number."""
         try:
             return int(self.get(key) or default)
         except ValueError:
@@ -89,6 +93,7 @@ class View:
         return _entries(self.config.get(key, ""))
 
     def older_than(self, version: Version) -> bool:
+        """Return whether the Debezium version is known and older than `version`."""
         return self.debezium is not None and self.debezium < version
 
     @property

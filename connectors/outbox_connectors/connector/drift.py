@@ -52,6 +52,10 @@ class Drift:
 def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) -> tuple[Drift, ...]:
     """Find changed connector settings that could lose events or silently stop the pipeline.
 
+    `live` is the connector's current configuration. It is compared with the configuration that
+    `outboxctl apply` would set, including the overrides in `connect.config`. Differences that affect
+    the routing of events are listed first.
+
     Two kinds of value are never reported:
 
     - A value that `apply` would set for the oldest or the newest supported Debezium version.
@@ -80,7 +84,9 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
 
 
 def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
-    """Only properties that have a `protects` entry in `event_router.yaml` are checked. Normally, a
+    """Return the connector properties to check for drift, keyed by name.
+
+    Only properties that have a `protects` entry in `event_router.yaml` are checked. Normally, a
     property must also appear in `wanted`, the expected configuration. This second condition does not
     apply to an adopted connector or a custom record format, which may rely on a property being unset.
     """

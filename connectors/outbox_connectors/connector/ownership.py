@@ -1,6 +1,7 @@
 """Answer two questions about a live connector by examining its configuration. Performs no I/O.
 
-1. Did `outboxctl apply` create the connector? Kafka Connect does not record this.
+1. Did `outboxctl apply` create the connector? Kafka Connect does not record this. The answer is
+   inferred by comparing key properties, such as the slot name, with the values `apply` would set.
 2. Is it safe to write to the heartbeat table? A connector that is not configured for its rows may ignore
    them, fail, or stop delivering events.
 """
@@ -36,7 +37,10 @@ _BYTES_ONLY: Final = (
 
 
 def foreign_properties(definition: Definition, live: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the identifying properties in which a live connector differs from the definition."""
+    """Return the identifying properties in which a live connector differs from the definition.
+
+    Any difference suggests that `apply` did not create the connector.
+    """
     wanted = render_for_oldest(definition)
     return tuple(key for key in IDENTIFYING if live.get(key, "") != wanted.get(key, ""))
 
@@ -62,6 +66,9 @@ def why_no_heartbeat(
     definition: Definition, live: Mapping[str, str] | None, topic_exists: bool | None
 ) -> str:
     """Explain why no row may be written to the heartbeat table, or return "" if one may be.
+
+    `live` is the connector's current configuration, or None if there is no connector. Some
+    configurations make the connector ignore the row or fail on it.
 
     `topic_exists` says whether `definition.heartbeat_topic` exists. None means unknown. The row is
     allowed only if the value is True. Without the topic, the connector waits forever and delivers no
@@ -99,7 +106,10 @@ def heartbeat_topics(definition: Definition) -> list[str]:
 
 
 def has_heartbeat_table(definition: Definition) -> bool:
-    """Return whether the pipeline has a heartbeat table, and so can have ticks and canaries."""
+    """Return whether the pipeline has a heartbeat table, and so can have ticks and canaries.
+
+    Always True for a connector that `apply` created.
+    """
     return bool(heartbeat_topics(definition))
 
 

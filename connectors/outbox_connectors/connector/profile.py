@@ -89,7 +89,12 @@ class Property:
     routes: bool = False
 
     def applies(self, form: str, payload: str, debezium: Version) -> bool:
-        """Return whether a connector with the given settings and Debezium version needs this property."""
+        """Return whether a connector with the given settings and Debezium version needs this property.
+
+        `form` says how the replication slot is advanced while the outbox is idle. "ticker" means that
+        `outboxctl watch` sends ticks. "heartbeat" means that Debezium uses its own heartbeats.
+        `payload` is the type of the payload column.
+        """
         if self.form not in ("", form) or self.payload not in ("", payload):
             return False
         if self.since and debezium < Version.parse(self.since):
@@ -119,7 +124,10 @@ def properties() -> tuple[Property, ...]:
 
 
 def render(definition: Definition, *, debezium: Version, postgres_major: int) -> dict[str, str]:
-    """Build the complete Debezium connector configuration from the definition."""
+    """Build the complete Debezium connector configuration from the definition.
+
+    Properties that the definition sets under `connect.config` take precedence over generated ones.
+    """
     parts = _parts(definition, debezium, postgres_major)
     chosen = {prop.key: value for prop, value in parts.chosen} | dict(parts.of_format)
     chosen = {key: value for key, value in chosen.items() if value}
@@ -127,7 +135,10 @@ def render(definition: Definition, *, debezium: Version, postgres_major: int) ->
 
 
 def render_for_oldest(definition: Definition) -> dict[str, str]:
-    """Render the connector configuration for the oldest supported Debezium and PostgreSQL versions."""
+    """Render the connector configuration for the oldest supported Debezium and PostgreSQL versions.
+
+    Use this to look up version-independent settings, such as header names and the record format.
+    """
     return render(definition, debezium=OLDEST, postgres_major=OLDEST_POSTGRES)
 
 
@@ -300,7 +311,11 @@ def protected_overrides(
 
 
 def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding, ...]:
-    """Return a warning if the connector would use Debezium's built-in heartbeats."""
+    """Return a warning if the connector would use Debezium's built-in heartbeats.
+
+    Known bugs in Debezium can lose events when these heartbeats are enabled. A default definition gets
+    no warning: it sets `watch.ticker`, so ticks from `outboxctl watch` replace the heartbeats.
+    """
     if definition.watch.ticker is not None or "heartbeat.interval.ms" not in render_for_oldest(definition):
         return ()
     remedy = "set watch.ticker (10s) and run `outboxctl watch`: that setup is not known to lose events"

@@ -77,7 +77,10 @@ def router_alias(config: Mapping[str, str]) -> str:
 
 
 def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -> Encoding:
-    """Return how a connector's converter encodes the key or the value of its records."""
+    """Return how a connector's converter encodes the key or the value of its records.
+
+    `part` is "key" or "value".
+    """
     converter = config.get(f"{part}.converter", "").strip()
     if converter == JSON_CONVERTER:
         schemas = config.get(f"{part}.converter.schemas.enable", "").strip().lower()

@@ -57,7 +57,10 @@ def _escape(match: re.Match[str]) -> str:
 
 
 def _java_double(number: float) -> str:
-    """Java versions before 19 print one extra digit for a few numbers, which is not reproduced here."""
+    """Format a number as Java's Double.toString does.
+
+    Java versions before 19 print one extra digit for a few numbers, which is not reproduced here.
+    """
     if math.isinf(number):
         return '"Infinity"' if number > 0 else '"-Infinity"'
     if number == 0 or 1e-3 <= abs(number) < 1e7:

@@ -93,13 +93,20 @@ def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
 
 
 def placements(view: View, alias: str) -> Iterator[tuple[str, str, str]]:
-    """Parse the EventRouter option `table.fields.additional.placement` into (column, place, name) tuples."""
+    """Parse the EventRouter option `table.fields.additional.placement` into (column, place, name) tuples.
+
+    For example, `type:header:eventType` copies the column `type` to a header named `eventType`. Malformed
+    entries are skipped. `alias` is the router's name in `transforms`.
+    """
     entries = view.names(f"transforms.{alias}.table.fields.additional.placement")
     return filter(None, map(parse_placement, entries))
 
 
 def placed_in(view: View, alias: str, place: str) -> tuple[Placement, ...]:
-    """Return the extra columns that the EventRouter named `alias` copies to one part of the record."""
+    """Return the extra columns that the EventRouter named `alias` copies to one part of the record.
+
+    `place` is `header`, `envelope` or `partition`.
+    """
     return tuple(Placement(column, name) for column, where, name in placements(view, alias) if where == place)
 
 

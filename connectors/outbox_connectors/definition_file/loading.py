@@ -249,7 +249,9 @@ def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> 
 
 
 def _unique_names(definition: Definition) -> Iterator[tuple[str, str]]:
-    """A slot name must be unique on its PostgreSQL server, and a connector name on its Connect cluster. The
+    """Yield the names that no other definition may use, as (name, server) pairs.
+
+    A slot name must be unique on its PostgreSQL server, and a connector name on its Connect cluster. The
     pipeline name must be unique everywhere, so its server is an empty string.
     """
     yield f"pipeline {definition.pipeline}", ""

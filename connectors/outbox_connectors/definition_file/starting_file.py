@@ -40,7 +40,10 @@ def scalar(name: str) -> str:
 
 
 def _check_names(pipeline: str, database: str) -> None:
-    """The error has no file or line number, because the user has no file yet."""
+    """Raise UsageError if the pipeline or database name is invalid.
+
+    The error has no file or line number, because the user has no file yet.
+    """
     connector = {"database": database, "host": "localhost", "user": f"{pipeline}_cdc", "password": "${env:X}"}
     minimal = {
         "pipeline": pipeline,

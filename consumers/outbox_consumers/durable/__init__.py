@@ -1,4 +1,7 @@
-"""The durable inbox: a job queue in PostgreSQL for long-running handlers."""
+"""The durable inbox: a job queue in PostgreSQL for long-running handlers.
+
+`DurableInbox.put` adds jobs without Kafka, in the caller's transaction.
+"""
 
 from outbox_consumers.durable.inbox import DurableInbox
 from outbox_consumers.durable.jobs import Count, Job, states, workers

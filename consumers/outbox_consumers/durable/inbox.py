@@ -196,6 +196,7 @@ class DurableInbox(JobApplication):
     def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:
         """Register a function `(data)` that converts a payload from `from_version` to the next version.
 
+        Upcasts form a chain: a payload of version 1 passes through the upcasts from version 1, 2 and so on.
         The rows in the table are not changed.
         """
         return self._routes.upcast(event_type, from_version)
@@ -335,7 +336,8 @@ class DurableInbox(JobApplication):
         """Repair the job queue after its rows were deleted or changed by hand.
 
         Jobs with the same key run in order, so deleting one job can leave the next one blocked forever.
-        Returns the number of keys whose jobs were unblocked.
+        This method scans all waiting jobs and unblocks the stranded ones. Returns the number of keys
+        whose jobs were unblocked.
         """
         count = cursor_of(conn).execute(
             job_tables.compose("durable_repair_queues", self._table), {"consumer": self.name}, prepare=False
@@ -361,6 +363,11 @@ def _in_own_transaction(steps: Steps[int]) -> Steps[int]:
 
 
 def _claim_first(id: UUID, fresh: set[UUID]) -> bool:
+    """Remove `id` from the set `fresh`, and return whether it was there.
+
+    `fresh` holds the ids that the inbox had not seen before. Removing the id ensures that, of several
+    jobs with the same id, only the first counts as new.
+    """
     if id not in fresh:
         return False
     fresh.discard(id)

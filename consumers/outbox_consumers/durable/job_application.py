@@ -44,7 +44,10 @@ class WorkerHealth:
 
 
 class MonitoredWorker:
-    """The health and metrics of one worker."""
+    """The health and metrics of one worker.
+
+    `renewal` is a function that returns the worker's LeaseRenewal. It returns None until the worker starts.
+    """
 
     def __init__(self, name: str, counters: WorkCounters, renewal: Callable[[], LeaseRenewal | None]) -> None:
         self.name = name
@@ -52,6 +55,7 @@ class MonitoredWorker:
         self._renewal = renewal
 
     def health(self) -> WorkerHealth:
+        """Report the worker as healthy while it holds a lease, which it needs in order to commit."""
         renewal = self._renewal()
         left, busy = (renewal.seconds_left(), renewal.job_seconds()) if renewal is not None else (0.0, 0.0)
         return WorkerHealth(self.name, left > 0, round(left, 3), round(busy, 3))
@@ -155,8 +159,9 @@ class JobApplication(ABC):
     def window(self, keep: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-        Pass `keep` to request a longer time. Raises RefusedWindow if `keep` is below the minimum. If the
-        application reads no topics, the minimum is a day and the default is forever.
+        The minimum follows from the retention of the Kafka topics, because an id must outlive its
+        record. Pass `keep` to request a longer time. Raises RefusedWindow if `keep` is below the
+        minimum. If the application reads no topics, the minimum is a day and the default is forever.
         """
         if self._receiver is None:
             return None if keep is None else window_of({}, keep)
@@ -182,7 +187,8 @@ class JobApplication(ABC):
     def _new_worker(self, name: str, kill: bool) -> RegisteredWorker:
         """Create a worker.
 
-        `kill=True` lets the worker end its process when a handler hangs.
+        `kill=True` lets the worker end its process when a handler hangs. Pass it only for a worker that has a
+        process to itself.
         """
 
     @abstractmethod

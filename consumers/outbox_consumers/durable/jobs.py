@@ -153,6 +153,7 @@ class JobWriter:
             yield self._notify, {"channel": self._channel}
 
     def notify(self, conn: psycopg.Connection[Any]) -> None:
+        """Notify the workers when the transaction commits, unless the inbox was created with notify=False."""
         if self._notifies:
             cursor_of(conn).execute(self._notify, {"channel": self._channel})
 

@@ -47,6 +47,8 @@ class JobsInProgress:
     """The jobs that one worker has leased.
 
     Each method is atomic, so one thread cannot release a job that the other thread has taken to run.
+
+    Shared by the worker's two threads: one calls the handlers, the other renews the lease.
     """
 
     def __init__(self) -> None:
@@ -60,6 +62,7 @@ class JobsInProgress:
             self._waiting.extend(jobs)
 
     def take_next(self) -> LeasedJob | None:
+        """Remove and return the next waiting job, or None if there is none. The caller then owns the job."""
         with self._lock:
             return self._waiting.popleft() if self._waiting else None
 
@@ -91,6 +94,7 @@ class JobsInProgress:
             return jobs
 
     def running_seconds(self, now: float) -> float:
+        """Return the seconds since the running handler was called; 0 if none is running."""
         running = self._running
         return 0.0 if running is None else now - running.since
 
@@ -160,7 +164,11 @@ class LeaseRenewal:
         self._thread.join(2 * RETRY_SECONDS + 10)
 
     def set_worker(self, worker: int | None, session: psycopg.Connection[Any] | None = None) -> None:
-        """Start renewing the lease of the worker with the id `worker`, or stop renewing if it is None."""
+        """Start renewing the lease of the worker with the id `worker`, or stop renewing if it is None.
+
+        `session` is the connection on which that worker runs its handlers. It is needed to cancel the
+        statement of a handler that exceeds its time limit.
+        """
         self._expires_at = self._clock() + self._lease.seconds
         self._worker, self._worker_conn = worker, session
 
@@ -169,9 +177,11 @@ class LeaseRenewal:
         return self._worker is not None and self._clock() < self._expires_at
 
     def seconds_left(self) -> float:
+        """Return the seconds until the lease expires, as far as this process knows; 0 without a lease."""
         return max(0.0, self._expires_at - self._clock()) if self._worker is not None else 0.0
 
     def job_seconds(self) -> float:
+        """Return the seconds since the running handler was called; 0 if none is running."""
         return self._jobs.running_seconds(self._clock())
 
     def wait(self, seconds: float) -> None:
@@ -218,6 +228,7 @@ class LeaseRenewal:
                 purging = self._queue.purge(conn) == PURGE_AT_ONCE
 
     def _extend(self, conn: psycopg.Connection[Any]) -> None:
+        """Extend the worker's lease. If the database reports that the lease is lost, stop renewing it."""
         worker, begun = self._worker, self._clock()
         if worker is not None:
             values = {"worker": worker, "lease": self._lease.seconds}
@@ -242,6 +253,11 @@ class LeaseRenewal:
             self._woken.set()
 
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
+        """Enforce the time limit of the job that the worker is running.
+
+        If the running job takes more than SLOW_JOB_SECONDS, the remaining jobs are released so that other
+        workers can run them.
+        """
         worker, now = self._worker, self._clock()
         if worker is None:
             return
@@ -265,6 +281,11 @@ class LeaseRenewal:
                 self._counters.done += self._queue.finish(OwnStatements(conn), worker, handled)
 
     def _end_overdue(self, conn: psycopg.Connection[Any], worker: int, running: RunningJob) -> None:
+        """Fail a job whose handler has exceeded its time limit.
+
+        The handler's running statement is cancelled, and its writes are never committed. If the lease's
+        `kill` option is set and the handler is still running after the grace period, the process exits.
+        """
         job, limit = running.job, running.limit or 0
         late = self._clock() - running.since - limit
         if self._lease.kill and late > self._lease.grace:

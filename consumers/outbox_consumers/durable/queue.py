@@ -1,7 +1,8 @@
 """A worker's operations on the job queue. No method commits.
 
-A worker cannot change a job that it has lost to another worker. An update of a leased job succeeds only if
-the row still has the worker's id and the token that the worker received.
+A worker cannot change a job that it has lost to another worker. Each job has a fencing token, a number that
+grows whenever the job is taken. An update of a leased job succeeds only if the row still has the worker's id
+and the token that the worker received.
 
 States of a job:
 
@@ -60,6 +61,7 @@ class JobQueue(KeyQueues):
         self._purge = job_tables.compose("durable_purge", table)
 
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
+        """Lease and return up to `limit` jobs, highest priority first. An unregistered worker gets none."""
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         values = {"consumer": self._consumer, "worker": worker, "limit": limit}
         cursor.execute(self._take, values, prepare=False)
@@ -72,7 +74,7 @@ class JobQueue(KeyQueues):
     def finish(
         self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob], *, prepare: bool = False
     ) -> int:
-        """Mark jobs as done and return the number marked.
+        """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped.
 
         `prepare` is only for the session that calls `take`.
         """
@@ -94,12 +96,17 @@ class JobQueue(KeyQueues):
         error: str,
         delay: float,
     ) -> bool:
+        """Schedule a retry in `delay` seconds. Return False if this worker no longer holds the job."""
         values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn), "delay": delay}
         return cursor_of(conn).execute(self._fail, values).rowcount == 1
 
     def mark_dead(
         self, conn: psycopg.Connection[Any], worker: int, job: LeasedJob, attempts: int, error: str
     ) -> bool:
+        """Mark a job as dead.
+
+        Returns False if this worker no longer holds the job.
+        """
         values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn)}
         ended = cursor_of(conn).execute(self._mark_dead, values).fetchall()
         self.advance(OwnStatements(conn), [queue for (queue,) in ended])
@@ -108,6 +115,10 @@ class JobQueue(KeyQueues):
     def give_back(
         self, conn: psycopg.Connection[Any], worker: int, jobs: Sequence[LeasedJob], delay: float = 0
     ) -> int:
+        """Release unhandled jobs so that any worker can take them after `delay` seconds.
+
+        Returns the number released. Jobs that this worker no longer holds are skipped.
+        """
         values = _fences(worker, jobs) | {"delay": delay}
         return cursor_of(conn).execute(self._give_back, values, prepare=False).rowcount
 

@@ -33,12 +33,18 @@ DATABASE_ERRORS: Final = (psycopg.Error, ReadOnlyDatabase)  # the latter during 
 
 
 class WorkerSession(ConsumerSession):
-    """The PostgreSQL session of a job worker. Not thread-safe."""
+    """The PostgreSQL session of a job worker. Not thread-safe.
+
+    A transaction begins with a handler's first statement, not before. A slow handler spends most of its time
+    waiting for other systems. Keeping a transaction open during that wait would hold back vacuum and could
+    trigger PostgreSQL's idle-in-transaction time-out.
+    """
 
     def connection(self) -> psycopg.Connection[Any]:
         """Return the open connection; connect if there is none or it is broken.
 
-        The next transaction is READ COMMITTED, whatever a handler chose for the last one.
+        The next transaction is READ COMMITTED, whatever a handler chose for the last one. Raises
+        psycopg.OperationalError while the server cannot be reached.
         """
         conn = super().connection()
         if conn.isolation_level != psycopg.IsolationLevel.READ_COMMITTED and self.status() == Status.IDLE:
@@ -119,6 +125,10 @@ class RegisteredWorker(ABC):
         """Complete or release the jobs that this worker still holds."""
 
     def _ensure_registered(self) -> None:
+        """Make sure that this worker is registered in the database and holds a lease.
+
+        It registers again after a reconnect, and after its lease has expired.
+        """
         conn = self._session.connection()
         if conn is self._registered_conn and self.renewal.is_held():
             return

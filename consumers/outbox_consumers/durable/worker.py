@@ -1,5 +1,14 @@
 """A worker that leases jobs, calls their handlers, and commits each job's writes and completion atomically.
 
+    register --> take (lease) --> handler --wrote----------> mark as done, COMMIT
+                                     |     --wrote nothing--> mark as done in a batch
+                                     |raised
+                                     v
+                              ROLLBACK, then schedule a retry or mark as dead
+
+Quick handlers registered with `together=True` share a transaction. If it fails, each handler is called again
+in its own transaction.
+
 The statement that marks a job as done runs in the handler's transaction and checks that this worker still
 holds the job. A worker that has lost its lease therefore commits nothing, however late it resumes.
 """
@@ -114,6 +123,7 @@ class JobWorker(RegisteredWorker):
             self._handle_alone(job, route)
 
     def _transaction(self, *, shared: bool = False) -> HandlerTransaction:
+        """Return a transaction for handlers. On an ORM's connection, its label lets others end it."""
         own, orm = self._session, self._settings.orm
         if orm is None:
             return own.transaction(shared=shared)
@@ -130,6 +140,11 @@ class JobWorker(RegisteredWorker):
             route.note_duration(self._now() - begun)
 
     def _handle_together(self, job: LeasedJob, route: Route) -> None:
+        """Run the job's handler in a transaction that is shared with other jobs.
+
+        If the handler fails, the shared transaction is rolled back. Each of its jobs is then run again in a
+        separate transaction.
+        """
         self._flush_handled()
         self._group.append(job)
         try:
@@ -148,6 +163,10 @@ class JobWorker(RegisteredWorker):
                 self._flush_group()
 
     def _flush_group(self) -> None:
+        """Mark the current group of jobs as done, and commit the transaction that they share.
+
+        If marking or committing fails, each job is run again in its own transaction.
+        """
         if self._shared is None:
             return
         written = self._shared.begun
@@ -216,6 +235,7 @@ class JobWorker(RegisteredWorker):
         return jobs
 
     def _handle_alone(self, job: LeasedJob, route: Route) -> None:
+        """Call a handler in a transaction of its own, so that an error affects no other job."""
         try:
             transaction = self._transaction()
             try:
@@ -239,7 +259,8 @@ class JobWorker(RegisteredWorker):
     def _record_failure(self, job: LeasedJob, route: Route, error: Exception) -> None:
         """Schedule a retry of a failed job, or mark it as dead.
 
-        This is also safe when the outcome of a COMMIT is unknown.
+        This is also safe when the outcome of a COMMIT is unknown. If the transaction did commit, the job is
+        already done and the update matches no row.
         """
         if is_transient(error, connected=self._session.usable()):
             self._counters.transient += 1
@@ -269,7 +290,8 @@ class JobWorker(RegisteredWorker):
     def _write(self, statement: Callable[[psycopg.Connection[Any]], int]) -> int | None:
         """Call `statement`, commit, and return its result: the number of jobs that this worker still held.
 
-        After a database error it returns None. The worker then gives up its lease and takes a new one.
+        After a database error it returns None. The worker then gives up its lease and takes a new one. This
+        releases its jobs for another attempt.
         """
         try:
             count = statement(self._session.connection())
@@ -303,6 +325,11 @@ class JobWorker(RegisteredWorker):
             self._counters.fenced += jobs
 
     def _adapt_take_size(self, jobs: int, seconds: float) -> None:
+        """Adjust how many jobs the worker leases at a time, based on how long the last batch took.
+
+        A slow batch holds jobs that idle workers could run, so the size shrinks if the batch took longer than
+        TAKE_SECONDS. If a full batch was faster than that, the size doubles, up to MAX_TAKE.
+        """
         if seconds > TAKE_SECONDS:
             self._take_size = max(1, int(jobs * TAKE_SECONDS / (2 * seconds)))
         elif jobs >= self._take_size:

@@ -85,6 +85,7 @@ class DeadLetterLimiter:
         self._good = self._bad = 0.0
 
     def note_handled(self, events: int) -> None:
+        """Count successfully handled events. Any success resets the count of consecutive dead letters."""
         if events:
             self._row = 0
             self._note(events, 0)
@@ -152,7 +153,7 @@ class DeadLetters:
 
         The brokers have acknowledged the copy when this returns. The caller must call `note_added` after its
         commit. Raises TooManyDeadLetters when the limit is exceeded, and NotDelivered when the brokers do not
-        accept the copy.
+        accept the copy. `position` is the one that a redriven event had as a dead letter before.
         """
         self._limiter.check()
         values = row(self._consumer, event, history, describe(error), cursor.connection) | {
@@ -304,7 +305,7 @@ class ListCursor:
 class DeadLetterFilter:
     """Criteria for selecting dead letters.
 
-    `error` matches a substring of the error text.
+    Fields set to None are ignored. `error` matches a substring of the error text.
     """
 
     consumer: str | None = None
@@ -341,7 +342,13 @@ def find(
 
 
 def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float) -> int:
-    """Queue dead letters for another attempt, and return how many were queued. Does not commit."""
+    """Queue dead letters for another attempt, and return how many were queued. Does not commit.
+
+    The events are parked before the later events of their aggregates, and the consumer handles them in
+    order. `rate` limits how many events become due per second; 0 means no limit.
+
+    The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
+    """
     statement = sql.compose("redrive_dead_letters", dead_letter=sql.dead_letter(table), job=sql.job(table))
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
     return conn.execute(statement, values | {"shift": REDRIVE_SHIFT, "suffix": sql.PARKED_SUFFIX}).rowcount
@@ -350,7 +357,7 @@ def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str,
 def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
     """Delete the dead letters at `positions`, and return how many were deleted.
 
-    Does not commit.
+    The event ids stay in the inbox, so the events still count as handled. Does not commit.
     """
     statement = sql.compose("discard_dead_letters", dead_letter=sql.dead_letter(table))
     return conn.execute(statement, {"positions": list(positions)}).rowcount

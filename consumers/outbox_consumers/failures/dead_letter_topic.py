@@ -28,7 +28,7 @@ _ATTEMPTS: Final = "retry_topic-attempts"
 
 
 class DeadLetterTopic:
-    """Sends the dead letters of one consumer to its topic."""
+    """Sends the dead letters of one consumer to its topic. Connects when the first one is sent."""
 
     def __init__(self, connection: Mapping[str, Any], topic: str, group: str) -> None:
         self._connection = connection
@@ -40,7 +40,8 @@ class DeadLetterTopic:
         """Send a copy of a failed event to the dead letter topic, and wait for Kafka's acknowledgement.
 
         If Kafka rejects the copy as too large, a stub is sent instead, so that the event does not block its
-        partition forever.
+        partition forever. The stub holds only the event's id, the headers that describe the failure, and
+        OMITTED_HEADER.
 
         Raises NotDelivered if Kafka does not acknowledge the record.
         """

@@ -1,9 +1,11 @@
 """Park failed events: store them in the job table, where they wait for a retry.
 
-The rows carry the consumer's name with PARKED_SUFFIX, so the workers of a DurableInbox of the same name do
-not take them.
+Later events with the same key are parked behind the failed event, in order (see `inbox.key_order`). Events
+with other keys are not delayed, even in the same partition. The rows carry the consumer's name with
+PARKED_SUFFIX, so the workers of a DurableInbox of the same name do not take them.
 
-The transaction that parks an event also records its id in the inbox.
+The transaction that parks an event also records its id in the inbox. If Kafka delivers the event
+again, the consumer skips it as a duplicate. A parked event is retried only from the table.
 """
 
 from __future__ import annotations
@@ -97,8 +99,8 @@ class Parked:
         partition's previous consumer may still be parking events from the same batch. The insert waits for
         that consumer's transaction to end, so this method sees those events.
 
-        An event that is too old for the inbox's duplicate check always goes into the first list, where it is
-        rejected as a dead letter.
+        An event that is too old for the inbox's duplicate check always goes into the first list, where it
+        is rejected as a dead letter. If it were parked, it would later reach its handler.
         """
         if not events or self._run(transaction, "parked_any") == [(False,)]:
             return events, ()
@@ -148,7 +150,10 @@ class Parked:
         """Return a parked event ready for handling, or None if it turns out to be a duplicate.
 
         If `stored` has no event type, its Kafka record is decoded again, because the application may have
-        fixed its RecordLayout since the event was parked.
+        fixed its RecordLayout since the event was parked. If decoding still fails, the error is raised.
+
+        Decoding may give the event a new id. If the inbox already has that id, the event is a duplicate. If
+        not, the id is inserted into the inbox in the caller's transaction.
         """
         if stored.raw_type is not None:
             return stored
@@ -172,6 +177,7 @@ class Parked:
     def postpone(
         self, transaction: Statements, parked: ParkedEvent, attempts: int, error: str, delay: float
     ) -> None:
+        """Schedule a taken event for a retry in `delay` seconds. Later events of its key keep waiting."""
         text = storable(error, transaction)
         self._run(
             transaction, "parked_postpone", attempts=attempts, error=text, delay=delay, **_fence(parked)
@@ -204,7 +210,7 @@ def discard(
 ) -> list[dict[str, Any]]:
     """Delete the parked events in `found`, and return those that were still parked. Does not commit.
 
-    Later events of their keys follow.
+    Later events of their keys follow. Their ids stay in the inbox, so the events count as handled.
     """
     cursor, values = cursor_of(conn), {"positions": [one["position"] for one in found]}
     gone = cursor.execute(job_tables.compose("parked_discard", table), values).fetchall()

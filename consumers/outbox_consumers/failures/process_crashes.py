@@ -1,5 +1,11 @@
 """Identify events that crash the consumer process and turn them into dead letters.
 
+1. Each running process registers itself in a table and holds an advisory lock.
+2. A starting process looks for registrations whose lock is free. These belong to processes that crashed.
+3. If it finds one, it handles its first batch one event at a time. It counts each attempt in the database
+   beforehand, so that the count survives another crash.
+4. An event that has caused MAX_CRASHES crashes becomes a dead letter.
+
 Attempts are counted in the database only after a crash, because this costs a commit per event.
 """
 
@@ -29,6 +35,9 @@ class CrashedTooOften(Exception):
 class ProcessCrashes:
     """Detects that a consumer process has crashed, and helps to find the event that caused it.
 
+    After a crash, the next events are handled one at a time, and each attempt is counted in the database.
+    `suspects` is the number of events still to be handled that way.
+
     Set `disabled` when using a transaction pooler, because detection needs a session-level advisory lock.
     """
 
@@ -47,6 +56,9 @@ class ProcessCrashes:
         """Register this process as running, so that other processes can detect if it crashes.
 
         Call this on every new connection, in autocommit mode.
+
+        When a connection is lost, this process may leave counts of unfinished attempts in the database.
+        This method deletes those counts, so that they are not mistaken for crashes.
         """
         if not self._disabled:
             self._run(conn, "join_members", member=self._member)
@@ -67,10 +79,15 @@ class ProcessCrashes:
             )
 
     def leave(self, conn: psycopg.Connection[Any]) -> None:
+        """Unregister this process on a clean shutdown, so that its exit is not mistaken for a crash."""
         if not self._disabled:
             self._run(conn, "leave_members", member=self._member)
 
     def not_handled(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> list[Event]:
+        """Return the events that the inbox table does not yet record as handled.
+
+        An event that was handled successfully cannot be the cause of a process crash.
+        """
         ids = PackedIds.of([event.packed_id for event in events])
         cursor = cursor_of(conn).execute(
             self._statements["seen_events"], {"consumer": self._consumer, "ids": ids}, binary=True

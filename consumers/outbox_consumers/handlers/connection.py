@@ -193,7 +193,7 @@ class _InspectingCursor(BaseCursor[Any, Any]):
 
 
 class _PipelineCursor(_InspectingCursor, psycopg.Cursor[Any]):
-    """The cursor of a handler with `pipeline=True`."""
+    """The cursor of a handler with `pipeline=True`. It waits for a result where psycopg would guess."""
 
     _sent = False  # whether it has sent a statement
 

@@ -89,6 +89,7 @@ class PlainTransaction(HandlerTransaction):
 
     @contextmanager
     def pipeline(self) -> Iterator[None]:
+        """Run the calls of the block in pipeline mode. One call may then raise the error of another."""
         self._open_guard(savepoint=False)
         self._view.pipelined = True
         try:

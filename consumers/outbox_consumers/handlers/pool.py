@@ -74,6 +74,7 @@ class Pool:
             self._idle.append(session)
 
     def close(self) -> None:
+        """Close the connections: the idle ones now, the others when they are given back."""
         with self._lock:
             self._closed = True
             for session in self._idle:
@@ -239,6 +240,7 @@ class PooledSession(ConsumerSession):
         return cast(psycopg.Connection[Any], self._loan.conn)
 
     def begin(self) -> psycopg.Cursor[Any]:
+        """Return a cursor for own statements. The transaction begins with the first statement of anybody."""
         return cursor_of(self.connection())
 
     def transaction(self, *, shared: bool = False) -> PlainTransaction:
@@ -256,6 +258,7 @@ class PooledSession(ConsumerSession):
         return (_last_result(conn.pgconn).command_status or b"").decode()
 
     def rollback(self) -> None:
+        """Roll back and give the connection back. Never raises."""
         super().rollback()
         self.close()
 

@@ -104,8 +104,9 @@ def is_database_error(error: BaseException) -> bool:
 def _is_stale_plan(error: BaseException) -> bool:
     """Return whether the error is "cached plan must not change result type".
 
-    A retry succeeds, because psycopg then prepares the statement again. The message text may be translated,
-    so the error is recognised by the name of the PostgreSQL function that raised it.
+    This error occurs when a table is altered after a statement was prepared. A retry succeeds, because
+    psycopg then prepares the statement again. The message text may be translated, so the error is recognised
+    by the name of the PostgreSQL function that raised it.
     """
     if sqlstate_of(error) != "0A000":
         return False

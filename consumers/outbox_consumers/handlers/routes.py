@@ -69,10 +69,22 @@ class Route:
                 _ = event.data
 
     def note_duration(self, seconds: float) -> None:
-        """Update the estimated duration of this route's handler after a call that took `seconds`."""
+        """Update the estimated duration of this route's handler after a call that took `seconds`.
+
+        After a slower call, the estimate jumps to `seconds`. After a faster call, it falls by at most 10 %.
+        Workers use the estimate to recognise fast handlers, and commit the jobs of those in batches.
+        """
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
 
     def gives_up(self, attempts: int, retry: RetryStrategy) -> bool:
+        """Return whether a Consumer should stop retrying an event after `attempts` failures.
+
+        The limit depends on this handler's `on_failure`:
+
+        - "block": no limit.
+        - "park": `retry.max_attempts`, or no limit if that is not set.
+        - "dead_letter" and "stop": `retry.max_attempts`, or DEFAULT_ATTEMPTS if that is not set.
+        """
         if self.on_failure in ("dead_letter", "stop") and retry.max_attempts is None:
             return attempts >= DEFAULT_ATTEMPTS
         return self.on_failure != "block" and retry.exhausted(attempts)
@@ -86,6 +98,12 @@ class Routes:
     - `fallback` handles an event whose type has no handler of its own.
     - `untyped` handles a record that has no event type.
     - `stale` handles an event that is too old to be checked for duplicates.
+
+    Two flags change these rules:
+
+    - If `trusts_stale` is true, old events go to the normal handler for their type.
+    - If `stops_untyped` is true, a record without a type stops the consumer, unless a record with a
+      type has been seen. This catches a misconfigured name for the type header.
     """
 
     def __init__(

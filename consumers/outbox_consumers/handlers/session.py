@@ -36,7 +36,11 @@ CONNECT_SECONDS: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class Database:
-    """Connection settings for the database that a consumer writes to. Time-outs are in seconds."""
+    """Connection settings for the database that a consumer writes to. Time-outs are in seconds.
+
+    If `pooler` is true, the connection goes through a transaction pooler and must not leave session state
+    behind. Time-outs are then set in each transaction, and statements are not prepared.
+    """
 
     dsn: Secret
     consumer: str
@@ -54,6 +58,7 @@ class Database:
         return settings
 
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
+        """Begin a transaction with the configured time-outs and synchronous commit."""
         cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
         if self.pooler:
             cursor.execute(sql.get("set_transaction"), self.timeouts)
@@ -92,7 +97,10 @@ class ConsumerSession:
             raise _unreachable(error) from error
 
     def connection(self) -> psycopg.Connection[Any]:
-        """Return the open connection; connect if there is none or it is broken."""
+        """Return the open connection; connect if there is none or it is broken.
+
+        Raises psycopg.OperationalError while the server cannot be reached.
+        """
         if self._conn is None or self._conn.closed:
             self._conn = self._connect()
             if self._on_connect is not None:
@@ -155,6 +163,7 @@ class ConsumerSession:
             self._conn.close()
 
     def close(self) -> None:
+        """Close the connection, which rolls back any open transaction, and the event loop."""
         self.runner.close()
         if self._conn is not None:
             self._conn.close()
@@ -168,7 +177,8 @@ def located(database: Database) -> Database:
     """Return a copy of `database` whose inbox table name includes the schema, such as `public.inbox`.
 
     The consumer needs the full name because a handler may change search_path, for example to a tenant's
-    schema.
+    schema. If the name has no schema yet, it is looked up on a new connection. Raises the same errors as
+    `ConsumerSession.open`.
     """
     if "." in database.table:
         return database
@@ -218,6 +228,10 @@ def connect(database: Database, purpose: str) -> psycopg.Connection[Any]:
 
 
 def _refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> None:
+    """Raise SharedSession if `conn` goes through a transaction pooler. Does not change session state.
+
+    Raises psycopg.Error if the connection fails.
+    """
     if shares_sessions(conn, lambda: psycopg.connect("", autocommit=True, **settings)):
         raise SharedSession(
             "the dsn points to a pooler that gives its server sessions to other clients between transactions",

@@ -37,7 +37,14 @@ class Session(Protocol):
 
 
 class HandlerTransaction(ABC):
-    """A transaction for the writes of handlers and the record that their events are done."""
+    """A transaction for the writes of handlers and the record that their events are done.
+
+        with session.transaction() as transaction:
+            inbox.claim(transaction, [event])
+            transaction.call(route, [event])
+
+    The block commits, or rolls back if it raises.
+    """
 
     django_alias: str | None = None  # of the Django connection that holds the transaction
 
@@ -82,7 +89,10 @@ class HandlerTransaction(ABC):
         """Roll back our own statements and begin again."""
 
     def call(self, route: Route, events: Sequence[Event]) -> None:
-        """Call a handler with one event, or a batch handler with several."""
+        """Call a handler with one event, or a batch handler with several. Returns if they are done.
+
+        Otherwise it raises an Exception, and the transaction must be rolled back.
+        """
         if not self.called:
             other_connections.watch()
         self.called += events

@@ -318,6 +318,9 @@ class Inbox:
     Normally a claim is a plain INSERT, which fails on a duplicate. While the `careful` flag is set, it is an
     INSERT ... ON CONFLICT, which skips duplicates but is twice as expensive.
 
+    The flag is set at the start and whenever a duplicate is found. The caller also sets it after a
+    rebalance, because Kafka then redelivers records. A batch without duplicates clears the flag.
+
     `keep_stale` is asked whether to handle a new event that may have been handled and forgotten.
     """
 
@@ -339,7 +342,8 @@ class Inbox:
     def claim(self, transaction: ClaimingTransaction, events: Sequence[Event]) -> Sequence[Event]:
         """Claim a batch of events and return the ones that are not duplicates.
 
-        Nothing but handlers may have used the transaction, because it may be restarted.
+        Nothing but handlers may have used the transaction, because it may be restarted. When no duplicates
+        are expected and no handler has been called, a plain INSERT is tried first.
         """
         fresh = self._insert(transaction, events)
         dropped = [event for event in self.stale(transaction, fresh) if not self._keep_stale(event)]
@@ -374,6 +378,7 @@ class Inbox:
         return events if len(rows) == len(events) else first_occurrences(events, {row[0] for row in rows})
 
     def give_back(self, transaction: Statements, events: Sequence[Event]) -> None:
+        """Delete the ids of claimed but unhandled events from the inbox, so they can be claimed again."""
         transaction.execute(self._give_back, self._values(events), prepare=True)
 
     def _values(self, events: Sequence[Event]) -> dict[str, object]:

@@ -39,7 +39,8 @@ _LONGEST_QUEUE: Final = 256  # bytes; longer names are hashed to fit an index en
 def queue_of(event: Event) -> bytes | None:
     """Return the name of the queue for this event's topic and key.
 
-    `redrive_dead_letters` builds the same names.
+    Returns None for an event without a key, which needs no ordering. `redrive_dead_letters` builds the
+    same names.
     """
     key = event.raw_key
     if not key:
@@ -52,7 +53,8 @@ def queue_of(event: Event) -> bytes | None:
 class JobPlacement:
     """Which jobs become first in their key's queue (`heads`), and which must wait (`behind`).
 
-    A job in neither list stays in the state `new` and is examined again later.
+    Both lists hold values of the job table's `position` column. A job in neither list stays in the state
+    `new` and is examined again later.
     """
 
     heads: list[int]
@@ -63,6 +65,10 @@ def place_jobs(
     new: Sequence[tuple[int, bytes]], heads: Mapping[bytes, int], locked: Mapping[int, bool]
 ) -> JobPlacement:
     """Decide which new jobs may run next, and which must wait for an earlier job with the same key.
+
+    - `new` lists the new jobs as (position, queue), oldest first.
+    - `heads` maps each queue to its current head.
+    - `locked` holds the heads that this transaction was able to lock, and whether each is leased.
 
     If a queue's head could not be locked, the new jobs of that queue are left out of the result, for a
     later call to decide. Another worker may be finishing the head right now, and could overlook a job
@@ -136,7 +142,7 @@ class KeyQueues:
     def advance(self, transaction: Statements, queues: Sequence[bytes | None]) -> None:
         """Let the next job in each of these queues run.
 
-        Call this after finishing a queue's first job, in the same transaction.
+        Call this after finishing a queue's first job, in the same transaction. None entries are ignored.
         """
         named = [queue for queue in queues if queue is not None]
         if named:

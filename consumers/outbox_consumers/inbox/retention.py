@@ -46,7 +46,12 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class RetentionPlan:
-    """What one maintenance run of the inbox has to do."""
+    """What one maintenance run of the inbox has to do.
+
+    `create` lists the days that need a partition. The rows of `consumers` that were received earlier than
+    `before` have expired. They are removed by dropping the partitions in `drop`, and deleted from those in
+    `prune`.
+    """
 
     create: tuple[date, ...]
     drop: tuple[Partition, ...]
@@ -80,7 +85,9 @@ def is_stale(packed_id: bytes, window: bytes) -> bool:
 def window_of(retentions: Mapping[str, timedelta | None], keep: timedelta | None) -> timedelta | None:
     """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-    Raises RefusedWindow if `keep` is below the minimum.
+    `retentions` says how long each topic may hold a record. The minimum is the longest of these plus MARGIN.
+    If a topic's records never expire, ids must be kept forever. `keep` can extend the period. Raises
+    RefusedWindow if `keep` is below the minimum.
     """
     endless = sorted(topic for topic, retention in retentions.items() if retention is None)
     if endless:
@@ -201,6 +208,7 @@ def _kept(
 
 
 def _drop(conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan) -> None:
+    """Drop a day, and move its rows that have not expired to the default partition."""
     assert partition.day is not None
     conn.execute(sql.compose("lock_inbox", inbox=sql.table(table)))  # first, or a new claim could be missed
     kept = _kept(conn, table, partition, todo, None)
@@ -245,9 +253,9 @@ def forget(
 ) -> int:
     """Delete event ids from a consumer's inbox, so that it handles these events again if they arrive.
 
-    The range refers to the timestamp inside UUIDv7 ids, and never selects other ids. The deletion is logged
-    with `reason` in the inbox's journal table. The ids of dead letters, parked events and unfinished jobs are
-    kept.
+    Pass either `ids`, or a time range from `since` (inclusive) to `until` (exclusive). The range refers to
+    the timestamp inside UUIDv7 ids, and never selects other ids. The deletion is logged with `reason` in the
+    inbox's journal table. The ids of dead letters, parked events and unfinished jobs are kept.
 
     Runs in the caller's transaction. Returns the number of ids deleted.
     """
@@ -267,7 +275,10 @@ def forget(
 
 
 def last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
-    """Return the latest journal entries about event ids that `forget` deleted from the inbox."""
+    """Return the latest journal entries about event ids that `forget` deleted from the inbox.
+
+    The newest entry comes first.
+    """
     query = sql.compose("read_forgotten", journal=sql.journal(table))
     return psycopg.Cursor(conn, row_factory=dict_row).execute(query).fetchall()
 

@@ -25,7 +25,12 @@ _SUFFIXES: Final = ("", "_dead_letter", "_job", "_journal", "_member", "_attempt
 
 
 def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: bool) -> tuple[Step, ...]:
-    """Return the DDL steps that restrict `roles` to the inbox rows that belong to `consumers`."""
+    """Return the DDL steps that restrict `roles` to the inbox rows that belong to `consumers`.
+
+    The steps create row-level security policies, replacing any that were created for these roles
+    earlier. If `jobs` is true, the table of workers is restricted too. Returns no steps if
+    `consumers` is empty.
+    """
     if not consumers:
         return ()
     found: list[Step] = []

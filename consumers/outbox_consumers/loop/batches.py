@@ -1,4 +1,7 @@
-"""Let an application iterate over batches of events instead of calling `Consumer.run`."""
+"""Let an application iterate over batches of events instead of calling `Consumer.run`.
+
+The delivery guarantees are the same in both cases.
+"""
 
 from __future__ import annotations
 

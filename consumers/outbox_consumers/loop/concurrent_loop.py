@@ -1,5 +1,7 @@
 """The consumer's loop for `concurrency` above 1: different keys at once, each event in its own transaction.
 
+    fetch --> schedule --first of its key--> look into the inbox --new--> lane: handler, claim, COMMIT
+
 This thread still owns the Kafka client and applies the failure policy, as in `loop`. The handler runs before
 the claim, so that it needs no connection while it waits. The claim is the fence: if another process was
 quicker, the handler's writes are rolled back.
@@ -184,6 +186,7 @@ class ConcurrentLoop(Loop):
                 call.withdrawn = call.cancelled = True
 
     def _pause(self) -> None:
+        """Pause a partition at two windows of unfinished events, and resume it at one."""
         sizes = self._schedule.sizes().items()
         self._full = {p for p, size in sizes if size > self._window * (1 if p in self._full else 2)}
         self._source.pause(self._full | self._backlog.longer_than(self._window))
@@ -191,6 +194,7 @@ class ConcurrentLoop(Loop):
     def _attempt(
         self, messages: list[Message], history: FailureHistory = NO_FAILURES, *, isolated: bool
     ) -> int:
+        """Add records to the schedule. One whose key cannot be read yet blocks its partition."""
         batch = self._reader.read(messages)
         for event in batch.events:
             if (error := getattr(event, "error", None)) is not None and not isinstance(error, Reject):
@@ -284,6 +288,7 @@ class ConcurrentLoop(Loop):
         return call
 
     def _unpark(self, calls: int) -> None:
+        """Let lanes look for a parked event each. These events get up to half of the lanes."""
         unparking = len(self._lanes.calls) + len(self._ended) - len(self._entries)
         if self._alone not in self._lanes.calls and not self._stopping():
             for _ in range(min(calls, self._lanes.size // 2 - unparking)):
@@ -292,6 +297,7 @@ class ConcurrentLoop(Loop):
     # -- Ending
 
     def _settle(self, call: Call) -> None:
+        """Act on the outcome of a call. Raises if the consumer has to stop."""
         entry, error = self._entries.pop(call, None), call.error
         if entry is not None:
             self._clear_count(entry.work)

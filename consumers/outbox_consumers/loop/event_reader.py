@@ -1,4 +1,8 @@
-"""Turn Kafka records into events: find their type, id and handler, and report suspicious ids."""
+"""Turn Kafka records into events: find their type, id and handler, and report suspicious ids.
+
+In general, a malformed record raises no error here. There is one exception: if no record so far has had an
+event type, UntypedRecords is raised to stop the consumer.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,9 @@ _RAISE_ERROR: Final = Route("", lambda conn, event: event.data)
 class RecordBatch:
     """A batch of Kafka records in delivery order, and the events read from them.
 
-    `untyped` holds the indexes of the records that were skipped because they have no type.
+    A record without a handler produces no event, so `events` can be shorter than `records`. To link
+    the two, `event._place` holds the index of the event's record in `records`. `untyped` holds the indexes
+    of the records that were skipped because they have no type.
     """
 
     records: Sequence[Message]
@@ -80,6 +86,9 @@ class EventReader:
 
     def read(self, messages: Sequence[Message]) -> RecordBatch:
         """Convert Kafka records to events, and return both in a RecordBatch.
+
+        A record without a handler produces no event, unless the consumer's settings make it fail or
+        become a dead letter. An unreadable record produces an event that fails.
 
         Raises UntypedRecords if this reader has never seen a record with an event type.
         """

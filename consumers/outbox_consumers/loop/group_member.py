@@ -5,6 +5,9 @@ separate thread.
 
 The client runs this module's callbacks inside `poll`, `consume` and `close`. The callbacks never
 raise. If a callback raised, the client would lose the records that it had already taken from its queue.
+
+Where a partition is read is decided when it is assigned (see `offsets`). To change that later, the member
+leaves the group and joins it again.
 """
 
 from __future__ import annotations
@@ -169,7 +172,8 @@ class GroupMember:
     def fetch(self, limit: int, timeout: float) -> list[Message]:
         """Return up to `limit` records, waiting at most `timeout` seconds for the first.
 
-        Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
+        After the first record, it adds only those that the client has already received, and does not wait for
+        more. Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
         unread. Call it between transactions.
         """
         if self._fatal is not None:
@@ -265,6 +269,7 @@ class GroupMember:
         return True
 
     def pause(self, wanted: Collection[Partition]) -> None:
+        """Pause these partitions and resume all others. Resuming takes up to a second."""
         client = self._required()
         fresh = [p for p in wanted if p not in self._paused]
         over = [p for p in self._paused if p not in wanted]
@@ -276,7 +281,11 @@ class GroupMember:
         self._paused_before |= self._paused
 
     def lag(self) -> dict[Partition, int]:
-        """Return how many records of each assigned partition are not fetched yet. Sends no request."""
+        """Return how many records of each assigned partition are not fetched yet. Sends no request.
+
+        Uses the end offset reported by each partition's last fetch. Partitions that have not been fetched
+        from yet are omitted.
+        """
         client, behind = self._required(), {}
         for position in client.position(client.assignment()):
             _, end = client.get_watermark_offsets(position, cached=True)
@@ -387,6 +396,7 @@ class GroupMember:
         log.info("revoked %s", names)
 
     def _pause_while_commits_stall(self, client: Consumer) -> None:
+        """Pause fetching while Kafka accepts no offset commits, and resume when it does again."""
         stalled = self._watch.stalled()
         if stalled and self._paused_by_stall:
             self._request_commit(client)

@@ -1,6 +1,12 @@
 """The consumer's main loop: fetch records from Kafka, handle them and store their offsets.
 
-Each batch is handled in one database transaction. Its offsets are stored after the transaction has committed.
+Each batch is handled in one database transaction. Its offsets are stored after the transaction has
+committed. If the batch fails, the events that may be the cause are tried alone, and the others in batches
+again. An event that fails alone is retried later, is parked, becomes a dead letter, or stops the consumer
+(see `failures`).
+
+While a partition waits for a retry, its records are kept in memory, in order. The loop keeps
+polling Kafka during the wait.
 """
 
 from __future__ import annotations
@@ -54,7 +60,10 @@ class HeldRecords:
 
 
 class Backlog:
-    """Records held in memory for a later attempt, grouped by partition."""
+    """Records held in memory for a later attempt, grouped by partition.
+
+    A failing event holds up only its own partition.
+    """
 
     def __init__(self) -> None:
         self._held: dict[Partition, HeldRecords] = {}
@@ -78,6 +87,11 @@ class Backlog:
             self._held[partition] = HeldRecords(list(messages), due, history)
 
     def hold_each(self, messages: Iterable[Message], due: float) -> None:
+        """Append each record to its partition's backlog.
+
+        `due` is the time of the retry, on the monotonic clock. It applies only to partitions that have no
+        backlog yet.
+        """
         for message in messages:
             self.hold([message], due)
 
@@ -94,6 +108,7 @@ class Backlog:
         return free
 
     def drop(self, partitions: Iterable[Partition]) -> None:
+        """Discard the records of partitions that were revoked: Kafka delivers them to the next owner."""
         for partition in partitions:
             self._held.pop(partition, None)
 
@@ -112,7 +127,10 @@ class Backlog:
 
 
 class Outage:
-    """The current outage of the database, from the first failed attempt to the first success."""
+    """The current outage of the database, from the first failed attempt to the first success.
+
+    No events are handled during an outage.
+    """
 
     def __init__(self, counters: ConsumerCounters) -> None:
         self._counters = counters
@@ -213,6 +231,10 @@ class Loop:
             self._source.close()
 
     def _prepare(self, stopping: Callable[[], bool]) -> None:
+        """Check whether any process of this consumer crashed.
+
+        If the database is unreachable, this is retried until it succeeds or `stopping` returns True.
+        """
         while not stopping():
             try:
                 self._crashes.find_crashed(self._session.connection())
@@ -305,6 +327,11 @@ class Loop:
         return self._transaction.apply(events, self._stopping)
 
     def _commit_one(self, event: Event, history: FailureHistory) -> Committed | None:
+        """Handle one event. Returns None if it became a dead letter.
+
+        If it is suspected of crashing the process, the attempt is recorded beforehand. After MAX_CRASHES
+        crashes, the event becomes a dead letter instead.
+        """
         event._attempt = history.attempts + 1
         counted = self._crashes.suspects > 0
         crashes = self._crashes.count_attempt(self._session.connection(), event) - 1 if counted else 0
@@ -368,6 +395,15 @@ class Loop:
         return time.monotonic() + delay, history
 
     def _move(self, event: Event, failure: Failure, history: FailureHistory, delay: float) -> bool:
+        """Apply the failure policy to a failed event, and return whether the event was moved to a table.
+
+        The policy chooses one of four outcomes:
+
+        - Park the event, to be retried after `delay` seconds. Returns True.
+        - Store the event as a dead letter. Returns True.
+        - Retry the event while its partition waits. Returns False; the caller must schedule the retry.
+        - Stop the consumer. Raises Stopped.
+        """
         route: Route = event._route
         exhausted = route.gives_up(history.attempts, self._settings.retry)
         if failure.kind is FailureKind.TRANSIENT:
@@ -399,6 +435,10 @@ class Loop:
         return classify(error, connected=self._session.usable())
 
     def _handle_parked(self) -> None:
+        """Handle the parked events that are due, for up to WORK_SECONDS.
+
+        The time limit lets the loop return to fetching records from Kafka.
+        """
         now = time.monotonic
         if now() < self._unpark_at or self._outage.waiting():
             return

@@ -104,7 +104,8 @@ class Offsets:
     def reset(self, client: Consumer, place: TopicPartition, *, refused: bool) -> bool:
         """Commit the first offset of a partition if `place` is not in its log; return whether it was done.
 
-        Raises Stopped for records that expired unread, unless the rules say to continue.
+        `refused` says that the client has given up this offset. Raises Stopped for records that expired
+        unread, unless the rules say to continue.
         """
         low, _ = watermarks(client, place.topic, place.partition, REQUEST_SECONDS)
         name, lost = f"{place.topic}/{place.partition}", low - place.offset if place.offset >= 0 else 0

@@ -81,6 +81,7 @@ class Schedule(Generic[Record, Work]):
         return [heapq.heappop(self._ready)[1] for _ in range(min(limit, len(self._ready)))]
 
     def postpone(self, entry: Entry[Work], due: float) -> None:
+        """Offer an event again at the time `due`. Later events of its key keep waiting."""
         if entry in self:
             heapq.heappush(self._later, (due, entry.number, entry))
 

@@ -29,6 +29,7 @@ class TopicListing:
     """
 
     def __init__(self, kafka: Mapping[str, Any], seconds: float) -> None:
+        """Create the admin client with a request time-out of `seconds`. Raises Failed or LoginFailed."""
         self.where = f"Kafka at {kafka.get('bootstrap.servers')}"
         self.cluster_id = ""  # known after `names`
         self._seconds = seconds
@@ -44,8 +45,8 @@ class TopicListing:
         """Return the names of all topics that the consumer's Kafka user can see.
 
         Kafka leaves out topics that the user may not access, so they look as if they did not exist. Raises
-        AccessDenied if a topic in `wanted` is hidden for that reason. Raises Unreachable or LoginFailed if
-        the connection fails.
+        AccessDenied if a topic in `wanted` is hidden for that reason. Regular expressions in `wanted` are
+        ignored. Raises Unreachable or LoginFailed if the connection fails.
         """
         known = self._listed()
         for name in wanted:
@@ -74,7 +75,8 @@ class TopicListing:
         """Raise Failed if the dead letter topic does not exist.
 
         Without the topic, the first dead letter would block its partition. The check passes if Kafka denies
-        access to the topic, because Kafka then does not reveal whether it exists.
+        access to the topic, because Kafka then does not reveal whether it exists. The missing ACL is logged
+        later, when a dead letter is sent.
         """
         if name not in self._listed() and not self._is_forbidden(name):
             remedy = 'create it, or correct dead_letter="..."'
@@ -117,7 +119,7 @@ def refused_client(error: Exception, where: str) -> OutboxError:
 def retentions(kafka: Mapping[str, Any], topics: Sequence[str]) -> dict[str, timedelta | None]:
     """Return how long each topic may hold a record, or None if forever (retention.ms=-1 or compaction only).
 
-    Raises Unreachable or Failed.
+    A name that begins with `^` is a pattern, as in a subscription. Raises Unreachable or Failed.
     """
     listing = TopicListing(kafka, RETENTION_SECONDS)
     names = [name for name in sorted(listing.names(topics)) if includes_topic(topics, name)]

@@ -28,7 +28,11 @@ TRANSACTION_SECONDS: Final = 0.2  # after this time, no further handler is calle
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """How a transaction of handlers went."""
+    """How a transaction of handlers went.
+
+    `cut` is the index of the first record that was left for later, or None if all are done. `stateful` says
+    that a handler needed the commit before the next one could be called.
+    """
 
     cut: int | None
     seconds: float
@@ -59,13 +63,18 @@ class EventTransaction:
         self.suspects: Sequence[Event] = ()  # after `apply` has raised: the events that may be the cause
 
     def expect_duplicates(self) -> None:
+        """Make the next insert of event ids into the inbox skip duplicates instead of failing.
+
+        Skipping duplicates is slower. Call this after a rebalance or a failure, because events may then
+        arrive a second time.
+        """
         self._claims.careful = True
 
     def apply(self, events: Sequence[Event], stopping: Callable[[], bool] = bool) -> Committed:
         """Record events in the inbox and call their handlers, in one transaction.
 
         After TRANSACTION_SECONDS, or once `stopping()` is true, the events handled so far are committed and
-        the others are left for later.
+        the others are left for later. An error is re-raised after a rollback.
         """
         self.suspects = events
         with self._handlers.transaction(shared=len(events) > 1) as transaction:
@@ -123,8 +132,9 @@ class EventTransaction:
     def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Record an event in the inbox and store it as a dead letter, without calling its handler.
 
-        Raises TooManyDeadLetters if the limit on dead letters is exceeded. Raises NotDelivered if the event
-        cannot be copied to the dead letter topic.
+        Does nothing if the event is already in the inbox. Raises TooManyDeadLetters if the limit on
+        dead letters is exceeded. Raises NotDelivered if the event cannot be copied to the dead letter
+        topic.
         """
         with self._session.transaction() as transaction:
             if not self._claims.claim(transaction, [event]):
@@ -133,6 +143,11 @@ class EventTransaction:
         self._dead_letters.note_added(event, history, error)
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
+        """Park a failed event, to be retried after `delay` seconds.
+
+        The event's id is added to the inbox in the same transaction. If the inbox already has the id, nothing
+        is parked.
+        """
         with self._session.transaction() as transaction:
             if not self._claims.claim(transaction, [event]):
                 return

@@ -128,6 +128,7 @@ def run(
 def _attempt(
     session: Session, inbox: Inbox, table: str, route: Route, event: Event, result: Result
 ) -> Exception | None:
+    """Count an event that is done, or return its handler's error. Raises if the transaction is lost."""
     event.forget_data()
     transaction = session.transaction()
     try:

@@ -1,4 +1,7 @@
-"""Retry parked events when they are due."""
+"""Retry parked events when they are due.
+
+To preserve order, each aggregate's oldest event is retried first.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,8 @@ class Unparker:
     def handle_next(self) -> bool:
         """Handle the next parked event that is due, in its own transaction. Return False if none is due.
 
-        Errors that are not the event's fault are re-raised after a rollback:
+        If the event fails, it is postponed or becomes a dead letter. Errors that are not the event's fault
+        are re-raised after a rollback:
 
         - a lost connection;
         - any error that occurs before a parked event has been read;
@@ -124,8 +128,8 @@ class Unparker:
     def _gives_up(self, event: Event, attempts: int) -> bool:
         """Return whether to stop retrying a failed event and make it a dead letter.
 
-        A handler with on_failure="stop" requires strict order, so its events are retried indefinitely unless
-        the retry strategy sets `max_attempts`.
+        Giving up lets later events with the same key proceed. A handler with on_failure="stop" requires
+        strict order, so its events are retried indefinitely unless the retry strategy sets `max_attempts`.
         """
         route = None if event.raw_type is None else self._routes.find(event.raw_type)
         if route is None or route.on_failure == "stop":
@@ -133,6 +137,11 @@ class Unparker:
         return route.gives_up(attempts, self._retry)
 
     def _resolve(self, parked: ParkedEvent, event: Event, failure: Failure) -> None:
+        """Schedule another retry for a parked event that failed, or make it a dead letter. Commits.
+
+        `parked` is the stored row. `event` is the event that was tried, which may have been decoded again
+        from that row (see `Parked.identified`).
+        """
         attempts = parked.history.attempts + (failure.kind is not FailureKind.TRANSIENT)
         # Whatever on_failure its handler has, an event in this table either waits in its queue or becomes a
         # dead letter.

@@ -53,7 +53,12 @@ class LatencyHistogram:
 
 
 class EventLatencies:
-    """Latency histograms for a consumer's handled events. Only the consumer thread updates them."""
+    """Latency histograms for a consumer's handled events. Only the consumer thread updates them.
+
+    Both latencies start at the event's `occurred_at`, which the writer sets before its commit. The first ends
+    at the Kafka record's timestamp, which Debezium or the relay sets. The second ends after the consumer's
+    commit.
+    """
 
     __slots__ = ("to_effect", "to_kafka")
 
@@ -64,7 +69,8 @@ class EventLatencies:
     def note(self, events: Sequence[TimedEvent], now: float) -> None:
         """Record the latencies of a batch of events that the consumer has handled.
 
-        `now` is the time at which the consumer committed the batch, in epoch seconds.
+        `now` is the time at which the consumer committed the batch, in epoch seconds. At most SAMPLED
+        events of the batch are measured.
         """
         for event in events[:: -(-len(events) // SAMPLED) or 1]:
             occurred = _occurred_at(event)
@@ -77,6 +83,7 @@ class EventLatencies:
 
 
 def _occurred_at(event: TimedEvent) -> float | None:
+    """Return `occurred_at` in epoch seconds, or None if it is missing, unreadable or has no time zone."""
     try:
         found = event.occurred_at
     except Exception:  # includes errors from custom decoders: the event is committed and must not fail now

@@ -56,9 +56,11 @@ class _Place:
 class Fleet:
     """Runs and restarts child processes until the parent is asked to stop.
 
-    `grace` is the shutdown time-out in seconds.
+    With `listen`, the first child serves health and metrics on that port, and the others use the following
+    ports. `grace` is the shutdown time-out in seconds.
 
-    Children are forked, so the parent must not have an open connection or Kafka client.
+    Children are forked, so the parent must not have an open connection or Kafka client. A child stops by
+    itself if the parent exits.
     """
 
     def __init__(

@@ -74,7 +74,11 @@ class MonitoredConsumer:
     def health(self) -> Health:
         """Report the consumer as healthy if it has polled Kafka recently and can reach the database.
 
-        "Recently" means within max.poll.interval.ms.
+        "Recently" means within max.poll.interval.ms. After that time, Kafka reassigns the consumer's
+        partitions.
+
+        This check does not cover a consumer that Kafka has removed permanently. Such a consumer exits,
+        which closes its health port.
         """
         state = self.state
         silent = time.monotonic() - state.polled_at if state.polled_at else 0.0

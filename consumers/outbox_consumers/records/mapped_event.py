@@ -19,12 +19,18 @@ from outbox_consumers.records.record_layout import RecordLayout
 class MappedEvent(Event):
     """An event whose fields are read according to a RecordLayout.
 
-    If the id, type or key could not be read, `error` holds the exception, and reading `data` raises it.
+    If the id, type or key could not be read, `error` holds the exception, and reading `data` raises it. The
+    event then has no type, and its id is derived from the record's topic, partition and offset.
     """
 
     __slots__ = ("_fields", "_raw_key", "error")
 
     def __init__(self, message: Message, layout: RecordLayout) -> None:
+        """Wrap a record without reading its id and type.
+
+        The caller must set them next: `identify` reads them from the record, `restore` takes them from a
+        table row, and `fail` marks the record as unreadable.
+        """
         self.message = message
         self.error: Exception | None = None
         self._fields = RecordFields(message, layout)
@@ -88,8 +94,8 @@ class MappedEvent(Event):
 def read_event(message: Message, naming: IdentityRules, layout: RecordLayout | None) -> Event:
     """Convert a Kafka record to an `Event`.
 
-    An exception is raised only if decoding fails for an external reason, such as an unreachable schema
-    registry.
+    An `Event` is returned even if the record is malformed. An exception is raised only if decoding
+    fails for an external reason, such as an unreachable schema registry.
     """
     if layout is None:
         return Event.of(message, naming)

@@ -46,6 +46,7 @@ class RecordFields:
         return headers
 
     def text(self, name: str) -> bytes | None:
+        """Return a field's text as bytes; None if the record does not have it."""
         for location in self._layout.locations[name]:
             found = self._of_change(name) if location.part == "change" else self._find(location)
             text = _as_text(found, location)
@@ -54,6 +55,7 @@ class RecordFields:
         return None
 
     def data(self) -> Any:
+        """Return the payload; None if the record does not have one."""
         layout = self._layout
         for location in layout.locations["data"]:
             found = self._find(location)
@@ -134,7 +136,8 @@ class RecordFields:
 def parse_time(text: bytes) -> datetime | None:
     """Parse an ISO 8601 time or a Unix timestamp, or return None if the text is neither.
 
-    The unit of a Unix timestamp, from seconds to nanoseconds, is inferred from its magnitude.
+    A time without an offset is taken as UTC. The unit of a Unix timestamp, from seconds to nanoseconds, is
+    inferred from its magnitude.
     """
     with suppress(ValueError, ArithmeticError):
         if not text.replace(b".", b"", 1).isdigit():

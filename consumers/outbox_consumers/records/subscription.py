@@ -29,7 +29,17 @@ class Subscription:
     unscoped: bool = False
 
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
-        """Return the ids under which the inbox may have stored this record."""
+        """Return the ids under which the inbox may have stored this record.
+
+        The consumer has handled the record if the inbox contains any of these ids. There is normally
+        one id, even for a malformed record. There are two special cases:
+
+        - The result is empty if the consumer does not subscribe to the record's topic or event type.
+        - With `unscoped`, the hash of a non-UUID id alone is returned as a second id.
+
+        If decoding fails for an external reason, such as an unreachable schema registry, that error is
+        raised.
+        """
         topic = message.topic() or ""
         if self.topics and not includes_topic(self.topics, topic):
             return ()

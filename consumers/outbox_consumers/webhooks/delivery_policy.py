@@ -67,7 +67,10 @@ class DeliveryPolicy:
 
 @dataclass(frozen=True, slots=True)
 class AttemptResult:
-    """The result of one delivery attempt."""
+    """The result of one delivery attempt.
+
+    `status` is the HTTP status code. If there was no response, it is None and `detail` gives the reason.
+    """
 
     status: int | None
     detail: str = ""  # with a status other than 2xx: the first kilobyte of the body
@@ -94,7 +97,10 @@ class AttemptOutcome(StrEnum):
 
 
 def outcome_of(result: AttemptResult, attempts: int, policy: DeliveryPolicy) -> AttemptOutcome:
-    """Classify an attempt's result as delivered, retry, dead or gone (HTTP 410)."""
+    """Classify an attempt's result as delivered, retry, dead or gone (HTTP 410).
+
+    `attempts` is the number of attempts so far, including this one.
+    """
     if result.delivered:
         return AttemptOutcome.DELIVERED
     if result.status == HTTPStatus.GONE:
@@ -106,7 +112,10 @@ def outcome_of(result: AttemptResult, attempts: int, policy: DeliveryPolicy) -> 
 
 
 def retry_after_seconds(header: str, now: float, longest: float) -> float:
-    """Parse a `Retry-After` header into a delay of between 0 and `longest` seconds."""
+    """Parse a `Retry-After` header into a delay of between 0 and `longest` seconds.
+
+    The header can be a number of seconds or a date. Returns 0 if it is malformed.
+    """
     if header.isdecimal():
         return min(float(header), longest)
     try:
@@ -156,7 +165,18 @@ RESERVED: Final = 64  # for endpoints without a request in progress
 
 
 class RequestLimits:
-    """Adaptive limits on the number of concurrent requests per endpoint."""
+    """Adaptive limits on the number of concurrent requests per endpoint.
+
+    An endpoint starts with a limit of one request. Each success adds one, up to `highest`. Each failure
+    halves the limit, so a hanging endpoint is soon down to one connection.
+
+    A worker runs at most TOTAL_LIMIT (512) requests in all. Two more rules keep hanging endpoints from using
+    them all up:
+
+    - The endpoints with requests in progress share half of TOTAL_LIMIT equally. If there are 8 of them, each
+      gets at most 32 requests.
+    - When the worker is close to TOTAL_LIMIT, only an endpoint with no request in progress may start one.
+    """
 
     def __init__(self, highest: int) -> None:
         self._highest = highest
@@ -168,7 +188,10 @@ class RequestLimits:
         return self._running.total()
 
     def free(self) -> dict[str, int]:
-        """Return the number of additional requests that can be started for each endpoint."""
+        """Return the number of additional requests that can be started for each endpoint.
+
+        An endpoint that is missing from the result is allowed FIRST_LIMIT requests.
+        """
         share = max(FIRST_LIMIT, TOTAL_LIMIT // 2 // max(1, len(+self._running)))
         if self.running + START_AT_ONCE > TOTAL_LIMIT - RESERVED:
             share = FIRST_LIMIT

@@ -1,5 +1,8 @@
 """A job queue worker that sends many webhook requests concurrently without blocking on them.
 
+One transaction records the results of finished requests and leases new jobs. The requests for these jobs
+start after the commit.
+
 A job can be leased only after the previous job for the same endpoint and key is recorded as delivered or
 dead. A crash can therefore repeat requests, but never lets a new event overtake an earlier one.
 """
@@ -132,7 +135,10 @@ class DeliveryQueue:
         return changed
 
     def record(self, conn: psycopg.Connection[Any], worker: int, attempts: Sequence[DeliveryAttempt]) -> int:
-        """Log the attempts, and mark each job as done, dead or due for a retry."""
+        """Log the attempts, and mark each job as done, dead or due for a retry.
+
+        Returns the number of jobs updated, which excludes any job whose lease the worker has lost.
+        """
         rows = json.dumps([attempt.log_row(conn) for attempt in attempts])
         execute(conn, self._table, "webhook_log_attempts", attempts=rows)
         held = self._jobs.finish(
@@ -206,6 +212,7 @@ class MonitoredDeliveries(MonitoredWorker):
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
+        """Yield the worker's metrics, omitting the backlog gauges if the database cannot be queried."""
         yield from super().collect()
         yield from self._counts.collect()
         try:
@@ -221,7 +228,10 @@ class MonitoredDeliveries(MonitoredWorker):
 
 
 class DeliveryWorker(RegisteredWorker):
-    """A worker that takes webhook jobs from the database, sends the requests and records the results."""
+    """A worker that takes webhook jobs from the database, sends the requests and records the results.
+
+    The constructor's `clock` argument is a function that returns the current Unix time in seconds.
+    """
 
     def __init__(
         self,
@@ -245,6 +255,7 @@ class DeliveryWorker(RegisteredWorker):
         self._prune_at = 0.0
 
     def run(self, stopping: Callable[[], bool]) -> None:
+        """Deliver webhooks until `stopping` returns True, then finish and record the in-flight requests."""
         with self._client, rare_collections(_OBJECTS_PER_REQUEST * TOTAL_LIMIT):
             super().run(stopping)
 
@@ -267,6 +278,13 @@ class DeliveryWorker(RegisteredWorker):
             self._round(take=False)
 
     def _round(self, *, take: bool) -> bool:
+        """Save the results of finished webhook requests, and optionally start new requests.
+
+        If `take` is true, waiting jobs are leased in the transaction that saves the results. Their
+        requests start after the commit.
+
+        Returns True if a full batch of jobs was read, which means that more jobs may be waiting.
+        """
         conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
         changed, taken, held, new = [], [], 0, 0
         if self._unrecorded:

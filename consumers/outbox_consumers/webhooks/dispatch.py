@@ -196,6 +196,10 @@ class FanOut:
         self._writer = JobWriter(CONSUMER, table, notify)
 
     def enqueue(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> int:
+        """Queue one job per event and subscribed endpoint, in order, and return the number of jobs.
+
+        Raises UnreadablePayload if a payload is not valid JSON.
+        """
         # As bytes, because the database's encoding may lack a character of a type.
         types = [ALL_EVENTS.encode(), *{event.raw_type or b"" for event in events}]
         rows = execute(conn, self._table, "webhook_lock_subscribers", types=types)
@@ -220,8 +224,8 @@ def _jobs(events: Sequence[Event], subscribers: Mapping[str, Sequence[str]]) -> 
 def body_of(event: Event) -> bytes:
     """Build the JSON request body for an event.
 
-    The event type goes in the body, where the signature covers it. Raises UnreadablePayload if the payload is
-    not valid JSON.
+    The event type goes in the body, where the signature covers it. In a header it would not be signed. Raises
+    UnreadablePayload if the payload is not valid JSON.
     """
     try:
         at = event.occurred_at

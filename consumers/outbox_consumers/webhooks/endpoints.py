@@ -40,6 +40,10 @@ class Endpoint:
     previous_until: datetime | None = None
 
     def secrets(self, now: float) -> tuple[str, ...]:
+        """Return references to the signing secrets that are valid at `now` (epoch seconds).
+
+        The current secret comes first. During a secret rotation, the previous secret follows.
+        """
         if self.previous_secret and self.previous_until and now < self.previous_until.timestamp():
             return self.secret, self.previous_secret
         return (self.secret,)
@@ -98,6 +102,7 @@ class Endpoints:
             )
 
     def _atomic(self) -> AbstractContextManager[object]:
+        """Return a transaction on an autocommit connection; any other one has the caller's transaction."""
         return self._conn.transaction() if self._conn.autocommit else nullcontext()
 
     def find(self, names: Collection[str]) -> dict[str, Endpoint]:
@@ -106,6 +111,7 @@ class Endpoints:
         return {row["name"]: Endpoint(**row) for row in rows}
 
     def get(self, name: str) -> Endpoint:
+        """Return the endpoint with this name, or raise UsageError if it does not exist."""
         endpoint = self.find([name]).get(name)
         if endpoint is None:
             raise UsageError(f"there is no endpoint {name}", remedy="see outboxctl webhooks list")

@@ -1,5 +1,7 @@
 """Send signed webhook requests from a single background thread.
 
+This is the only module that requires the `webhooks` extra.
+
 Each destination IP address is checked when its socket is created, whether it came from DNS or directly from
 the URL. The socket then connects to that same address, so DNS rebinding cannot bypass the check.
 """

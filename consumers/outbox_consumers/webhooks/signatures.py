@@ -108,13 +108,20 @@ def check_reference(reference: str) -> None:
 
 
 class SigningKeys:
-    """A cache of webhook signing keys."""
+    """A cache of webhook signing keys.
+
+    References are resolved only in the process that sends the request.
+    """
 
     def __init__(self) -> None:
         self._keys: dict[str, bytes] = {}
         self._since = 0.0
 
     def get(self, reference: str, now: float) -> bytes:
+        """Return the signing key that a secret reference points to.
+
+        Raises an OutboxError if the secret is unreadable or malformed.
+        """
         if abs(now - self._since) > REREAD_SECONDS:
             self._keys, self._since = {}, now
         if reference not in self._keys:

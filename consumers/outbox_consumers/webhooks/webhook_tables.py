@@ -1,7 +1,8 @@
 """Define and query the tables that webhooks add to a durable inbox.
 
-Each delivery is a row in the inbox's job table. Jobs are ordered per topic and key, so deliveries are ordered
-per endpoint and key.
+Each delivery is a row in the inbox's job table. Its consumer name is the constant CONSUMER, and its payload
+is the request body. Its topic column holds the endpoint's name. Jobs are ordered per topic and key, so
+deliveries are ordered per endpoint and key.
 """
 
 from __future__ import annotations

@@ -64,7 +64,10 @@ def shares_sessions(
 
 
 def _is_ready(socket: int, event: int, timeout_seconds: float | None) -> bool:
-    """Uses a selector because select.select() fails in a process with more than 1,024 open files."""
+    """Wait until a socket is ready for `event`, and return False on timeout.
+
+    Uses a selector because select.select() fails in a process with more than 1,024 open files.
+    """
     with selectors.DefaultSelector() as selector:
         selector.register(socket, event)
         return bool(selector.select(timeout_seconds))

@@ -11,7 +11,10 @@ Result = TypeVar("Result")
 
 
 def start(work: Callable[[], Result]) -> Future[Result]:
-    """Run `work` in a daemon thread and return a Future for its result."""
+    """Run `work` in a daemon thread and return a Future for its result.
+
+    The thread does not prevent the process from exiting, for example after Ctrl-C.
+    """
     future: Future[Result] = Future()
 
     def run() -> None:

@@ -21,7 +21,11 @@ LONG_RUN_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class ProcessExit:
-    """Details of how a child process ended."""
+    """Details of how a child process ended.
+
+    `place` is the name of the process. `pause` is the number of seconds to wait if the process is to
+    be restarted.
+    """
 
     place: str  # its name
     code: int  # negative: the signal that ended it

@@ -60,7 +60,10 @@ def escape_log_record(record: logging.LogRecord) -> bool:
 
 
 def _traceback_text(error: BaseException) -> str:
-    """Every line is indented, so that it cannot be mistaken for a log entry."""
+    """Format a traceback with each exception message on a single line.
+
+    Every line is indented, so that it cannot be mistaken for a log entry.
+    """
     lines: list[str] = []
     for part in traceback.format_exception(error):
         is_frame = part.lstrip(" |").startswith('File "')

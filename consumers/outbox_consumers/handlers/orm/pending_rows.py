@@ -41,6 +41,7 @@ class PendingRows:
         return True
 
     def flush(self, connection: Connection) -> None:
+        """Insert the objects, and forget them even if that fails."""
         objects, self._objects = self._objects, []
         with Session(connection, join_transaction_mode="control_fully", expire_on_commit=False) as session:
             vars(session)["outbox_committed"] = False  # not the handler's own

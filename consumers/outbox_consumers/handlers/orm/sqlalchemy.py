@@ -254,6 +254,7 @@ class SqlAlchemyTransaction(OrmTransaction):
         super()._commit()
 
     def _flush_pending(self) -> None:
+        """Insert what earlier handlers have added. If that fails, their events are tried alone."""
         self._flushing = True
         try:
             self._begin()
