@@ -12,11 +12,12 @@ from statistics import median
 
 from benchmarks import audit, connector, durable, effect, relay, shards, writer
 from benchmarks.charts import Bar, chart
-from benchmarks.figures import OURS, Goal, Run, Work, goal_cells, number, spread, with_spread
+from benchmarks.figures import LEAST_ROUNDS, OURS, Goal, Run, Work, goal_cells, number, spread, with_spread
 from benchmarks.servers import ROOT
 
 PAGE = ROOT / "docs" / "explanation" / "performance.md"
 RUNS = PAGE.with_suffix(".json")
+ORIGIN = "The runs behind these figures are listed [at the end](#goals)."
 SIZED_RATES = (200, 1000, 5000, 20_000, 50_000)
 CHARTS = {
     "connector": (connector.P50, connector.P99, connector.BACKLOG),
@@ -47,6 +48,8 @@ def generated(stored: str) -> dict[Path, str]:
     images = {name: chart(name, dict(_panel(rounds, x) for x in works)) for name, works in CHARTS.items()}
     images["stages"] = chart("stages", dict(_stages(rounds, rate) for rate in effect.RATES), effect.STAGES)
     blocks = {"runs": _runs(runs), "goals": _goals(runs), "sizing": _sizing(rounds)}
+    trial = any(len(figure.rounds) < LEAST_ROUNDS for run in runs for figure in run.figures)
+    blocks["origin"] = "**These are the figures of a trial run. They mean nothing.**" if trial else ORIGIN
     text = _GENERATED.sub(
         lambda found: f"{found[1]}\n{blocks[found[2]]}\n\n{found[3]}", PAGE.read_text("utf-8")
     )

@@ -21,13 +21,13 @@ from benchmarks.rounds import Bench, Measured
 from benchmarks.servers import cpu_seconds, frozen, send, wait_until
 from local_stack.cluster import WORKERS
 
-SHARE, PERIOD_SECONDS = 0.25, 0.025
+SHARE, PERIOD_SECONDS = 0.3, 0.025
 VARIANTS = {1: "1 shard", 2: "2 shards", 4: "4 shards"}
 BACKLOG = Work(f"shards: a backlog, {SHARE:g} cores for each worker", "events/s")
 JAVA = Work("shards: CPU an event, workers and broker", "µs")
 DECODING = Work("shards: CPU an event, walsenders", "µs")
 GOALS = (
-    *(Goal(BACKLOG, VARIANTS[1], at_least=0.9 * n, variant=VARIANTS[n]) for n in (2, 4)),
+    *(Goal(BACKLOG, VARIANTS[1], at_least=aim, variant=VARIANTS[n]) for n, aim in ((2, 1.9), (4, 3.6))),
     *(Goal(work, VARIANTS[1], variant=VARIANTS[n]) for work in (JAVA, DECODING) for n in (2, 4)),
 )
 
