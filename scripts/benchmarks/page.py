@@ -26,7 +26,7 @@ CHARTS = {
     "inbox-and-audit": (durable.SPEED, audit.SPEED),
     "effect": tuple(effect.work(rate, what) for rate in effect.RATES for what in ("p50", "p99")),
 }
-_GENERATED = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.S)
+_GENERATED = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.S)
 
 Rounds = Mapping[Work, Mapping[str, Sequence[float]]]  # of all runs, by variant
 
