@@ -109,6 +109,10 @@ class Invocation:
 
     @property
     def file(self) -> Path:
+        """The path of the definition file.
+
+        Raises UsageError if -f was given a folder or more than one file.
+        """
         if self.several:
             remedy = "name one file with -f; only plan, status and watch take a folder or several files"
             raise UsageError(f"{self.command} works on one pipeline", remedy=remedy)

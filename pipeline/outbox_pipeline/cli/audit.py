@@ -105,7 +105,11 @@ def audit_(
 
 
 def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTable:
-    """Raises Refused if reading the inbox could run code written by an untrusted role."""
+    """Connect to the consumer's database and return its inbox table.
+
+    The connection is closed when `opened` exits. Raises Refused if reading the inbox could run code written
+    by an untrusted role.
+    """
     conn = opened.enter_context(postgres.connect(consumer.dsn, application_name="outboxctl audit"))
     schema, _, name = qualified(conn, consumer.table).rpartition(".")
     table = TableName(schema or "public", name)

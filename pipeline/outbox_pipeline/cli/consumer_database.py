@@ -84,6 +84,8 @@ class AuditedConsumer:
 
         A consumer may store an event under an id other than `outbox_id`, so there can be several candidates.
         The result is empty if the consumer ignores the record.
+
+        Raises Failed if the consumer's decoder fails on the record.
         """
         try:
             ids = self.subscription.inbox_ids(message)
@@ -105,7 +107,10 @@ def audited_consumer(
     types: tuple[str, ...] = (),
     id_scope: str | None = None,
 ) -> AuditedConsumer:
-    """Describe the consumer to audit. Each option that is given overrides the application's own setting."""
+    """Describe the consumer to audit. Each option that is given overrides the application's own setting.
+
+    Raises UsageError if a value is invalid.
+    """
     found = _named(inbox)
     reads = found.subscription
     kinds = frozenset(kind.encode(errors="surrogateescape") for kind in types)

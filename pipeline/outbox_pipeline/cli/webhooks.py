@@ -256,6 +256,7 @@ def redeliver(name: str, ids: tuple[UUID, ...], dsn: str, table: str, dry_run: b
 
 @contextmanager
 def _endpoints(dsn: str, table: str, dry_run: bool = False) -> Iterator[Endpoints]:
+    """Yield an Endpoints object inside a transaction that is rolled back if `dry_run` is set."""
     with consumer_database.connect(dsn, "webhooks", table) as conn, conn.transaction(force_rollback=dry_run):
         yield Endpoints(conn, table)
 

@@ -77,7 +77,10 @@ class ConnectorStatus:
 
     @property
     def exceptions(self) -> tuple[str, ...]:
-        """The exceptions in the stack trace of the connector itself, not of its tasks."""
+        """The exceptions in the stack trace of the connector itself, not of its tasks.
+
+        The outermost exception comes first.
+        """
         return exceptions(self.trace)
 
     @property
@@ -108,7 +111,10 @@ class SourceOffset:
 
     @property
     def resume_at(self) -> int | None:
-        """The WAL position from which Debezium resumes reading after a restart."""
+        """The WAL position from which Debezium resumes reading after a restart.
+
+        This is the offset's `lsn_proc` field. If that field is missing, the `lsn` field is used.
+        """
         return self.lsn if self.lsn_proc is None else self.lsn_proc
 
     @property
@@ -199,7 +205,10 @@ def explained(message: str, config: Mapping[str, str]) -> str:
 
 
 def field_errors(body: Mapping[str, Any]) -> tuple[FieldError, ...]:
-    """Extract the errors from Kafka Connect's response to a configuration validation request."""
+    """Extract the errors from Kafka Connect's response to a configuration validation request.
+
+    The errors keep their order.
+    """
     return tuple(
         FieldError(str(entry["value"].get("name", "")), " ".join(str(message).split()))
         for entry in body.get("configs", ())

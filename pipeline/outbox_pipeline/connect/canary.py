@@ -98,6 +98,11 @@ def _send(conn: Connection, definition: Definition) -> heartbeats.Heartbeat:
 
 
 def _refuse_harmful(conn: Connection, definition: Definition, diverged: Collection[int]) -> None:
+    """Raise an error if it is unsafe to send a canary.
+
+    The exception is `Failed` if the slot or the connector is known to be broken. If sending is unsafe
+    for any other reason, the exception is `Refused`.
+    """
     reason = heartbeats.why_not(definition)
     if not reason:
         return

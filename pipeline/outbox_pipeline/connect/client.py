@@ -334,7 +334,8 @@ class ConnectClient:
     ) -> HttpAnswer:
         """Send a request for an existing connector and return the response.
 
-        Retries after a 404, because some workers may not know about a new connector yet.
+        Retries after a 404, because some workers may not know about a new connector yet. Raises Failed for an
+        error status that is not in `accept`.
         """
         deadline, delays = self._clock() + time_limits.CONNECT_VISIBLE, growing_delays()
         while True:

@@ -32,6 +32,7 @@ class Target:
         return postgres.admin_session(self.admin(), name, self.application)
 
     def status(self) -> ConnectorStatus:
+        """Fetch the connector's status from Kafka Connect. Raises Failed if there is no such connector."""
         status = self.client.status(self.name)
         if status is None:
             raise self.client.absent(self.name)
@@ -48,6 +49,7 @@ class Target:
             return offsets.read(conn, config, lambda: self.client.offsets(self.name), diverged=known)
 
     def config(self) -> dict[str, str]:
+        """Read the connector's configuration; raises Failed if it does not exist."""
         config = self.client.config(self.name)
         if config is None:
             raise self.client.absent(self.name)
@@ -90,7 +92,10 @@ def restart(
 
 
 def restart_failed(target: Target, *, dry_run: bool = False) -> bool:
-    """Restart the failed tasks with the checks of `restart`, but do not wait. False if none has failed."""
+    """Restart the failed tasks with the checks of `restart`, but do not wait. False if none has failed.
+
+    Raises Refused if the restart would fail or lose rows, or if PostgreSQL is unreachable.
+    """
     status = target.client.status(target.name)
     if status is None or not status.failed or status.state == "STOPPED":
         return False

@@ -9,6 +9,8 @@ Four WAL positions matter. In a healthy pipeline, they are in this order:
 
 PostgreSQL resumes at the later of positions 2 and 3. It sends every transaction whose COMMIT record starts
 there or later. Transactions are sent whole, in commit order.
+
+A change that would skip outbox rows is refused, unless the caller accepts the loss.
 """
 
 from __future__ import annotations
@@ -102,6 +104,9 @@ def read(
 
     In a healthy pipeline, slot <= offset <= end of the WAL. All three advance while the connector runs, so
     they are read in that order. In another order, a healthy slot could appear to be ahead of the offset.
+
+    `diverged` lists offsets that a restore or failover is known to have made invalid (see
+    `gap_table.diverged_offsets`). Runs three queries and takes no locks.
     """
     name = config.get("slot.name", "debezium")
     slot = catalog.read_slot(conn, name)
@@ -204,7 +209,10 @@ def _gone(transaction: HeldTransaction, position: int) -> int:
 
 
 def verdicts(positions: Positions) -> tuple[Finding, ...]:
-    """Check whether the connector can start safely, and return the findings, most severe first. Pure."""
+    """Check whether the connector can start safely, and return the findings, most severe first. Pure.
+
+    There is always at least one finding.
+    """
     found = judge(state_of(positions))
     if "connector.class" not in positions.config or View(positions.config).is_for_outbox:
         return found
@@ -267,7 +275,8 @@ def plan_set(
 ) -> OffsetChange:
     """Plan a change of the stored offset to the WAL position `wanted`.
 
-    Counting them reads the slot but does not advance it.
+    The plan says how many rows the change would skip or deliver twice. Counting them reads the slot but does
+    not advance it.
 
     Raises Refused in these cases:
 
@@ -326,6 +335,10 @@ def plan_reset(status: ConnectorStatus | None, positions: Positions, accept_loss
 def _effect(
     conn: psycopg.Connection[Any], positions: Positions, wanted: int
 ) -> tuple[ResumeEffect | None, str]:
+    """Count the rows that resuming at `wanted` would skip or repeat.
+
+    Returns (counts, "") on success, or (None, error message) if the slot cannot be read.
+    """
     assert positions.slot is not None  # checked by _require_startable
     confirmed = positions.confirmed or 0
     publication = positions.config.get("publication.name", "dbz_publication")

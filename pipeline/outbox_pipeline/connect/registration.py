@@ -226,7 +226,14 @@ def is_working(status: ConnectorStatus) -> bool:
 def foreign(
     live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition | None
 ) -> tuple[str, ...]:
-    """List the properties that suggest that a connector belongs to another pipeline. Pure."""
+    """List the properties that suggest that a connector belongs to another pipeline. Pure.
+
+    Only two kinds of difference count:
+
+    - The property selects what the connector reads, for example `table.include.list`.
+    - The live value changes the record format from what `definition` specifies. This check is skipped
+      if `definition` is None.
+    """
     form = [one.key for one in deviations(live, definition)] if definition is not None else []
     source = list(_SOURCE)
     adopted_table = (
@@ -248,7 +255,12 @@ def reasons_to_keep(
     definition: Definition | None,
     blocked: Sequence[str],
 ) -> tuple[str, ...]:
-    """List the reasons not to replace a working connector's configuration, `live`, with `wanted`. Pure."""
+    """List the reasons not to replace a working connector's configuration, `live`, with `wanted`. Pure.
+
+    - `apply` cannot set up an object that the connector needs. `blocked` has one message per such object.
+    - `wanted` has a critical problem. `findings` holds the results of checking it.
+    - The connector appears to belong to a different pipeline.
+    """
     found = [f"plan: {why}" for why in blocked]
     found += [f"{finding.cause}" for finding in findings if finding.severity is Severity.CRITICAL]
     others = foreign(live, wanted, definition)
@@ -332,6 +344,11 @@ def explain(status: ConnectorStatus) -> str:
 
 def refuse_other_form(definition: Definition, client: ConnectClient | None) -> None:
     """Raise Refused if the connector's record format differs from the format that the definition specifies.
+
+    Two connector configurations are checked:
+
+    - The one generated from the definition, because overrides in `connect.config` can change the format.
+    - The one registered in Kafka Connect. Pass None as `client` to skip this one.
 
     Raises Unreachable if Connect does not respond.
     """

@@ -40,7 +40,8 @@ DROPS_SLOT = "with slot.drop.on.stop=true the task drops its slot whenever it st
 def risky_types(debezium: Version | None) -> frozenset[str]:
     """Return the types of WAL message at which this Debezium version cannot safely resume.
 
-    If the version is unknown (None), both BEGIN and COMMIT are returned.
+    If the message at the stored offset has one of the returned types, a restart can lose rows. If the version
+    is unknown (None), both BEGIN and COMMIT are returned.
     """
     if debezium is not None and debezium >= FIXES_COMMIT_OFFSETS:
         return frozenset({"BEGIN"})
@@ -51,7 +52,8 @@ def step_back(offset: SourceOffset) -> int | None:
     """Return a WAL position from which Debezium can resume safely: one byte before `offset`.
 
     Debezium can skip rows if it resumes exactly where a row's WAL entry starts. WAL entries start at
-    multiples of eight bytes, so none starts at the returned position.
+    multiples of eight bytes, so none starts at the returned position. Returns None if `offset` contains no
+    position.
     """
     return None if offset.resume_at is None else offset.resume_at - 1
 

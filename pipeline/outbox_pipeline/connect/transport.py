@@ -167,7 +167,7 @@ class Transport:
         """Send a request and return the response if its status is 2xx, 400 or 404.
 
         Retries with backoff while the workers are rebalancing (409), starting (503) or unable to reach their
-        leader (500).
+        leader (500). The constructor's `patience` is the time limit for these retries, in seconds.
 
         Raises Unreachable if there is no response, and NotKafkaConnect if another service responds. Raises
         LoginFailed or AccessDenied if Connect denies access, and Failed for any other error.

@@ -69,6 +69,7 @@ class AuditReport:
 
     @property
     def exit_code(self) -> ExitCode:
+        """Return CRITICAL if an event was not delivered or not applied, WARNING if that is not known."""
         if self.missing or self.unapplied:
             return ExitCode.CRITICAL
         return ExitCode.WARNING if self.unknown or self.gaps else ExitCode.OK
@@ -186,7 +187,10 @@ def _report(found: Comparison) -> AuditReport:
 
 
 def _remember(pipeline: Pipeline, report: AuditReport) -> int:
-    """Bring the checkpoint to what the audit found, and count its missing events without a row."""
+    """Bring the checkpoint to what the audit found, and count its missing events without a row.
+
+    What the checkpoint cannot hold becomes a gap.
+    """
     conn, definition = pipeline.conn, pipeline.definition
     lost = report.missing - report.in_flight
     with Reconciler(definition, lock_holder=conn.info.backend_pid) as reconciler:
@@ -306,6 +310,9 @@ def audit_confirms(
     outbox, or is a dead letter, counts as missing.
 
     `types` lists the event types that the consumer of `inbox` handles; empty means all.
+
+    Raises Failed if the relay is not set up. Raises UsageError if `inbox` is given but the relay has no
+    history table, which is where the confirmed events are read from.
     """
     conn, definition = pipeline.conn, pipeline.definition
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
@@ -351,7 +358,10 @@ def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[
 def _applied(
     inbox: InboxTable, written: Spool, waiting: Spool, handled: Spool
 ) -> Iterator[tuple[set[bytes], set[bytes]]]:
-    """Yield pairs of sets: the delivered ids that are in the inbox, and those that are not."""
+    """Yield pairs of sets: the delivered ids that are in the inbox, and those that are not.
+
+    Each pair covers a fraction of the ids, to limit memory use.
+    """
     with temporary_spool() as stored:
         spool.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
         buckets = (map(set, spool.buckets()) for spool in (written, waiting, handled, stored))

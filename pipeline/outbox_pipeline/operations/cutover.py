@@ -158,7 +158,10 @@ def _start_at_slot(pipeline: Pipeline) -> None:
 
 
 def refuse_operator(definition: Definition) -> None:
-    """Raise Refused if a Kubernetes operator manages the connector: it would restart it too early."""
+    """Raise Refused if a Kubernetes operator manages the connector: it would restart it too early.
+
+    Call this before stopping the connector temporarily.
+    """
     if definition.connect.managed_by is ManagedBy.OPERATOR:
         raise Refused(
             "this command stops and starts the connector, which a Kubernetes operator manages",
@@ -168,7 +171,11 @@ def refuse_operator(definition: Definition) -> None:
 
 
 def wait_for_canary(pipeline: Pipeline) -> None:
-    """Send a canary through each connector, and wait for it. Without a heartbeat table, wait for the task."""
+    """Send a canary through each connector, and wait for it. Without a heartbeat table, wait for the task.
+
+    Waits up to `time_limits.CANARY_AFTER_START` seconds per shard. See `canary.send_and_wait` for the errors
+    raised.
+    """
     if not has_heartbeat_table(pipeline.definition):
         delivery_check.check_delivery(pipeline)
         name = pipeline.connector
@@ -186,7 +193,8 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
     connector's task has closed its producer. Success therefore guarantees that the connector will send
     no more records. A STOPPED status and an inactive slot are not enough to guarantee this.
 
-    It is safe to call twice.
+    It is safe to call twice. If the connector does not exist, this function only waits for the slot. Raises
+    Failed if it has not finished within time_limits.SLOT_DETACH seconds.
     """
     client, name = shard.client, shard.connector
     registered = client.config(name) is not None
@@ -215,8 +223,8 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
 def why_table_is_not_enough(pipeline: Pipeline) -> str:
     """Return the reason why the connector's records cannot be rebuilt from the outbox table, or "".
 
-    A recovery skips the slot's unread changes and publishes them from the table instead. That can lose
-    events if the connector is adopted and, for example, also captures other tables.
+    A recovery skips the slot's unread changes and publishes them from the table instead. That can lose events
+    if the connector is adopted and, for example, also captures other tables. Raises Refused or Unreachable.
     """
     definition = pipeline.definition
     if definition.ownership.our_connector:

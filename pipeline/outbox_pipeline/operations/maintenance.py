@@ -40,7 +40,8 @@ def maintain(definition: Definition, say: Say) -> MaintenanceResult:
     partition for its day can no longer be created. Each step commits separately, so the next run resumes
     interrupted work.
 
-    Raises Refused if the role lacks privileges on the table.
+    Raises Refused if the role lacks privileges on the table. Can also raise other OutboxErrors and
+    psycopg.Error.
     """
     table = definition.outbox.table
     with open_pipeline(definition, APPLICATION_NAME, say) as pipeline:

@@ -74,6 +74,12 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
 
     `now` must come from `read_clock`, and `conn` must be in autocommit mode. Interrupted and concurrent
     runs are safe.
+
+    Raises Unreachable if a server does not respond. Raises Refused in these cases:
+
+    - An old snapshot would prevent vacuuming.
+    - A foreign key refers to the outbox.
+    - None of the old rows is known to be delivered.
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not dry_run:
@@ -177,13 +183,17 @@ def _prune_outbox(run: _Run) -> None:
 
 
 def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, int]]:
-    """Return (name, upper bound, size in bytes) for each partition of a table."""
+    """Return (name, upper bound, size in bytes) for each partition of a table.
+
+    For an unpartitioned table, the only entry is (table, None, 0).
+    """
     place = {"table": run.names.qualified(table).as_string(run.pipeline.conn)}
     found = run.pipeline.conn.execute(statements.get("prune_read_partitions"), place).fetchall()
     return found or [(table, None, 0)]
 
 
 def _drop(run: _Run, name: str, size: int) -> None:
+    """Drop a partition if all of its rows may be deleted and no row was added during the check."""
     table = {"partition": run.names.qualified(name)}
     count, deletable = run.over_old("prune_count", name, run.occurred_at, EVERY_ROW)
     if deletable < count:
@@ -232,7 +242,11 @@ def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
 
 
 def _check_snapshots(run: _Run) -> None:
-    """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows."""
+    """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows.
+
+    Raises Refused if this run has not removed anything yet. Otherwise it stores the reason for stopping in
+    the run's result, `run.done.stopped`.
+    """
     conn = run.pipeline.conn
     here = (one for one in catalog.read_transactions(conn) if one.database == conn.info.dbname)
     oldest = next((one for one in here if one.prepared or one.backend_type == "client backend"), None)

@@ -93,7 +93,10 @@ class RecoveryPlan:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryResult:
-    """The result of a recovery: how many events were published, and the audit afterwards."""
+    """The result of a recovery: how many events were published, and the audit afterwards.
+
+    `dead_letters` maps the id of each row that was set aside to the reason.
+    """
 
     plan: RecoveryPlan
     published: int
@@ -114,7 +117,12 @@ class RecoveryResult:
 
 
 def plan(pipeline: Pipeline) -> RecoveryPlan:
-    """Diagnose every shard and return the recovery plan for the pipeline. Changes nothing."""
+    """Diagnose every shard and return the recovery plan for the pipeline. Changes nothing.
+
+    Raises Refused if a relay keeps no published rows, another client is reading the slot, the record format
+    differs from the definition's, or a prerequisite is missing. Raises Unreachable if a server does not
+    respond.
+    """
     conn, definition = pipeline.conn, pipeline.definition
     if publisher.read_current(conn, definition) is Publisher.RELAY:
         return _with_missing_events(pipeline, _relay_plan(conn, definition))
@@ -151,7 +159,10 @@ def _with_missing_events(pipeline: Pipeline, found: RecoveryPlan) -> RecoveryPla
 
 
 def diagnose(pipeline: Pipeline) -> RecoveryPlan:
-    """Examine one replication slot and its connector, and return a plan to repair them."""
+    """Examine one replication slot and its connector, and return a plan to repair them.
+
+    Raises Refused if they have a problem that `outboxctl recover` cannot fix.
+    """
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     name = definition.connect.connector
     config = client.config(name)
@@ -260,7 +271,8 @@ def recover(
     It is safe to call this function again after an interruption. Events of the same aggregate are
     published in order. Each missing event takes about 400 bytes of memory.
 
-    `since` leaves out the events before that time, and `delivered_until` the rows up to that position.
+    `since` leaves out the events before that time, and `delivered_until` the rows up to that position. Raises
+    Failed, Refused or Unreachable.
     """
     conn, definition, say = pipeline.conn, pipeline.definition, _without_repetitions(pipeline.say)
     pipeline = replace(pipeline, say=say)

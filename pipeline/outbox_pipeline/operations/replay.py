@@ -95,6 +95,9 @@ def replay(
     Raises Failed if Kafka rejects an event, in which case earlier events remain published. With
     `undeliverable`, a row that is itself at fault is passed to that function instead, and the rows after it
     are published.
+
+    Sends at most `rate` events per second. Raises UsageError if the selection or reason is empty, Refused if
+    the connector's record format differs from the definition's, and Unreachable if a server does not respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
     if selection.ids is not None and not selection.ids:
@@ -287,7 +290,10 @@ class _RowProducer:
 
 
 def _send(producer: Producer, records: Sequence[Record]) -> tuple[set[int], KafkaError | None]:
-    """Send records; return the indexes of the acknowledged ones, and the first error that was reported."""
+    """Send records; return the indexes of the acknowledged ones, and the first error that was reported.
+
+    Raises Failed if Kafka does not answer.
+    """
     accepted: set[int] = set()
     errors: list[KafkaError] = []
 

@@ -116,12 +116,18 @@ def _connectors(shards: tuple[Definition, ...]) -> str:
 
 
 def locked(pipeline: Pipeline) -> AbstractContextManager[None]:
-    """Return a context manager that holds the pipeline's lock. Call `plan` and `reshard` inside it."""
+    """Return a context manager that holds the pipeline's lock. Call `plan` and `reshard` inside it.
+
+    If another session holds the lock, entering waits for up to LOCK_SECONDS and then raises Refused.
+    """
     return pipeline.locked(LOCK_SECONDS, Refused)
 
 
 def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
-    """Plan the change from the current number of shards to `count`. Changes nothing."""
+    """Plan the change from the current number of shards to `count`. Changes nothing.
+
+    Raises UsageError if the definition does not support `count` shards, and Refused if a step would fail.
+    """
     conn, definition = pipeline.conn, pipeline.definition
     wanted, where = definition.with_shards(count), f"pipeline {definition.pipeline}"
     if found := sections.shard_obstacle(wanted):
@@ -204,7 +210,7 @@ def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None 
     `since` matters only if an old shard cannot deliver its remaining events, for example because its slot is
     lost. Those events are then published from the outbox table, except the ones older than `since`.
 
-    To resume, make a new plan and call this function again.
+    To resume, make a new plan and call this function again. Raises Failed, Refused and Unreachable.
     """
     conn, live, wanted, waited = pipeline.conn, pipeline.of(planned.live), pipeline.of(planned.wanted), 0.0
     for shard in map(pipeline.of, planned.abandoned):
@@ -267,6 +273,11 @@ def cut_over(live: Pipeline, wanted: Definition) -> float:
 
 
 def _drain(shard: Pipeline, since: datetime | None) -> None:
+    """Deliver the remaining rows of an old shard to Kafka, and stop the shard's connector.
+
+    If the connector cannot deliver them, for example because its slot is lost, this function publishes the
+    missing rows from the outbox table, except those older than `since`.
+    """
     client, name, found = shard.client, shard.connector, recover.diagnose(shard)
     if found.broken:
         shard.say(found.cause)
@@ -287,7 +298,8 @@ def _await_offset(client: ConnectClient, name: str, position: int) -> None:
     """Wait until the connector's stored offset reaches `position`, the WAL position of a canary.
 
     Reaching that offset proves that Kafka has all earlier records. Seeing the canary in Kafka would not prove
-    it, because earlier records may still be on their way to other partitions.
+    it, because earlier records may still be on their way to other partitions. Raises Failed after
+    OFFSET_SECONDS.
     """
     deadline = time.monotonic() + OFFSET_SECONDS
     while (stored := client.offsets(name)) is None or (stored.resume_at or 0) < position:

@@ -56,6 +56,7 @@ class Spool:
                 self._flush(number, buffer)
 
     def put(self, bucket: int, packed: bytes) -> None:
+        """Append `packed`, a concatenation of 16-byte ids, to the given bucket."""
         self.count += len(packed) // ID_BYTES
         buffer = self._buffers[bucket]
         buffer += packed
@@ -68,7 +69,11 @@ class Spool:
         buffer.clear()
 
     def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
-        """Yield the stored entries as one list per bucket."""
+        """Yield the stored entries as one list per bucket.
+
+        Each list is in insertion order. You can still add entries after reading. `width` is the size of one
+        entry in bytes.
+        """
         for number, file in enumerate(self._files):
             data = (file.read_bytes() if file.exists() else b"") + self._buffers[number]
             yield [data[at : at + width] for at in range(0, len(data), width)]
@@ -97,7 +102,8 @@ class ExpectedEvents:
     def compare(self, inbox: Spool) -> Iterator[tuple[set[bytes], set[bytes]]]:
         """Check which of the expected events the consumer has applied. `inbox` holds the ids in its inbox.
 
-        Yields pairs of sets: (outbox ids of applied events, outbox ids of the other events).
+        Yields pairs of sets: (outbox ids of applied events, outbox ids of the other events). To save memory,
+        each pair covers only a portion of the events.
         """
         with temporary_spool() as applied:
             for pairs, stored in zip(

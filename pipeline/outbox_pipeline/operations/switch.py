@@ -75,11 +75,15 @@ class SwitchResult:
 def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> SwitchResult:
     """Switch the outbox from the connector to the relay. The relay must be started separately.
 
-    Most rows are moved to the history while the connector is still running, so that delivery pauses only
-    briefly. The switch works even if the slot was dropped or the database was restored.
+    The relay must not repeat what the connector has published. Rows whose ids are found in Kafka are
+    therefore moved from the outbox to the history table. Most rows are moved while the connector is
+    still running, so that delivery pauses only briefly. The switch works even if the slot was dropped
+    or the database was restored.
 
     Raises Refused if it is not known whether a row was delivered, for example because its record may have
     expired. All rows up to the position `delivered_until` are treated as delivered.
+
+    Raises Failed if the relay is not set up or if the connector does not stop.
     """
     conn, definition, say = pipeline.conn, pipeline.definition, pipeline.say
     check_to_relay(pipeline)
@@ -107,7 +111,15 @@ def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> Switc
 
 
 def check_to_relay(pipeline: Pipeline) -> None:
-    """Check that the relay can take over from the connector. Changes nothing."""
+    """Check that the relay can take over from the connector. Changes nothing.
+
+    Raises:
+
+    - Failed if the relay has not been set up;
+    - Refused if the relay cannot produce the same records as the connector;
+    - Refused if a required privilege or topic is missing, or there is too little disk space;
+    - Unreachable if a server does not respond.
+    """
     definition = pipeline.definition
     _check_relay(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
@@ -122,7 +134,17 @@ def check_to_relay(pipeline: Pipeline) -> None:
 
 
 def check_to_cdc(pipeline: Pipeline) -> None:
-    """Check the prerequisites for a switch to the connector. Changes nothing."""
+    """Check the prerequisites for a switch to the connector. Changes nothing.
+
+    Raises Refused if:
+
+    - outbox rows are waiting behind a dead letter, because the connector would never publish them;
+    - the connector's records would differ from the relay's;
+    - `apply` would be unable to create an object, or privileges, topics or disk space are missing.
+
+    Raises Failed if the relay is not set up or Kafka Connect rejects the connector's configuration, and
+    Unreachable if a server does not respond.
+    """
     definition = pipeline.definition
     _check_relay(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
@@ -240,6 +262,11 @@ def to_cdc(pipeline: Pipeline) -> SwitchResult:
 
     Terminates the database sessions of the relay's workers. The relay then refuses to run for as long
     as the connector's slot exists. Writes to the outbox are blocked for a few tens of milliseconds.
+
+    Raises Refused in these cases, among others:
+
+    - The relay is holding rows back because it could not publish an earlier row (a dead letter).
+    - The slot is missing, and the outbox may still contain rows that the connector published earlier.
     """
     conn, definition, say = pipeline.conn, pipeline.definition, pipeline.say
     check_to_cdc(pipeline)
@@ -275,7 +302,11 @@ def _lost_slots(pipeline: Pipeline) -> list[str]:
 
 
 def _keep_connector(pipeline: Pipeline) -> SwitchResult:
-    """Handle `outboxctl switch --to cdc` for an outbox that the connector already publishes."""
+    """Handle `outboxctl switch --to cdc` for an outbox that the connector already publishes.
+
+    Resumes the connector if it is stopped, then verifies delivery. Raises Refused if the connector is stopped
+    and has no stored offset. That state means that an earlier `switch --to relay` was interrupted.
+    """
     client = pipeline.client
     names = (shard.connector for shard in pipeline.shards)
     stopped = [name for name in names if (status := client.status(name)) and status.state == "STOPPED"]

@@ -46,7 +46,9 @@ class RowCounts:
 def plan(pipeline: Pipeline, condition: str) -> RowCounts | None:
     """Count the rows that `condition` calls published, and the others. Changes nothing.
 
-    Returns None if the relay has taken over with this condition.
+    Returns None if the relay has taken over with this condition. Raises UsageError if PostgreSQL rejects the
+    condition, and Failed if the relay is not set up. Raises Refused if the condition is NULL for a row, the
+    table has a publisher already, or a foreign key refers to it.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape, where = outbox_shape.read(conn, definition.outbox), f"table {definition.outbox.table}"

@@ -234,6 +234,9 @@ def check(pipeline: Pipeline, target: int) -> UpgradeReport:
     """Report the remaining steps for an upgrade to PostgreSQL major version `target`. Changes nothing.
 
     Before the upgrade, counts undelivered events by peeking at the slot of each stopped connector.
+
+    Raises Refused if the server is a standby or if the procedure does not support this pipeline. Can also
+    raise UsageError, Failed or Unreachable.
     """
     definition = pipeline.definition
     relayed = publisher.read_current(pipeline.conn, definition) is Publisher.RELAY

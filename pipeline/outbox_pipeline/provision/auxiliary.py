@@ -100,7 +100,10 @@ def read_heartbeat(conn: Connection, definition: Definition) -> tuple[dict[str, 
 
 
 def plan_heartbeat(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan the table, its grants and its entry in each shard's publication."""
+    """Plan the table, its grants and its entry in each shard's publication.
+
+    The plan is blocked if the new table would stop another reader of the database, such as a subscription.
+    """
     outbox, table, obstacle = definition.outbox.table, definition.heartbeat_table, ""
     privileges, named_by = read_heartbeat(conn, definition)
     wide, needed = wide_publications.read(conn, outbox, HEARTBEAT), list(_grants(privileges, definition))

@@ -31,7 +31,8 @@ _SOURCE: Final = "measured on Debezium 3.7.1.Final"
 def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
     """Describe the single table that matches the connector's table.include.list.
 
-    Returns None if the setting is a ConfigProvider reference, which only the Connect worker can resolve.
+    Returns None unless exactly one table matches. Also returns None if the setting is a ConfigProvider
+    reference, which only the Connect worker can resolve. Reads only the catalogs.
     """
     include = config.get("table.include.list", "")
     found = _passing_filters(conn, config) if include.strip() and not holds_reference(include) else []

@@ -52,6 +52,11 @@ def prepare(
 
 
 def _captured(target: Target, config: dict[str, str], definition: Definition) -> CapturedTable | None:
+    """Inspect the table that a connector with `config` would read, or return None if that is not possible.
+
+    The table can be inspected only if it is in the pipeline's own database: `config` must have the same host,
+    port and database name as the definition.
+    """
     login = definition.postgres.connector
     theirs = [config.get(f"database.{key}", "") for key in ("hostname", "port", "dbname")]
     if theirs != [login.host, str(login.port), login.database]:

@@ -134,13 +134,20 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
 
 
 def compare_registered(pipeline: Pipeline) -> ObjectPlan:
-    """Check that the connector still has the configuration that `register` just set, and return its plan."""
+    """Check that the connector still has the configuration that `register` just set, and return its plan.
+
+    Raises Failed if another client has deleted or reconfigured the connector in the meantime.
+    """
     wanted = wanted_config(pipeline)
     return plan(refuse_undone(pipeline, wanted), None, wanted, pipeline.connector)
 
 
 def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
-    """Mark the plan as blocked if it would change what a working connector reads or writes."""
+    """Mark the plan as blocked if it would change what a working connector reads or writes.
+
+    `outboxctl apply` refuses a blocked plan, which protects connectors that were not created from this
+    definition.
+    """
     if not keys:
         return planned
     others = f" and {len(keys) - 1} more properties" if len(keys) > 1 else ""
@@ -159,7 +166,9 @@ def check(pipeline: Pipeline, *, logs_in: bool) -> None:
     """Raise an error if `register` would fail. Changes nothing.
 
     To validate the configuration, Connect logs in to the database with the connector's role. If that role is
-    not ready yet, pass `logs_in=False` to skip the validation.
+    not ready yet, pass `logs_in=False` to skip the validation. Raises Refused if updating the connector would
+    restart it at a moment when that could lose rows. Raises Failed if Kafka Connect finds the configuration
+    invalid.
     """
     client, definition = pipeline.client, pipeline.definition
     if is_left_to_operator(definition):
@@ -195,7 +204,8 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
 
     Without `start`, a new connector is created in the state STOPPED.
 
-    Does not wait for the task to start.
+    Does not wait for the task to start. Raises Failed, without changing anything, if Kafka Connect rejects
+    the configuration. Raises Refused if the update would trigger a restart that could lose rows.
     """
     client, definition = pipeline.client, pipeline.definition
     name, wanted = pipeline.connector, wanted_config(pipeline)
@@ -217,7 +227,10 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
 
 
 def wanted_config(pipeline: Pipeline) -> dict[str, str]:
-    """Render the connector configuration for the Debezium version installed on the worker."""
+    """Render the connector configuration for the Debezium version installed on the worker.
+
+    Raises Failed if Debezium is not installed.
+    """
     return render(
         pipeline.definition,
         debezium=require_debezium(pipeline.client),
@@ -226,7 +239,10 @@ def wanted_config(pipeline: Pipeline) -> dict[str, str]:
 
 
 def refuse_undone(pipeline: Pipeline, wanted: Mapping[str, str]) -> dict[str, str]:
-    """Check that the connector's live configuration still matches `wanted`, and return it."""
+    """Check that the connector's live configuration still matches `wanted`, and return it.
+
+    Raises Failed if another client deleted the connector or replaced its configuration since `register`.
+    """
     name = pipeline.connector
     live = pipeline.client.config(name)
     if live is None:

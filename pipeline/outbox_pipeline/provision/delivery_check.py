@@ -56,7 +56,8 @@ def check_delivery(
     all tasks must be stable at the same time, and the highest canary latency is returned.
 
     Raises Failed immediately if a task is FAILED, or if another client, such as a Kubernetes operator, has
-    deleted or reconfigured the connector.
+    deleted or reconfigured the connector. Also raises Failed, with the last observed state, if a task is not
+    stable after `timeout_seconds`.
     """
     started = time.monotonic()
     shards = [(one, debezium_connector.wanted_config(one)) for one in pipeline.shards]

@@ -55,6 +55,8 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
     """Return the action that `destroy` would take for each object. Changes nothing.
 
     Systems listed in `skip` are not contacted, and their objects are kept.
+
+    Raises Refused if the pipeline was adopted rather than created by `apply`.
     """
     if not pipeline.definition.ownership.our_connector:
         raise Refused(
@@ -264,7 +266,10 @@ def _plan_watcher(conn: Connection, definition: Definition, name: str) -> Remova
 
 
 def _remove_role(conn: Connection, definition: Definition) -> None:
-    """Revoke the privileges that `apply` granted and drop the connector's role, in one transaction."""
+    """Revoke the privileges that `apply` granted and drop the connector's role, in one transaction.
+
+    The transaction is rolled back if other objects depend on the role.
+    """
     names = roles.grant_places(definition, definition.postgres.connector.user)
     on_table = ("revoke_select", "revoke_usage") if tables.read(conn, definition.outbox.table) else ()
     with conn.transaction():

@@ -64,7 +64,15 @@ class Report:
 
     @property
     def exit_code(self) -> ExitCode:
-        """The exit code of `outboxctl doctor`."""
+        """The exit code of `outboxctl doctor`.
+
+        The first case that applies decides:
+
+        - 5: there is a critical finding.
+        - 6: one of the pipeline's objects, such as a table or topic, could not be read.
+        - 4: there is a warning.
+        - 0: none of the above.
+        """
         if self.unseen and self.severity is not Severity.CRITICAL:
             return ExitCode.UNREACHABLE
         return self.severity.exit_code
@@ -84,8 +92,9 @@ def examine(pipeline: Pipeline) -> Report:
     The checks leave the pipeline's objects unchanged and take no locks that block writers. If they discover a
     gap, they record it.
 
-    Raises Unreachable if PostgreSQL does not answer. If Kafka or Kafka Connect does not answer, no error is
-    raised. Kafka and Connect are queried concurrently, so their time-outs do not add up.
+    Raises Unreachable if PostgreSQL does not answer. If Kafka or Kafka Connect does not answer, no
+    error is raised. Instead, the report's `unseen` field lists the objects that could not be checked.
+    Kafka and Connect are queried concurrently, so their time-outs do not add up.
     """
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     plan = provision.compare(pipeline)

@@ -35,6 +35,8 @@ def with_check(
     The constraint lists the dotted types of `kafka.aggregates` and those that the table has or allows
     already, so that no type that works is taken from the application. Reads the whole table if the constraint
     has to change.
+
+    An adopted table and an outbox for RabbitMQ get no constraint.
     """
     if planned.state is State.BLOCKED or not _needs_check(definition):
         return planned

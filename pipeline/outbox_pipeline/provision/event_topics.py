@@ -52,6 +52,11 @@ def specs(definition: Definition) -> tuple[TopicSpec, ...]:
 def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = False) -> ObjectPlan:
     """Compare a topic with its specification and return the plan for it. Pure.
 
+    The plan is blocked, so that `apply` refuses it, in two cases:
+
+    - Partitions must be added and `add_partitions` is not set. Adding them moves keys to other partitions.
+    - Changing a setting could make Kafka delete or refuse events.
+
     Extra partitions and a different replication factor are left unchanged.
     """
     if live is None:

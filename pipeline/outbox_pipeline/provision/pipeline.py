@@ -179,6 +179,9 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 
     PostgreSQL, Kafka and Connect are queried concurrently, so that their time-outs do not add up. If
     Kafka or Connect does not answer, the plan marks that service's objects as blocked and `unseen`.
+
+    If the shards that exist in PostgreSQL differ from those in the definition, no change is safe. The plan
+    then reports only this mismatch.
     """
     if other := server.other_layout(pipeline.conn, pipeline.definition):
         return Plan((other,))
@@ -194,7 +197,11 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 
 
 def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[ObjectPlan, ...]:
-    """Plan the steps for one remote system, either Kafka or Kafka Connect."""
+    """Plan the steps for one remote system, either Kafka or Kafka Connect.
+
+    After the first Unreachable error, no more requests are sent. That object and all remaining ones are
+    reported as not readable.
+    """
     found: list[ObjectPlan] = []
     silent: Unreachable | None = None
     for step in steps_to_apply:
@@ -217,7 +224,8 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     If a relay is publishing the outbox or the preliminary checks fail (see `check`), an error is raised
     before anything is changed.
 
-    If a step fails, its error is raised and earlier changes are kept.
+    If a step fails, its error is raised and earlier changes are kept. Run `apply` again to continue from that
+    step.
     """
     definition, say = pipeline.definition, pipeline.say
     with pipeline.locked():
@@ -296,8 +304,14 @@ def check(
 ) -> None:
     """Raise an error if `apply` would be unable to finish. Changes nothing.
 
-    `error` is raised if `apply` cannot create or change some objects. A paused or stopped connector is
-    ignored, and so is any object for which `repaired_before` returns True.
+    - `error` is raised if `apply` cannot create or change some objects. The message lists them all. A paused
+      or stopped connector is ignored, and so is any object for which `repaired_before` returns True. Use that
+      for objects that the caller will repair before it calls `apply`.
+    - Refused is raised if `apply` would overwrite a working connector that was not created from this
+      definition, or would restart the connector at a moment when that could lose rows.
+    - Failed is raised if Kafka Connect rejects the connector's configuration. Connect needs the table and the
+      connector's role to validate it, so this check is skipped until they are ready.
+    - Unreachable is raised if a server does not answer.
     """
     definition = pipeline.definition
     found = compare(pipeline, add_partitions=add_partitions)
@@ -329,7 +343,7 @@ def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Fai
 def _apply_step(step: ProvisioningStep, say: Say) -> ObjectPlan:
     """Create or update one object, and verify that it then matches the definition.
 
-    Returns the plan from before the change.
+    Returns the plan from before the change. Raises Failed if the object cannot be changed or still differs.
     """
     found = step.plan()
     title = f"{found.kind} {found.name}"
@@ -383,7 +397,7 @@ def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
 def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Execute the statements of `indexes.plan` for an index of the outbox table, one at a time.
 
-    A second run continues.
+    Raises Failed if a transaction stays open for OPEN_TRANSACTIONS_SECONDS. A second run continues.
     """
     if any(map(indexes.is_concurrent, planned.sql)):
         pipeline.say(f"index {planned.name}: building it concurrently, which waits for open transactions")
@@ -417,7 +431,8 @@ def _after_open_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[
 def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Create the slot, or enable failover on an existing slot.
 
-    PostgreSQL creates a slot only after all open write transactions have ended.
+    PostgreSQL creates a slot only after all open write transactions have ended. If one of them keeps it
+    waiting for more than OPEN_TRANSACTIONS_SECONDS, Failed is raised and names the oldest transaction.
     """
     conn = pipeline.conn
     if planned.state is State.DIFFERENT:

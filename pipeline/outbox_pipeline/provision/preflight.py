@@ -88,8 +88,8 @@ def slot_rights(conn: Connection, definition: Definition) -> None:
 def table_rights(conn: Connection, schema: str, wanted: Mapping[str, Sequence[str]]) -> None:
     """Raise Refused unless the current role has the given privileges on tables in `schema`.
 
-    An entry such as "UPDATE, DELETE" is satisfied by either privilege. A table that does not exist yet
-    requires CREATE on the schema instead.
+    `wanted` maps each table name to a list of required privileges. An entry such as "UPDATE, DELETE" is
+    satisfied by either privilege. A table that does not exist yet requires CREATE on the schema instead.
     """
     pairs = [(name, right) for name, several in wanted.items() for right in several]
     values = {
@@ -122,7 +122,7 @@ def event_topics(definition: Definition, types: Iterable[str] = (), *, creates: 
     """Check that all event topics are readable and that the topics for the aggregate `types` are writable.
 
     A missing topic is accepted only if the caller `creates` it or the broker does, or if it cannot exist: the
-    rows of such a type are refused one by one.
+    rows of such a type are refused one by one. Raises Refused and Unreachable.
     """
     admin, defaults = administrator(definition.kafka), definition.kafka.defaults
     names = TopicNames(admin)

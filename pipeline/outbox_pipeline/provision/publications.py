@@ -115,7 +115,10 @@ def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> O
 def _missed_rows_warnings(
     planned: ObjectPlan, definition: Definition, major: int, slot: Slot | None, now: datetime
 ) -> Iterator[str]:
-    """Yield a warning about rows that were written while the publication was missing or incomplete."""
+    """Yield a warning about rows that were written while the publication was missing or incomplete.
+
+    An existing replication slot will not deliver those rows, even after the publication is repaired.
+    """
     database = definition.postgres.database
     if slot is None or slot.lost or (slot.plugin, slot.database) != (PLUGIN, database):
         return  # the slot does not decode this publication; its own plan says what is wrong with it

@@ -127,7 +127,7 @@ def read(conn: Connection, definition: Definition) -> RoleReach | None:
 
 
 def findings(reach: RoleReach | None, definition: Definition) -> Iterator[Finding]:
-    """Yield warnings if the connector's database role has more access than it needs."""
+    """Yield warnings if the connector's database role has more access than it needs. Performs no I/O."""
     if reach is None:
         return
     login = definition.postgres.connector

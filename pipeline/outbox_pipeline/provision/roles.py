@@ -111,7 +111,8 @@ def plan_role(
 ) -> ObjectPlan:
     """Compare the connector's role with the definition and return the plan for it.
 
-    `stored` is the role's password hash on the server, or None if it could not be read.
+    `stored` is the role's password hash on the server, or None if it could not be read. The function is pure,
+    except that hashing a new password uses a random salt.
     """
     login = definition.postgres.connector
     role = sql.Identifier(login.user)

@@ -38,6 +38,7 @@ class LiveServer:
         return None if found is None else str(found["value"])
 
     def number(self, setting: str) -> int | None:
+        """Return a numeric setting in its unit (`pg_settings.unit`); None if it is absent."""
         text = self.text(setting)
         return None if text is None else int(text)
 
@@ -49,7 +50,10 @@ def read(conn: Connection) -> LiveServer:
 
 
 def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
-    """Check that the server supports logical decoding and has room for new slots and WAL senders."""
+    """Check that the server supports logical decoding and has room for new slots and WAL senders.
+
+    Performs no I/O.
+    """
     name = f"PostgreSQL {live.major}"
     wrong = list(_wrong_settings(live, new_slots, new_senders))
     if not wrong:
@@ -121,7 +125,10 @@ def _wrong_settings(live: LiveServer, new_slots: int, new_senders: int) -> Itera
 
 
 def findings(live: LiveServer) -> Iterator[Finding]:
-    """Report PostgreSQL settings that work now but could stop the pipeline or the server later."""
+    """Report PostgreSQL settings that work now but could stop the pipeline or the server later.
+
+    Performs no I/O.
+    """
     if live.number("max_slot_wal_keep_size") == -1:
         yield _warning(
             "wal_unbounded",
@@ -206,7 +213,10 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
 
 
 def other_layout(conn: Connection, definition: Definition) -> ObjectPlan | None:
-    """Check that the shards in PostgreSQL match the definition, and return None if they do."""
+    """Check that the shards in PostgreSQL match the definition, and return None if they do.
+
+    If they differ, return a plan that has the state BLOCKED and explains the difference.
+    """
     found = shard_layout.judge(shard_layout.read(conn, definition), definition.postgres.shards)
     if found is None:
         return None

@@ -1,7 +1,14 @@
 """Generate the outbox table's DDL, compare it with the existing table, and plan safe changes.
 
-A change is safe if it does not affect applications that write to the table. If any other change is needed,
-the plan marks the table as blocked and shows the SQL statement to run by hand.
+A change is safe if it does not affect applications that write to the table:
+
+- adding a nullable column;
+- adding the outbox's row trigger;
+- setting storage parameters;
+- adding a partition.
+
+If any other change is needed, the plan marks the table as blocked and shows the SQL statement to
+run by hand.
 """
 
 from __future__ import annotations
@@ -92,7 +99,10 @@ def block_renamed(conn: Connection, definition: Definition) -> ObjectPlan | None
 
 
 def refuse_referenced(conn: Connection, table: TableName) -> None:
-    """Raise Refused if a foreign key refers to the table. Call this before removing rows from it."""
+    """Raise Refused if a foreign key refers to the table. Call this before removing rows from it.
+
+    Removing a row would fail, or would delete or change the rows that refer to it.
+    """
     name = {"table": identifier(table).as_string(None)}
     for schema, other, key in conn.execute(statements.get("read_foreign_key_to_table"), name):
         raise Refused(

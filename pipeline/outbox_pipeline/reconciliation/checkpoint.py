@@ -129,6 +129,7 @@ class Checkpoint:
             self.server, self.marks = server, []
 
     def may_be_renumbered(self, numbering: Sequence[int], last: int) -> bool:
+        """Return whether the sequence, now at `last`, went back, or both it and the table have new files."""
         before = self.numbering
         return last < self.position or (
             bool(before) and before[1] != numbering[1] and before[2] != numbering[2]
@@ -204,6 +205,7 @@ class Checkpoint:
             self.groups.append(Group(Outcome.MISSING, name, reason, at, unlisted=sum(before.offsets)))
 
     def track(self, name: str, topic_id: str, partitions: int) -> None:
+        """Note a topic's id. New partitions are read from their beginning."""
         topic = self.topics[name]
         new = [0] * (partitions - len(topic.offsets))
         topic.id, topic.offsets, topic.trimmed = topic_id, topic.offsets + new, topic.trimmed + new

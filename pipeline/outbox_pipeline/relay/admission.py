@@ -146,9 +146,13 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
 def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:
     """Check that the relay can start without publishing rows that are already in Kafka.
 
+    `published` maps each stripe to its last batch number in Kafka.
+
     A lower number in PostgreSQL suggests that the database was restored from a backup. In that case,
     the topics are searched for the outbox rows. If no row is found, PostgreSQL's numbers are updated to
     match Kafka's, so that the next start can skip the search.
+
+    Raises Refused if rows could be published twice, and Unreachable if a server does not respond.
     """
     found = stripes_ahead(conn, names, published)
     admit_relay(conn, definition, restored=bool(found))

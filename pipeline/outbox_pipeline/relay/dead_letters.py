@@ -94,7 +94,10 @@ def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int
 
 
 def discard(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
-    """Permanently delete the given dead letters in one statement, and return how many were deleted."""
+    """Permanently delete the given dead letters in one statement, and return how many were deleted.
+
+    This lets the relay publish the later events of their aggregates.
+    """
     return _change(conn, definition, "relay_discard_dead_letters", ids)
 
 

@@ -88,7 +88,10 @@ class MonitoredRelay:
         self._reports, self._ended, self._clock = reports, ended, clock
 
     def health(self) -> RelayHealth:
-        """The relay is unhealthy if any worker is missing, has no database session, or is hung."""
+        """Return the relay's current health status.
+
+        The relay is unhealthy if any worker is missing, has no database session, or is hung.
+        """
         reports = self._reports()
         now = self._clock()
         begun = [report for report in reports if report.came_round_at]

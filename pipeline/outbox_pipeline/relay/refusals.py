@@ -56,12 +56,17 @@ class Search:
     suspects: int = 0  # the bad row is among the next `suspects` rows; 0 if no search is active
 
     def limit(self, usual: int) -> int:
+        """Return the size of the next batch: half of the suspect rows, or `usual` if no search is active."""
         return max(1, self.suspects // 2) if self.suspects else usual
 
     def sent(self, count: int) -> Search:
         return Search(max(0, self.suspects - count))
 
     def refused(self, count: int) -> Search:
+        """Return the new search state after Kafka has rejected a batch of `count` rows.
+
+        If `count` is 1, the bad row has been found and the search is over.
+        """
         return Search(count if count > 1 else 0)
 
 

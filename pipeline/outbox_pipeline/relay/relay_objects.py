@@ -103,7 +103,10 @@ def current_options(conn: Connection, definition: Definition) -> SetUpOptions:
 
 
 def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Plan:
-    """Compare the objects that the relay needs with the existing ones. Changes nothing."""
+    """Compare the objects that the relay needs with the existing ones. Changes nothing.
+
+    Raises Unreachable.
+    """
     return Plan(tuple(step.plan() for step in _steps(Pipeline(conn, definition), options)))
 
 

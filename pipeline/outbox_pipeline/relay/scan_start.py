@@ -53,6 +53,11 @@ class ScanStarts:
         return self._lowest.get(stripe, 0)
 
     def forget(self, stripe: int | None = None) -> None:
+        """Make the next outbox scan for `stripe` start from the beginning. None means all stripes.
+
+        Call this when acquiring a stripe. Another worker may have owned the stripe in the meantime, so the
+        remembered start position may be out of date.
+        """
         if stripe is None:
             self._lowest.clear()
             self._candidate = None
@@ -60,7 +65,12 @@ class ScanStarts:
             self._lowest.pop(stripe, None)
 
     def settled(self, seen: Horizon, now: float) -> int | None:
-        """Return an outbox position at or below which no new row can appear, or None if not yet known."""
+        """Return an outbox position at or below which no new row can appear, or None if not yet known.
+
+        Call this method repeatedly. The method remembers one `seen` and returns None until all of its
+        transactions have ended. It then returns the remembered sequence value, and remembers the current
+        `seen` instead.
+        """
         if now >= self._since + FORGET_SECONDS:
             self.forget()
             self._since = now

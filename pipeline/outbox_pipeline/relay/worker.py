@@ -207,12 +207,20 @@ class RelayWorker:
                 self._take_over(session, stripe)
 
     def _take_over(self, session: RelaySession, stripe: int) -> None:
-        """This worker's database session must already hold the lock on the stripe."""
+        """Start taking over a stripe from the worker that published it before.
+
+        With Kafka transactions, a background thread fences the previous worker's producer.
+
+        This worker's database session must already hold the lock on the stripe.
+        """
         producer = self._new_producer(stripe, session.row_format)
         self._mine[stripe] = StripePublisher(stripe, producer, self._in_thread(producer.take_over))
 
     def _in_thread(self, function: Callable[..., int | None], *args: Any) -> Future[int | None]:
-        """The thread is a daemon, so a hung call cannot prevent the process from exiting."""
+        """Run a blocking broker call in a background thread, and return a future for its result.
+
+        The thread is a daemon, so a hung call cannot prevent the process from exiting.
+        """
         future: Future[int | None] = Future()
 
         def work() -> None:

@@ -75,6 +75,7 @@ class RelaySession:
         return session
 
     def close(self) -> None:
+        """End the session, which releases its locks."""
         self.conn.close()
 
     def _statement(self, name: LiteralString) -> bytes:
@@ -123,7 +124,10 @@ class RelaySession:
     # -- scan starts --------------------------------------------------------------------------------------
 
     def raise_scan_starts(self, stripes: Collection[int], now: float) -> None:
-        """Advance the position at which scans of these stripes start, as far as is safe."""
+        """Advance the position at which scans of these stripes start, as far as is safe.
+
+        Takes three round trips.
+        """
         settled = self._starts.settled(self._horizon(), now)
         if settled is None:
             return
@@ -209,6 +213,10 @@ class RelaySession:
         self.conn.execute(self._statement("relay_write_batch_ids"), values)
 
     def add_dead_letter(self, row: Row, cause: str, *, attempts: int, blocks: bool) -> None:
+        """Move a row from the outbox to the dead-letter table, recording `cause` and `attempts`.
+
+        With `blocks`, later events of the same aggregate wait until the row is requeued or discarded.
+        """
         values = {"id": row.id, "cause": cause, "attempts": attempts, "blocks": blocks}
         name = self.row_format.shape.variant("relay_add_dead_letter")
         self.conn.execute(self._statement(name), values)

@@ -133,7 +133,11 @@ def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
 
 
 def refused_settings(error: Exception) -> DefinitionError | Unreachable:
-    """Convert an exception raised while creating a Kafka client into an error for the user."""
+    """Convert an exception raised while creating a Kafka client into an error for the user.
+
+    Returns Unreachable if SASL authentication failed. Any other exception becomes a DefinitionError that
+    points to the `kafka.client` settings.
+    """
     while isinstance(error, SystemError) and isinstance(error.__cause__, Exception):
         error = error.__cause__
     if isinstance(error, KafkaException) and error.args[0].code() == KafkaError.SASL_AUTHENTICATION_FAILED:

@@ -14,7 +14,10 @@ _MAX_LSN = 2**64 - 1
 
 
 def parse(text: str) -> int:
-    """Convert `X/Y`, the format of type pg_lsn, to a number of bytes since the start of the log."""
+    """Convert `X/Y`, the format of type pg_lsn, to a number of bytes since the start of the log.
+
+    Raises UsageError for anything else.
+    """
     found = _FORM.fullmatch(text.strip())
     if found is None:
         raise UsageError(
@@ -25,7 +28,10 @@ def parse(text: str) -> int:
 
 
 def text(position: int) -> str:
-    """Format a position as `X/Y`, as PostgreSQL prints type pg_lsn."""
+    """Format a position as `X/Y`, as PostgreSQL prints type pg_lsn.
+
+    Raises UsageError if it is not an unsigned 64-bit number.
+    """
     if not 0 <= position <= _MAX_LSN:
         raise UsageError(f"{position} is not a position in the write-ahead log")
     return f"{position >> 32:X}/{position & 0xFFFFFFFF:X}"

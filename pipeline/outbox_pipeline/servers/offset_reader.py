@@ -57,8 +57,9 @@ class OffsetReader:
     It never joins the group, fetches records or commits offsets. It is not thread-safe. Its connections
     close when it is garbage-collected.
 
-    Methods raise Unreachable if the broker does not answer or rejects the client. They raise KafkaException
-    for any other error.
+    Each request times out after `time_limits.KAFKA_OFFSETS` seconds. If a partition has no leader, the
+    request is retried for up to `time_limits.KAFKA_NEW_LEADER` seconds. Methods raise Unreachable if the
+    broker does not answer or rejects the client. They raise KafkaException for any other error.
     """
 
     def __init__(

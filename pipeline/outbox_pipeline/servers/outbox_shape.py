@@ -133,7 +133,8 @@ class OutboxShape:
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
         """Return the SQL for a FROM clause that presents the outbox under the standard column names.
 
-        A subquery can still use the table's indexes.
+        The SQL is either the table's name or a subquery that renames the columns. The subquery can
+        still use the table's indexes. Pass `table` to read another table with the same columns.
 
         To fetch extra columns, pass their names in `texts`. The SQL is then always a subquery. Its
         `headers` column holds the extra values as a JSON array, instead of the event's headers.
@@ -173,6 +174,10 @@ class OutboxShape:
             )
 
     def _ordered(self, column: sql.Composable) -> sql.Composable:
+        """Build a SQL condition that is true if the id in `column` is of a kind that sorts by creation time.
+
+        Numbers and version 7 UUIDs do. Other UUIDs and text ids do not.
+        """
         if self.id_kind is IdKind.UUID:
             return sql.SQL("get_byte(uuid_send({id}), 6) >> 4 = 7").format(id=column)
         return sql.SQL("true" if self.id_kind is IdKind.NUMBER else "false")
@@ -230,7 +235,11 @@ def read(conn: Connection, outbox: Outbox) -> OutboxShape:
 
 
 def read_planned(conn: Connection, outbox: Outbox) -> OutboxShape:
-    """Return the column mapping that the outbox will have after `apply`."""
+    """Return the column mapping that the outbox will have after `apply`.
+
+    It differs from the current mapping only if `outbox.add_position` is set and the table has no `position`
+    column yet.
+    """
     shape = read(conn, outbox)
     if outbox.columns is None or not outbox.add_position or "position" in shape.live:
         return shape

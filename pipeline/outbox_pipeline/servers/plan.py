@@ -99,7 +99,11 @@ class Plan:
 
     @property
     def exit_code(self) -> ExitCode:
-        """The exit code for this plan."""
+        """The exit code for this plan.
+
+        It is 6 if one of the pipeline's objects, such as a table or topic, could not be read. Otherwise it is
+        3 if an object differs from the definition file, and 0 if all objects match.
+        """
         if any(planned.unseen for planned in self.objects):
             return ExitCode.UNREACHABLE
         return ExitCode.DIFFERENT if self.differences else ExitCode.OK

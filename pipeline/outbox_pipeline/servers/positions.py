@@ -121,8 +121,9 @@ class LogMark:
 def contradicts(position: int, reached_at: float, marks: Iterable[LogMark], tolerance: float) -> bool:
     """Return whether the server's WAL position has gone backwards, as it does after a restore. Pure.
 
-    The WAL is known to have reached `position` at time `reached_at`. The result is True if a later reading is
-    lower: for example, 900 at 10:00, but 500 at 10:05.
+    The WAL is known to have reached `position` at time `reached_at`. `marks` are readings of the WAL position
+    at other times. The result is True if a later reading is lower: for example, 900 at 10:00, but 500 at
+    10:05. Only readings taken more than `tolerance` seconds after `reached_at` count.
 
     Past readings are needed because the damage hides itself. After a restore, the connector skips new rows
     until the WAL has grown to the stored offset again. From then on, slot and offset look normal.
@@ -196,7 +197,10 @@ def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
 
 
 def never_started(state: SlotAndOffset) -> bool:
-    """Return whether the replication slot does not exist and appears never to have existed."""
+    """Return whether the replication slot does not exist and appears never to have existed.
+
+    In that case, `outboxctl apply` may create the slot.
+    """
     return state.slot is None and state.offset is None and not state.slot_existed
 
 

@@ -94,7 +94,11 @@ def admin_session(conninfo: Secret, database: str | None, application_name: str 
 
 
 def administer(conn: Connection) -> None:
-    """Prepare a database session for administrative work."""
+    """Prepare a database session for administrative work.
+
+    Sets `search_path` so that only built-in functions and operators are found, and turns off
+    `idle_session_timeout`.
+    """
     with _closed_on_failure(conn):
         conn.execute(statements.get("set_admin_session"))
 
@@ -150,7 +154,10 @@ def is_lost(error: psycopg.Error) -> bool:
 
 
 def is_refused(error: psycopg.Error) -> bool:
-    """Return whether the error is in SQLSTATE class 42, such as a missing table, column or privilege."""
+    """Return whether the error is in SQLSTATE class 42, such as a missing table, column or privilege.
+
+    Retrying such a statement would fail again.
+    """
     return (error.sqlstate or "").startswith("42")
 
 

@@ -44,7 +44,10 @@ def slot_seen(slot: str) -> str:
 
 
 def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
-    """Return who published the outbox last, or None if no publisher is stored."""
+    """Return who published the outbox last, or None if no publisher is stored.
+
+    Runs at most two queries and takes no lock.
+    """
     row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     return Publisher(str(row[0])) if row else None
 

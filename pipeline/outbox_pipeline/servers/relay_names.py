@@ -85,7 +85,10 @@ class RelayNames:
 
     @property
     def group(self) -> str:
-        """The Kafka group.id that the relay uses to read its progress topic."""
+        """The Kafka group.id that the relay uses to read its progress topic.
+
+        This group commits no offsets.
+        """
         return f"{self.pipeline}.relay"
 
     @property

@@ -138,7 +138,8 @@ def record_publication_first(conn: Connection, definition: Definition) -> None:
     """Note in the publication's comment that the publication existed before the slot.
 
     Call this just before creating the slot. A new slot inherits the catalog_xmin of existing slots, and so
-    can look older than its publication.
+    can look older than its publication. Without the note, `publication_newer_than_slot` could then wrongly
+    report that the slot may miss rows.
 
     Does nothing if another role owns the publication, or if the publication has an unrelated comment.
     """
@@ -228,7 +229,11 @@ def _plan_missing(definition: Definition, rights: Rights) -> ObjectPlan:
 
 
 def _state_under(live: Slot, definition: Definition) -> SlotAndOffset:
-    """Convert a replication slot's state into the input for `positions.judge`."""
+    """Convert a replication slot's state into the input for `positions.judge`.
+
+    Kafka Connect is not queried. If the process using the slot is logged in with the connector's database
+    role, it is assumed to be the connector.
+    """
     ours = live.sender is not None and live.sender.user == definition.postgres.connector.user
     return SlotAndOffset(
         definition.postgres.slot,

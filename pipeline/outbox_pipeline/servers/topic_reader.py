@@ -1,7 +1,7 @@
 """Read a pipeline's topics without a consumer group.
 
-It joins no group and commits no offset, so it does not affect any consumer. The group id that librdkafka
-requires is new each time and never registered at the broker.
+A Reader assigns partitions itself. It joins no group and commits no offset, so it does not affect any
+consumer. The group id that librdkafka requires is new each time and never registered at the broker.
 """
 
 from __future__ import annotations
@@ -91,6 +91,7 @@ def arrival(message: Message) -> Arrival:
 
 
 def _moment(milliseconds: int) -> datetime | None:
+    """Convert a record timestamp to a datetime, or return None if the producer's value is out of range."""
     try:
         return datetime.fromtimestamp(milliseconds / 1000, UTC)
     except (OverflowError, ValueError, OSError):

@@ -196,6 +196,10 @@ def _shows(
 
 
 def _has(entry: ConfigEntry | None, value: str | None) -> bool:
+    """Return whether the topic setting `entry` equals `value`.
+
+    If `value` is None, return whether the topic uses the broker's default for that setting.
+    """
     if entry is None:
         return value is None
     return not _is_override(entry) if value is None else bool(entry.value == value)

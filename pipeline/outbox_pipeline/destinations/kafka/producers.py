@@ -212,12 +212,22 @@ class StripeProducer(destination.Producer):
         """Fence the stripe's previous Kafka producer, and return the last committed batch number.
 
         Returns None if Kafka holds no batch number for the stripe. If the previous producer left a
-        transaction open, Kafka completes or aborts it first. Blocks while the broker is unavailable.
+        transaction open, Kafka completes or aborts it first. Blocks while the broker is unavailable. Raises
+        Fenced if another producer takes over, Abandoned if the worker cancels the wait, and Unreachable if
+        Kafka denies access.
         """
         self._call(self._producer.init_transactions)
         return read_number(self._progress, self._topic, self._stripe, self.abandoned)
 
     def send(self, rows: Sequence[Row], n: int) -> None:
+        """Publish the records in order, together with their batch number `n`, in one Kafka transaction.
+
+        Blocks while the broker is unavailable. Raises:
+
+        - RefusedBatch if the broker rejects the batch.
+        - Fenced if this producer can no longer be used, for example because another took over its stripe.
+        - Abandoned if the worker loses its database session or is shutting down.
+        """
         records = _records(rows, self._row_format, self._limits)
         try:
             self._producer.begin_transaction()

@@ -107,6 +107,10 @@ def read_number(config: Mapping[str, Any], topic: str, stripe: int, abandoned: E
 
 
 def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int | None:
+    """Return the number of the last committed batch in a partition of the progress topic, or None.
+
+    The search begins near the end of the partition. If all batches there were aborted, it goes further back.
+    """
     low, end = watermarks(consumer, part.topic, part.partition, CALL_SECONDS)
     for begin in search_starts(low, end):
         number = _last_between(consumer, part, begin, end, abandoned)

@@ -205,6 +205,8 @@ class ExchangeClient:
 
         RabbitMQ checks alarms and permissions only when a client publishes. This method therefore publishes
         a test message in a transaction and then rolls back. No queue receives the message.
+
+        Raises ExchangeMissing if the exchange does not exist, and AccessDenied if a permission is missing.
         """
         with self._channel() as channel:
             try:
@@ -286,7 +288,10 @@ class ExchangeClient:
 
 
 def plan(broker: RabbitMQ) -> ObjectPlan:
-    """Compare the exchange with the definition and return the plan for it."""
+    """Compare the exchange with the definition and return the plan for it.
+
+    If the broker is unreachable, no error is raised. The plan says that the exchange could not be read.
+    """
     name = broker.exchange
     try:
         with closing(ExchangeClient(broker)) as client:

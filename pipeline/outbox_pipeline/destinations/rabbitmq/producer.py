@@ -304,6 +304,10 @@ class SharedExchange:
                 self._next_queue_check = time.monotonic() + QUEUE_CHECK_SECONDS
 
     def report_failure(self, stripe: int, error: Unreachable) -> None:
+        """Record a stripe's error, and print it unless the same problem has already been reported.
+
+        Two errors count as the same problem if they have the same `remedy` text.
+        """
         with self._lock:
             if error.remedy not in self._problems.values():
                 self._say(f"{error}; the rows wait in the outbox")
@@ -339,6 +343,9 @@ class ExchangeProducer(Producer):
         """Publish `rows` and wait until RabbitMQ has confirmed every row and routed it to a queue.
 
         A retry with the same number skips the rows that were already delivered.
+
+        Raises BrokenRows if some rows cannot be routed or sent. Raises UnconfirmedBatch if confirmations are
+        missing. Raises Abandoned if the relay worker is no longer waiting for this call to finish.
         """
         if n != self._batch:
             self._batch, self._delivered, self._sent = n, set(), set()

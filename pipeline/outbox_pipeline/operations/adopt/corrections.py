@@ -81,7 +81,12 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
 
 
 def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
-    """Yield the codes of the configuration problems that are unsafe to fix on this connector."""
+    """Yield the codes of the configuration problems that are unsafe to fix on this connector.
+
+    A fix is unsafe if it could break the connector or its consumers. For example, one fix turns off
+    transaction metadata. That fix is unsafe if the connector has already written to the transaction
+    topic, because a consumer may depend on the topic.
+    """
     if len(survey.captured) > 1 and not survey.connector.option("predicate"):
         yield "errors_tolerance"  # its router fails on the rows of the other tables
     name = survey.connector.view.get("topic.transaction") or "transaction"
@@ -97,7 +102,10 @@ def corrected(config: Mapping[str, str], corrections: list[Correction]) -> dict[
 
 
 def has_own_heartbeat(survey: Survey) -> bool:
-    """Return whether the connector has heartbeats enabled and `heartbeat.action.query` set."""
+    """Return whether the connector has heartbeats enabled and `heartbeat.action.query` set.
+
+    With both settings, the connector keeps its slot advancing even when no events are written.
+    """
     return survey.connector.view.heartbeats and "heartbeat.action.query" in survey.connector.config
 
 
@@ -168,7 +176,9 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
 
 
 def _own_tables(survey: Survey) -> Iterator[Correction]:
-    """outboxctl creates helper tables next to the outbox, such as `<outbox>_gap`. The connector would fail on
+    """Yield a correction to the connector's table filter if it would match outboxctl's own tables.
+
+    outboxctl creates helper tables next to the outbox, such as `<outbox>_gap`. The connector would fail on
     their rows.
     """
     view, publication = survey.connector.view, survey.publication

@@ -117,6 +117,8 @@ def _value(value: Any) -> str:
 class ServerAccess:
     """The connection settings for Kafka Connect and Kafka, in two forms.
 
+    `connect` and `kafka` contain the real secrets and are used to open connections.
+
     `keys` holds the same settings for writing to the definition file. In `keys`, each secret is
     replaced by a reference to an environment variable. `secrets` maps the name of each variable to its
     secret.
@@ -354,7 +356,9 @@ def _record(survey: Survey) -> Tree:
 
 
 def _encoding(survey: Survey, part: str, *, structured: bool) -> Encoding:
-    """Without a converter setting, the Connect worker's default applies, so the encoding is inferred from the
+    """Return how the connector encodes one `part` of its records, either "key" or "value".
+
+    Without a converter setting, the Connect worker's default applies, so the encoding is inferred from the
     sample records in `survey`.
     """
     config, binary = survey.connector.config, part == "value" and _is_binary(survey)
@@ -406,7 +410,13 @@ def _topics(survey: Survey) -> Tree:
 
 
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
-    """Build the `connect.config` and `connect.keep` sections of the new definition file."""
+    """Build the `connect.config` and `connect.keep` sections of the new definition file.
+
+    - `config` holds the properties that are wrong or missing in `draft`. It also holds the corrections
+      in `needed`.
+    - `keep` lists the properties that `outboxctl apply` must not change: plain-text secrets, `${...}`
+      references, and properties that the existing connector leaves unset.
+    """
     rendered = profile.render_for_oldest(draft)
     stored = corrections.corrected(survey.connector.stored, needed)
     wanted = corrections.corrected(survey.connector.config, needed)

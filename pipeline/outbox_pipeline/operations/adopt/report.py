@@ -55,7 +55,10 @@ def changes_of(found: Finding) -> list[str]:
 def build(
     conn: Connection, client: ConnectClient, survey: Survey, description: Description
 ) -> AdoptionReport:
-    """The report lists the same changes as `outboxctl plan`."""
+    """Build the adoption report by comparing the generated definition with the live servers.
+
+    The report lists the same changes as `outboxctl plan`.
+    """
     definition, connector = description.definition, survey.connector
     diverged = gap_table.diverged_offsets(conn, definition)
     positions = offsets.read(
@@ -128,7 +131,13 @@ def _same(survey: Survey, definition: Definition, positions: offsets.Positions, 
 
 
 def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[int, tuple[str, ...]]:
-    """Returns (number of records reproduced exactly, one message per limitation)."""
+    """Find the outboxctl commands that would not work with the existing connector being adopted.
+
+    Some commands, such as `replay`, must turn an outbox row into exactly the same Kafka record as the
+    connector does.
+
+    Returns (number of records reproduced exactly, one message per limitation).
+    """
     equal, reasons = 0, [str(one) for one in deviations(profile.render_for_oldest(definition), definition)]
     # Reading a table can run code written by the table's owner, who may not be trusted yet.
     readable = not trust.find_untrusted_of_outbox(conn, survey.table_name)

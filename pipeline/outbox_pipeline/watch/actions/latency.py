@@ -54,6 +54,8 @@ class LatencyProbe:
     def seconds(self, within: float) -> float | None:
         """Return the latency from commit to Kafka in seconds, or None if it is unknown.
 
+        Normally the result is the time that the latest delivered tick took to reach Kafka.
+
         During a stall, the result is the age of the oldest undelivered tick instead. A stall is assumed if
         a tick has been in flight for more than `within` seconds, or if no tick has arrived in the last
         `within` seconds.

@@ -1,4 +1,7 @@
-"""Restart failed tasks for `watch --restart-failed`, with growing pauses and a limited number of attempts."""
+"""Restart failed tasks for `watch --restart-failed`, with growing pauses and a limited number of attempts.
+
+Each attempt first checks that a restart is safe.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,11 @@ class RestartState:
 
 
 def decide(state: RestartState, now: float, *, failed: bool) -> tuple[RestartState, bool]:
-    """Return the updated state and whether to restart the task now."""
+    """Return the updated state and whether to restart the task now.
+
+    Call this for every sample that includes the connector's status. The delay doubles after each unsuccessful
+    attempt. The attempt count is reset once the task has run for STEADY_SECONDS.
+    """
     if not failed:
         since = state.running_since if state.running_since is not None else now
         if now - since >= STEADY_SECONDS:
@@ -101,6 +108,10 @@ class FailedTaskRestarts:
         self.refused = 0
 
     def consider(self, facts: Facts) -> None:
+        """Check the latest sample for a failed connector task, and restart the task if a restart is due.
+
+        The restart runs in a background thread.
+        """
         if facts.connect is None or (self._attempt is not None and self._attempt.is_alive()):
             return
         trace = failed_task(facts)

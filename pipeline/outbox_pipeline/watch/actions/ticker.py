@@ -1,5 +1,9 @@
 """Keep an idle replication slot advancing by writing a row to the heartbeat table at regular intervals.
 
+A slot's `confirmed_flush_lsn` advances only when the connector delivers something. If the outbox is
+idle while other tables change, PostgreSQL therefore retains more and more WAL. The row, called
+a tick, gives the connector something to deliver.
+
 Debezium's own heartbeats (`heartbeat.interval.ms`) are not a safe alternative. They can store an
 offset of type BEGIN, and restarting from that offset loses rows (Debezium dbz#76, unfixed in 3.7.1).
 """
@@ -55,7 +59,10 @@ def once(shard: Definition, *, only_ours: bool) -> Ticks:
 
 
 def pause_after(failures: int, interval_seconds: float) -> float:
-    """Return the retry delay in seconds after `failures` consecutive failures."""
+    """Return the retry delay in seconds after `failures` consecutive failures.
+
+    The delay doubles each time, up to the tick interval or 30 s, whichever is shorter.
+    """
     longest = min(LONGEST_PAUSE_SECONDS, max(interval_seconds, FIRST_PAUSE_SECONDS))
     return backoff.delay(failures, FIRST_PAUSE_SECONDS, longest)
 

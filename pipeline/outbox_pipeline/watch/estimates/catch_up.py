@@ -40,6 +40,10 @@ def by_rows(
     The estimate is the number of outbox rows not yet in Kafka, divided by `produced_rate` (records per
     second). It may be too high, because rolled-back inserts are counted as rows. If all rows are
     already in Kafka, the result is 0 if the slot advanced recently (`fresh`), and None otherwise.
+
+    `unconfirmed` is the number of WAL bytes written since the slot's confirmed position. `rows` is the number
+    of outbox inserts since that position. If the inserts cannot account for that much WAL, the backlog
+    consists of other writes too, and the result is None.
     """
     if not unconfirmed or not rows or unconfirmed > rows * ROW_BYTES:
         return None
@@ -54,7 +58,10 @@ def by_rows(
 
 
 def catch_up_seconds(positions: float | None, rows: float | None) -> float | None:
-    """Return the longer of two estimates of the seconds until the connector has cleared its backlog."""
+    """Return the longer of two estimates of the seconds until the connector has cleared its backlog.
+
+    An estimate of None is ignored. Returns None if both are None.
+    """
     known = [seconds for seconds in (positions, rows) if seconds is not None]
     return max(known, default=None)
 

@@ -115,6 +115,7 @@ class Facts:
 
     @property
     def past(self) -> tuple[Point, ...]:
+        """The history of the pipeline's measurements, oldest first, without the current one."""
         return self.points[:-1]
 
     @property
@@ -144,6 +145,7 @@ class Facts:
         return unseen if alone or source in last.unseen else None
 
     def unseen_seconds(self, source: str) -> float:
+        """Return how many seconds a server has been unreachable, or 0 if it responded to this sample."""
         if not any(unseen.source == source for unseen in self.sample.unseen):
             return 0.0
         since = self.sample.at
@@ -288,7 +290,11 @@ def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float 
 
 
 def _pending(points: Sequence[Point], still_from: Point | None) -> float:
-    """Return a lower bound, in seconds, on the age of the oldest row that is still unconfirmed."""
+    """Return a lower bound, in seconds, on the age of the oldest row that is still unconfirmed.
+
+    The slot has not advanced since the sample `still_from`. The age is counted from the first later sample
+    that shows new outbox rows, and is 0 if no sample does.
+    """
     present = points[-1]
     if still_from is None or still_from.inserted is None or present.inserted is None:
         return 0.0
@@ -348,7 +354,10 @@ def _since(start: Point | None, present: Point, value: Callable[[Point], int | N
 def rate(
     points: Sequence[Point], value: Callable[[Point], int | None], seconds: float = RATE_SECONDS
 ) -> float | None:
-    """Return the per-second growth of `value` over the last `seconds`."""
+    """Return the per-second growth of `value` over the last `seconds`.
+
+    The rate is never negative. Returns None unless both the current point and an earlier point have a value.
+    """
     known = [(p.at, v) for p in points if (v := value(p)) is not None]
     if len(known) < 2 or known[-1][0] != points[-1].at:
         return None

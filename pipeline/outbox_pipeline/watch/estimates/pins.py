@@ -3,6 +3,9 @@
 About every 15 seconds, PostgreSQL writes a list of the running transactions to the WAL (bgwriter.c,
 LOG_SNAPSHOT_INTERVAL_MS). `restart_lsn` can advance only after the connector has confirmed reading such a
 list. It is therefore normal for `restart_lsn` to stand still for a short time.
+
+A longer standstill is reported. It is reported sooner if the slot is close to being invalidated or
+the disk is nearly full.
 """
 
 from __future__ import annotations
@@ -64,7 +67,11 @@ def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: fl
 
 
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
-    """Return how many seconds a transaction must have been open before it is blamed for retaining WAL."""
+    """Return how many seconds a transaction must have been open before it is blamed for retaining WAL.
+
+    Normally this is `thresholds.pinned`. The limit is lowered if the slot will soon be invalidated or the
+    disk will soon be full, so that the operator can still react. `left` is the estimated time until then.
+    """
     if left is None or left.earliest is None or left.earliest >= thresholds.warn_left:
         return thresholds.pinned
     return min(thresholds.pinned, SNAPSHOT_SECONDS, left.earliest / PART)
@@ -79,7 +86,11 @@ def pin_of(
     ends: Sequence[SecondsLeft],
     thresholds: Thresholds,
 ) -> Pin | None:
-    """Find the open transaction that prevents a slot's restart_lsn from advancing."""
+    """Find the open transaction that prevents a slot's restart_lsn from advancing.
+
+    Returns None if there is no such transaction, or if it started too recently to be reported. `retained` is
+    in bytes. `wal_rate` is in bytes per second.
+    """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
         return None
@@ -101,6 +112,9 @@ def usual_step(points: Sequence[Point]) -> float | None:
 
 def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft | None) -> float:
     """Return how many seconds an active slot's restart_lsn may stand still before it is reported.
+
+    restart_lsn advances in steps. Normally the limit is somewhat longer than the usual time between
+    two steps.
 
     The limit is lower if the slot will soon be lost: it never exceeds half of `standing` + `left`. `left` is
     the estimated time until the slot is lost.
@@ -136,7 +150,16 @@ def left_of(
     standing: float,
     thresholds: Thresholds,
 ) -> SecondsLeft | None:
-    """Return the time left until the slot is lost or the disk is full; None unless WAL piles up."""
+    """Return the time left until the slot is lost or the disk is full; None unless WAL piles up.
+
+    The result is None unless the slot is accumulating WAL, which means that at least one of the following is
+    true:
+
+    - The slot is inactive.
+    - An open transaction (`pin`) prevents the slot from releasing WAL.
+    - The slot retains a lot of WAL and has been stalled for an unusually long time. `retained` is the amount
+      in bytes, and `standing` is the time in seconds.
+    """
     end = nearest(ends)
     if slot is None or end is None:
         return None

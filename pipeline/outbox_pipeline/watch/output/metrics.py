@@ -1,5 +1,7 @@
 """Expose the latest assessment of a pipeline as Prometheus metrics.
 
+Scrapes are served from memory and do not query any server.
+
 Every series that an alert rule uses is always exported, even if the slot no longer exists. If a series
 disappeared, Prometheus would consider its alert resolved.
 """
@@ -144,6 +146,10 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
 
 
 def _time_left(facts: Facts) -> Iterator[Metric]:
+    """Yield gauges for the seconds left until the slot is lost or the disk is full.
+
+    The value is +Inf if there is no forecast.
+    """
     left = GaugeMetricFamily(
         "outbox_time_left_seconds",
         "Time until events may be lost at the present rate.",

@@ -51,6 +51,8 @@ def decide(
 ) -> tuple[NotificationState, Notice | None]:
     """Decide whether a verdict calls for a notification. Return the new state, and the notification or None.
 
+    Call this function with every verdict. It has no side effects. The first matching rule applies:
+
     1. A change between harmless verdicts, such as from healthy to idle, is not reported.
     2. A fault that was already reported, and has not become more severe, is repeated every `repeat_seconds`.
     3. A critical verdict is reported at once if the severity has risen, or if events may soon be lost.
@@ -77,6 +79,12 @@ def decide(
 
 
 def _cannot_wait(verdict: Verdict, quiet_seconds: float) -> bool:
+    """Return whether a notification must be sent now because events may soon be lost.
+
+    `quiet_seconds` is the time since the previous notification. The result is True once that time
+    reaches a tenth of the estimated time until events are lost. For example, if the loss is 100 s
+    away, a notification is due after 10 s of silence.
+    """
     left = verdict.seconds_left.earliest if verdict.seconds_left else None
     return left is not None and quiet_seconds >= left * NOTICE_SHARE
 

@@ -1,4 +1,7 @@
-"""Serve the latest assessment over HTTP as metrics, health probes, JSON and an HTML page."""
+"""Serve the latest assessment over HTTP as metrics, health probes, JSON and an HTML page.
+
+Requests are answered from memory and do not query the monitored servers.
+"""
 
 from __future__ import annotations
 

@@ -30,7 +30,11 @@ _EMPTY: tuple[object, ...] = (None, (), {})
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """The amount of WAL written in one five-minute interval."""
+    """The amount of WAL written in one five-minute interval.
+
+    Measurements may cover only part of the interval. `seconds` is the time covered, and `bytes` is the WAL
+    written in that time.
+    """
 
     number: int  # epoch seconds // BUCKET_SECONDS
     seconds: float
@@ -39,7 +43,10 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Measurements from earlier samples of the pipeline's state, oldest first."""
+    """Measurements from earlier samples of the pipeline's state, oldest first.
+
+    Add each new sample with `remember` before deriving rates and ages from that sample.
+    """
 
     points: tuple[Point, ...] = ()
     buckets: tuple[Bucket, ...] = ()
@@ -54,6 +61,11 @@ def remember(history: History, sample: Sample) -> History:
 
 
 def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
+    """Downsample the history of measurements.
+
+    Recent measurements are all kept. Older ones are reduced to one per ten seconds, and dropped after
+    KEPT_SECONDS.
+    """
     now = points[-1].at
     kept: list[Point] = []
     for point in points:
@@ -98,6 +110,9 @@ def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...]
 
     Samples from before a failover, a restore or a recreation of the slot are left out, because they would
     give negative rates and wrong durations. Samples taken while PostgreSQL was unreachable are kept.
+
+    Returns (points, notes). The points end with `present`. The notes tell the user why samples were left out,
+    and whether PostgreSQL has restarted.
     """
     kept = [present]
     notes = []

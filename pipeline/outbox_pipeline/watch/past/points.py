@@ -136,7 +136,12 @@ class Restarts:
 
 
 def restarts_of(points: Sequence[Point], at_least: int) -> Restarts | None:
-    """Detect whether the connector keeps reconnecting to the slot. Return None if it does not."""
+    """Detect whether the connector keeps reconnecting to the slot. Return None if it does not.
+
+    Each change of the process id that holds the slot counts as one reconnection. It takes `at_least`
+    reconnections within the last LATELY_SECONDS to make a restart loop. The loop is over once a connection
+    lasts much longer than the earlier ones.
+    """
     now = points[-1].at
     began: list[float] = []
     last: int | None = None

@@ -1,4 +1,7 @@
-"""Keep the last six hours of measurements for the charts on the status page."""
+"""Keep the last six hours of measurements for the charts on the status page.
+
+The data is only displayed and does not affect any verdict. This module performs no I/O.
+"""
 
 from __future__ import annotations
 

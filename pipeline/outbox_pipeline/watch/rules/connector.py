@@ -510,7 +510,10 @@ def ticking(facts: Facts) -> bool:
     effect=Effect.WAL_GROWS,
 )
 def heartbeat_missing(facts: Facts) -> Diagnosis | None:
-    """A lost heartbeat table is reported at once, because no tick can arrive until it is restored."""
+    """Report that WAL is piling up because the outbox is idle and no tick advances the slot.
+
+    A lost heartbeat table is reported at once, because no tick can arrive until it is restored.
+    """
     slot = facts.slot
     if table := facts.sample.lost_heartbeat_table:
         cause = (

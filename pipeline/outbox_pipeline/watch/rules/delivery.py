@@ -190,6 +190,11 @@ def _proven(facts: Facts, standing: Standing) -> str:
     gap="connector {0.connector} did not route events to their topics",
 )
 def configuration_drift(facts: Facts) -> Diagnosis | None:
+    """Report safety-related connector properties that differ from the values `outboxctl apply` sets.
+
+    The finding is critical if the live value keeps events from reaching their topics, and a warning if it
+    only removes a safeguard.
+    """
     found = facts.sample.drift
     if not found:
         return None

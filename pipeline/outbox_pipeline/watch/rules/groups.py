@@ -109,7 +109,11 @@ def _place(stuck: StuckPartition) -> str:
 
 
 def _blocked(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
-    """Report a group that is stuck on a single record, which adding consumers cannot fix."""
+    """Report a group that is stuck on a single record, which adding consumers cannot fix.
+
+    A group is reported once it has been stuck for `thresholds.group_stuck` seconds. The groups in `behind`
+    already have a large lag, and are reported after a quarter of that time.
+    """
     found = [
         (group, group.stuck)
         for group in facts.groups

@@ -32,7 +32,12 @@ where window with
 
 
 def look_at(holder: OpenTransaction) -> NextStep:
-    """Return a command that shows who owns an open transaction, with advice on ending the transaction."""
+    """Return a command that shows who owns an open transaction, with advice on ending the transaction.
+
+    The command is read-only, because the operator must decide whether a rollback is safe. A rollback
+    loses the session's work. For a prepared transaction, it may also undo one part of a distributed
+    transaction whose other parts have committed.
+    """
     if holder.prepared:
         return NextStep(
             "see who prepared it, and when. Let its transaction manager commit it or roll it back: a "

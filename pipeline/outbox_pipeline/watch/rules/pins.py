@@ -72,6 +72,10 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
 
 
 def _many(facts: Facts) -> int:
+    """Return the threshold, in bytes of retained WAL, for reporting an open transaction.
+
+    The threshold is `thresholds.pinned_bytes`, but at most a tenth of max_slot_wal_keep_size.
+    """
     cap = facts.postgres.server.settings.slot_cap_bytes if facts.postgres else None
     limit = facts.thresholds.pinned_bytes
     return min(limit, cap // 10) if cap else limit
@@ -134,7 +138,11 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
 
 
 def without_explained(findings: list[Finding]) -> list[Finding]:
-    """Return the findings, leaving out `time_running_out` if it is redundant."""
+    """Return the findings, leaving out `time_running_out` if it is redundant.
+
+    `time_running_out` is a general warning that WAL is piling up. It is redundant if another finding names
+    the cause and is at least as severe.
+    """
     others = [found for found in findings if Effect.WAL_GROWS in declared()[found.code].effect]
     worst = max((rank(found.severity) for found in others), default=-1)
     return [found for found in findings if found.code != "time_running_out" or rank(found.severity) > worst]

@@ -152,7 +152,11 @@ def _confirmed(facts: Facts) -> bool:
 
 
 def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
-    """Rate a relay fault by how long outbox rows have been waiting to be published."""
+    """Rate a relay fault by how long outbox rows have been waiting to be published.
+
+    Returns CRITICAL once the wait reaches `thresholds.stalled_critical`, and WARNING before that. Rows are
+    ignored if they are blocked by a dead letter.
+    """
     waited = relay.oldest_free_seconds or 0.0
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
 

@@ -224,6 +224,8 @@ def outbox_not_vacuumable(facts: Facts) -> Diagnosis | None:
 def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextStep, dict[str, object]] | None:
     """Find the oldest transaction or slot that prevents vacuum from removing the outbox's dead rows.
 
+    Returns (description, next step, evidence), or None if nothing prevents it.
+
     The candidates are open or prepared transactions in the same database, and physical slots with an xmin
     (from hot_standby_feedback). Sessions in other databases do not block this vacuum (measured). Neither does
     a logical slot's catalog_xmin.
@@ -311,6 +313,10 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
     setups=Setup.ANY_SLOT,
 )
 def failover_not_ready(facts: Facts) -> Diagnosis | None:
+    """Report that the slot would be missing or unusable after a failover.
+
+    Failover slots require PostgreSQL 17 or later.
+    """
     postgres, slot = facts.postgres, facts.slot
     if postgres is None:
         return None

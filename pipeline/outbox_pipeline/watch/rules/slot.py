@@ -72,6 +72,10 @@ def loss_of(slot: Slot) -> tuple[str, str]:
     gap="slot {0.slot} did not exist",
 )
 def slot_missing(facts: Facts) -> Diagnosis | None:
+    """Report that the slot does not exist.
+
+    No WAL is being retained. If the connector starts, it creates a new slot at the current WAL position.
+    """
     postgres, found = facts.postgres, position(facts, PositionCode.SLOT_MISSING)
     if postgres is None or found is None:
         return None
@@ -117,6 +121,11 @@ def slot_foreign(facts: Facts) -> Diagnosis | None:
     effect=Effect.STANDSTILL,
 )
 def rescue_window(facts: Facts) -> Diagnosis | None:
+    """Report that the slot has exceeded its WAL limit but is not lost yet.
+
+    PostgreSQL will invalidate the slot at the end of the next checkpoint. Until then, raising
+    `max_slot_wal_keep_size` can save the slot.
+    """
     slot, postgres = facts.slot, facts.postgres
     if slot is None or postgres is None or not slot.in_rescue_window:
         return None
@@ -238,6 +247,10 @@ def _find_table(names: WatchedNames) -> NextStep:
     gap="publication {0.publication} did not publish every row of {0.table}",
 )
 def table_not_published(facts: Facts) -> Diagnosis | None:
+    """Return a finding if the PostgreSQL publication omits some or all inserts into the outbox.
+
+    The omitted rows never reach Kafka, and no error is raised.
+    """
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.publication is None or postgres.outbox is None:
         return None
@@ -370,7 +383,11 @@ def offset_unreadable(facts: Facts) -> Diagnosis | None:
 
 
 def others_are_live(facts: Facts) -> bool:
-    """Return whether the pipeline runs with a different shard count than its definition specifies."""
+    """Return whether the pipeline runs with a different shard count than its definition specifies.
+
+    For example, the definition says 4 shards, but the pipeline still runs with 2. The definition then names
+    slots that are not in use, so findings about those slots would be misleading.
+    """
     return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
 
 

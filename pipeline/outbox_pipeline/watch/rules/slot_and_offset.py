@@ -2,6 +2,9 @@
 
 A sample reads PostgreSQL and Connect at slightly different moments, so the slot could falsely seem to be
 ahead of the offset. The offset is therefore compared with the slot's position from the previous sample.
+
+On a standby, only an invalidated slot (SLOT_LOST) or a slot held by another process (SLOT_TAKEN) is reported.
+Nothing is reported for a standby's synchronized copy of a failover slot.
 """
 
 from __future__ import annotations
@@ -67,7 +70,11 @@ def seen_before(facts: Facts) -> bool:
 
 
 def confirmed_before(facts: Facts) -> int | None:
-    """Return the slot's confirmed position in the previous sample, or None if unknown."""
+    """Return the slot's confirmed position in the previous sample, or None if unknown.
+
+    Use this value when comparing the slot with Kafka Connect's stored offset. Within one sample, the slot may
+    be read later than the offset, and would then wrongly appear to be ahead.
+    """
     before = [point.confirmed for point in facts.past if point.confirmed is not None]
     return before[-1] if before else None
 

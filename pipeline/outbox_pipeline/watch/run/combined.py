@@ -43,6 +43,7 @@ class CombinedWatch:
         self._errors: dict[str, OutboxError] = dict(found.rejected)
 
     def stop(self) -> None:
+        """Ask all watches to stop, without waiting for `run` to return."""
         self._stopped.set()
         for watch in self._running.copy().values():
             watch.stop()

@@ -69,7 +69,10 @@ def repeat(
     report: Callable[[str], None],
     runs: ScheduledRuns,
 ) -> None:
-    """Run `job` every `every_seconds` until `stopped()` is true."""
+    """Run `job` every `every_seconds` until `stopped()` is true.
+
+    A failure is reported and counted in `runs`, and the job runs again when it is next due.
+    """
     wait(min(every_seconds, FIRST_SECONDS))
     while not stopped():
         try:
@@ -89,7 +92,11 @@ def repeat(
 
 
 def next_pause(interval_seconds: float, reserve: Sequence[SecondsLeft]) -> float:
-    """Return the number of seconds to wait before the next sample."""
+    """Return the number of seconds to wait before the next sample.
+
+    `reserve` forecasts how soon the replication slot would be lost, or the disk would be full, if the
+    connector stopped now. When little time is left, the pause is shortened, but not below SHORTEST_SECONDS.
+    """
     soonest = min((end.earliest for end in reserve if end.earliest is not None), default=None)
     if soonest is None:
         return interval_seconds
@@ -218,6 +225,7 @@ class RunningWatch:
         self.failure = ""  # the error that stopped the watch, if any
 
     def stop(self) -> None:
+        """Ask the watch to stop, without waiting for `run` to return."""
         self._stopped.set()
 
     def ticks(self) -> heartbeat.Ticks:
@@ -286,6 +294,10 @@ class RunningWatch:
         stack.callback(self.stop)
 
     def _refuse_pooler(self) -> None:
+        """Raise Refused if postgres.admin points to a connection pooler.
+
+        This check runs before the threads start, so that the error is reported only once.
+        """
         target = self._definition.postgres
         with suppress(Unreachable):  # the samples report that
             postgres.connect(target.admin, application_name=APPLICATION_NAME, dbname=target.database).close()

@@ -76,6 +76,10 @@ def _undecided(answer: Assessment) -> bool:
 
 
 def seconds_left(waited: float) -> float:
-    """Return the time limit, in seconds, for taking a second sample of the pipeline's state."""
+    """Return the time limit, in seconds, for taking a second sample of the pipeline's state.
+
+    `waited` is how many seconds of the shared time budget the first sample took. Returns 0 if too little time
+    is left for a second sample.
+    """
     left = min(FIRST_SECONDS, LOOK_SECONDS - waited)
     return left if left >= LEAST_SECONDS + 1e-9 else 0.0

@@ -74,7 +74,8 @@ TABLES_SECONDS: Final = 60.0  # a new table may be noticed this late
 class PostgresSource:
     """Samples PostgreSQL over one connection, which is opened lazily and reopened if it is lost.
 
-    Not thread-safe.
+    Values that cannot be read are None in the sample. `look` raises Unreachable if the server does not
+    respond. Not thread-safe.
     """
 
     def __init__(

@@ -1,4 +1,7 @@
-"""Read the relay's state from PostgreSQL for `outboxctl watch`."""
+"""Read the relay's state from PostgreSQL for `outboxctl watch`.
+
+The queries are sent in the same round trip as the other monitoring queries.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,10 @@ class RelaySource:
         self._known = ()
 
     def send_objects(self, conn: psycopg.Connection[Any]) -> None:
-        """Send the query that looks up the relay's tables and advisory locks in the system catalogs."""
+        """Send the query that looks up the relay's tables and advisory locks in the system catalogs.
+
+        The query succeeds even if the relay has not been set up.
+        """
         self._objects = psycopg.Cursor(conn)
         self._objects.execute(sql.get("watch_relay_objects"), self._parameters, prepare=True)
 

@@ -227,6 +227,9 @@ class Sampler:
     ) -> Sample:
         """Sample all servers in parallel, waiting at most `longest_seconds`.
 
+        A server that takes longer is recorded as `Unseen`. Its request continues in a daemon thread, which
+        does not block process exit.
+
         Raises Refused if the first connection to PostgreSQL goes through a pooler. A pooler detected on a
         later connection is recorded as `Unseen` instead.
         """
