@@ -159,7 +159,7 @@ def test_a_program_that_workers_cannot_import(relayed: Relayed) -> None:
         "import os\n"
         "from pathlib import Path\n"
         "from threading import Event\n"
-        "from outbox_connectors import loading\n"
+        "from outbox_connectors.definition_file import loading\n"
         "from outbox_pipeline import relay\n"
         f"definition = loading.load(Path({str(relayed.path)!r}), os.environ)\n"
         "settings = relay.RelaySettings(workers=2, until_empty=True)\n"
