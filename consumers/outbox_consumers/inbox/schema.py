@@ -64,10 +64,10 @@ def steps(
         Step("table", f"{table}_attempt", _filled("create_attempt", parts)),
         Step("table", f"{table}_group", _filled("create_group", parts)),
         *(
-            Step("rights", f"of {role} on {name}", _filled(grant, parts | {"role": sql.role(role)}))
-            for name, grant in ((table, "grant_inbox"), (f"{table}_journal", "grant_journal"))
+            Step("rights", f"of {role} on {table}", _filled("grant_inbox", parts | {"role": sql.role(role)}))
             for role in roles
         ),
+        *(Step("rights", f"of {role} on {table}_journal", _journal_rights(table, role)) for role in roles),
     )
 
 
@@ -102,6 +102,11 @@ def index_name(table: str, suffix: str) -> str:
 
 def _filled(name: str, parts: Mapping[str, Composable]) -> str:
     return sql.compose(name, **parts).decode()
+
+
+def _journal_rights(table: str, role: str) -> str:
+    parts = {"journal": sql.journal(table), "role": sql.role(role)}
+    return f"{_filled('revoke_journal_changes', parts).rstrip()};\n{_filled('grant_journal', parts)}"
 
 
 def _default(table: str) -> str:

@@ -104,3 +104,7 @@ SELECT starts FROM {group} WHERE consumer = %(consumer)s AND cluster_id = %(clus
 -- name: read_index_validity
 -- Read whether an index is valid; no row if it does not exist.
 SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(index)s)
+
+-- name: revoke_journal_changes
+-- Take away the rights to change the journal, which default privileges may have given.
+REVOKE UPDATE, DELETE ON {journal} FROM {role}

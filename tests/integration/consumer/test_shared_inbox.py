@@ -108,7 +108,7 @@ def test_the_journal_cannot_be_changed_and_other_tables_are_closed(role: str, da
     for command in "inbox init", OWN_TABLES:
         assert outboxctl(command, database.conninfo, role) == 0
     with database.connect() as owner:
-        owner.execute(f"GRANT UPDATE, DELETE ON mail_inbox_journal TO {role}".encode())  # as it was before
+        owner.execute(f"GRANT UPDATE, DELETE ON mail_inbox_journal TO {role}".encode())
     assert outboxctl(OWN_TABLES, database.conninfo, role) == 0
     with psycopg.connect(login(database, role), autocommit=True) as conn:
         for attack in (

@@ -19,6 +19,7 @@ ALTER TABLE outbox_relay_batch RENAME COLUMN stripe TO shard
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("upgrade", "code"), [("relay --init", ExitCode.OK), ("apply", ExitCode.REFUSED)])
 def test_a_published_batch_in_flight_survives_the_upgrade(
     new_relayed: NewRelayed, upgrade: str, code: ExitCode
