@@ -49,8 +49,10 @@ NAMES = "names"
 def read(conn: Connection, outbox: TableName, suffix: str) -> tuple[LiveTable | None, bool]:
     """Read one of the tables, and whether it is somebody else's table that has its name."""
     live = tables.read(conn, auxiliary_tables.name(outbox, suffix))
-    columns = [column["name"] for column in live.columns] if live else None
-    return live, columns not in (None, auxiliary_tables.columns(suffix))
+    if live is None:
+        return None, False
+    have, want = [column["name"] for column in live.columns], auxiliary_tables.columns(suffix)
+    return live, have != want if suffix in (HEARTBEAT, DEDUP) else not set(have) >= set(want)
 
 
 def _plan(

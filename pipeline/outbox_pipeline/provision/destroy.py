@@ -64,6 +64,7 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
             where=f"connector {pipeline.connector}",
             remedy="to stop managing it, delete the definition file",
         )
+    publisher.read_stored(pipeline.conn, pipeline.definition)  # refuses the tables of an earlier version
     return tuple(step.plan() for step in _steps(pipeline, data, skip))
 
 
@@ -279,22 +280,22 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
 
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
     outbox = definition.outbox.table
-    keep = _other_user(conn, definition) if data else HOLDS_EVENTS
-    if not definition.ownership.our_table and tables.read(conn, outbox) is not None:
-        keep = "apply did not create the outbox"
     found = [outbox]
     for suffix, column in _AUXILIARY.items():
         name = TableName(outbox.schema, f"{outbox.name}_{suffix}")
         live = tables.read(conn, name)
         if live is not None and any(one["name"] == column for one in live.columns):
             found.append(name)
+    keep = _other_user(conn, definition, {name.name for name in found}) if data else HOLDS_EVENTS
+    if not definition.ownership.our_table and tables.read(conn, outbox) is not None:
+        keep = "apply did not create the outbox"
     for name in found:
         yield RemovalStep(
             partial(_plan_table, conn, name, keep), partial(_remove_table, conn, definition, name)
         )
 
 
-def _other_user(conn: Connection, definition: Definition) -> str:
+def _other_user(conn: Connection, definition: Definition, our_tables: Collection[str]) -> str:
     """Say who else still publishes the outbox; empty if nobody does."""
     own = [shard.postgres.publication for shard in _all_shards(conn, definition)]
     values = {"table": tables.identifier(definition.outbox.table).as_string(None), "own": own}
@@ -302,7 +303,7 @@ def _other_user(conn: Connection, definition: Definition) -> str:
         return f"publication {found[0]} publishes the outbox too"
     if publisher.relay_runs(conn, definition):
         return "a relay runs on the outbox: stop it first"
-    return publisher.other_relay(conn, definition)
+    return publisher.other_relay(conn, definition) if relay_names(definition).settings in our_tables else ""
 
 
 def _plan_table(conn: Connection, name: TableName, keep: str) -> Removal:

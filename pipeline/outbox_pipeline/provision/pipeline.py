@@ -222,7 +222,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     Holds the pipeline's lock throughout. Returns the plan as it was before the changes.
 
     If a relay is publishing the outbox or the preliminary checks fail (see `check`), an error is raised
-    before anything is changed.
+    before anything is changed but the names of an earlier version's tables.
 
     If a step fails, its error is raised and earlier changes are kept. Run `apply` again to continue from that
     step.

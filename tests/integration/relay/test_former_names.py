@@ -36,7 +36,7 @@ def test_a_published_batch_in_flight_survives_the_upgrade(
         )  # as a worker
         assert "stop it" in relayed.outboxctl(*upgrade.split()).stderr
 
-    for command in "relay --until-empty", "prune":
+    for command in "relay --until-empty", "prune", "destroy --yes --data":
         refused = relayed.outboxctl(*command.split())
         assert (refused.returncode, "relay --init" in refused.stderr) == (ExitCode.REFUSED, True), refused
     planned = json.loads(relayed.outboxctl("--json", "relay", "--init", "--dry-run").stdout)
