@@ -66,7 +66,7 @@ class JobQueue(KeyQueues):
         values = {"consumer": self._consumer, "worker": worker, "limit": limit}
         cursor.execute(self._take, values, prepare=False)
         jobs = [leased_job(found, self._layout) for found in cursor.fetchall()]
-        if jobs and time.monotonic() >= self._plans_until:
+        if jobs and conn.prepare_threshold is not None and time.monotonic() >= self._plans_until:
             cursor.execute(self._discard_plans, prepare=False)
             self._plans_until = time.monotonic() + PLAN_SECONDS
         return sorted(jobs, key=lambda job: (-job.priority, job.position))

@@ -248,7 +248,8 @@ def _check_snapshots(run: _Run) -> None:
     the run's result, `run.done.stopped`.
     """
     conn = run.pipeline.conn
-    here = (one for one in catalog.read_transactions(conn) if one.database == conn.info.dbname)
+    [(database,)] = conn.execute("SELECT current_database()")  # a pooler may know it by another name
+    here = (one for one in catalog.read_transactions(conn) if one.database == database)
     oldest = next((one for one in here if one.prepared or one.backend_type == "client backend"), None)
     if oldest is None or (oldest.seconds or 0) < OLD_SNAPSHOT_SECONDS:
         return

@@ -178,6 +178,12 @@ def test_no_tick_is_sent_where_there_is_no_connector(untouched: Pipeline) -> Non
     assert "no tick is sent: there is no connector" in done.err
 
 
+def test_a_ticker_that_is_refused_ends(untouched: Pipeline) -> None:
+    untouched.sql("CREATE TABLE outbox_replay (); ALTER TABLE outbox_replay OWNER TO pg_monitor")
+    done = untouched.run("watch", "--tick-only")
+    assert (done.code, "not trusted" in done.err) == (7, True), done.err
+
+
 def test_watch_once_without_a_server_says_so(postgres: Stack) -> None:
     gone = Database("shop", "host=127.0.0.1 port=1 user=postgres", postgres)
     out, err = outboxctl(gone, "watch", "--tick-only", "--once").communicate(timeout=PATIENCE_SECONDS)

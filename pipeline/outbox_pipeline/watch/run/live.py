@@ -187,6 +187,8 @@ class _WatchedShard:
         try:
             return postgres.as_admin(self._definition, TICKER_NAME)
         except Refused as error:  # a pooler, for example; the ticker retries only after Unreachable
+            if not self._options.sample:  # no verdict would tell that no tick is sent
+                raise
             raise Unreachable(str(error)) from error
 
     def _restart(self) -> bool:
