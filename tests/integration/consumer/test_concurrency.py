@@ -92,7 +92,8 @@ def test_a_slow_key_holds_back_the_offset_and_little_else(bench: Bench) -> None:
 
     send(bench, "abs" + "abc" * 20 + "s" * 200)
     with running(app):
-        until(lambda: app.counters.processed == 62 and app.health().held > 20)
+        # The partition pauses above 20 unfinished events of any key, and stays paused down to 10.
+        until(lambda: app.counters.processed == 62 and app.health().held > 10)
         failures = app.counters.failures
         until(lambda: app.counters.failures > failures + 5)
         assert app.health().held <= 30
