@@ -7,6 +7,7 @@ includes other tables, and a role that other objects depend on.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from functools import partial
 
 import psycopg
@@ -28,7 +29,15 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import Connection, Say, catalog, publisher, shard_layout, slots
+from outbox_pipeline.servers import (
+    Connection,
+    Say,
+    catalog,
+    publisher,
+    shard_layout,
+    slots,
+    wide_publications,
+)
 from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
 from outbox_pipeline.servers.positions import PLUGIN
@@ -64,7 +73,7 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
             where=f"connector {pipeline.connector}",
             remedy="to stop managing it, delete the definition file",
         )
-    publisher.read_stored(pipeline.conn, pipeline.definition)  # refuses the tables of an earlier version
+    publisher.refuse_outdated(pipeline.conn, pipeline.definition)
     return tuple(step.plan() for step in _steps(pipeline, data, skip))
 
 
@@ -291,7 +300,7 @@ def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterat
         keep = "apply did not create the outbox"
     for name in found:
         yield RemovalStep(
-            partial(_plan_table, conn, name, keep), partial(_remove_table, conn, definition, name)
+            partial(_plan_table, conn, definition, name, keep), partial(_remove_table, conn, definition, name)
         )
 
 
@@ -306,8 +315,14 @@ def _other_user(conn: Connection, definition: Definition, our_tables: Collection
     return publisher.other_relay(conn, definition) if relay_names(definition).settings in our_tables else ""
 
 
-def _plan_table(conn: Connection, name: TableName, keep: str) -> Removal:
-    return removal_of(tables.KIND, str(name), tables.read(conn, name) is not None, keep)
+def _plan_table(conn: Connection, definition: Definition, name: TableName, keep: str) -> Removal:
+    planned = removal_of(tables.KIND, str(name), tables.read(conn, name) is not None, keep)
+    if planned.removes and name == definition.outbox.table:
+        # Nobody chose the outbox for such a publication, so it is no reason to keep it.
+        wide = wide_publications.read(conn, name).publications
+        if others := [one for one in wide if one != definition.postgres.publication]:
+            return replace(planned, why=f"publication {others[0]} has it too, like every table of its schema")
+    return planned
 
 
 def _remove_table(conn: Connection, definition: Definition, name: TableName) -> None:

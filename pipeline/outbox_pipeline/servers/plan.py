@@ -129,7 +129,7 @@ class ProvisioningStep:
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """The action that `destroy` takes for one object and, if the object is kept, the reason."""
+    """The action that `destroy` takes for one object, with the reason to keep it or a warning."""
 
     kind: str
     name: str

@@ -46,7 +46,7 @@ def slot_seen(slot: str) -> str:
 def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
     """Return who published the outbox last, or None if no publisher is stored.
 
-    Runs at most two queries and takes no lock.
+    Runs at most three queries and takes no lock.
     """
     row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     return Publisher(str(row[0])) if row else None
@@ -97,26 +97,27 @@ def relay_runs(conn: Connection, definition: Definition) -> bool:
 
 def is_outdated(conn: Connection, definition: Definition) -> bool:
     """Return whether the publisher is stored under the table's former name, which `apply` changes."""
-    return _find_table(conn, definition)[1]
-
-
-def _find_table(conn: Connection, definition: Definition) -> tuple[bool, bool]:
     names = relay_names(definition)
-    tables = {"name": names.publisher, "former": names.former_publisher}
-    wanted = {key: names.qualified(name).as_string(conn) for key, name in tables.items()}
-    [(there, outdated)] = conn.execute(statements.get("publisher_find_table"), wanted)
-    return there, outdated
+    former = names.qualified(names.former_publisher).as_string(conn)
+    [(outdated,)] = conn.execute(statements.get("publisher_is_outdated"), {"former": former})
+    return bool(outdated)
 
 
-def _table_exists(conn: Connection, definition: Definition) -> bool:
-    there, outdated = _find_table(conn, definition)
-    if outdated:  # taken for "no publisher is stored", it would let connector and relay both publish
+def refuse_outdated(conn: Connection, definition: Definition) -> None:
+    """Raise Refused if `is_outdated`. Taken for "no publisher is stored", it would let both publish."""
+    if is_outdated(conn, definition):
         raise Refused(
             "the tables beside the outbox have the names of an earlier version",
             where=f"table {definition.outbox.table}",
             remedy="stop that version, then run outboxctl apply, or for a relay outboxctl relay --init",
         )
-    return there
+
+
+def _table_exists(conn: Connection, definition: Definition) -> bool:
+    # In this order, a rename between the two queries is not taken for a missing table.
+    refuse_outdated(conn, definition)
+    [(there,)] = conn.execute("SELECT to_regclass(%s) IS NOT NULL", (_table(definition).as_string(conn),))
+    return bool(there)
 
 
 def create_table(conn: Connection, definition: Definition) -> None:
@@ -164,7 +165,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
 
     A relay must not run in that case, because the connector has published or will publish the same rows.
     """
-    _table_exists(conn, definition)  # refuses tables of an earlier version
+    refuse_outdated(conn, definition)
     slot = slots.find_any(conn, definition)
     if slot is None:
         return

@@ -29,14 +29,10 @@ CREATE TABLE IF NOT EXISTS {publisher} (
     since timestamptz NOT NULL DEFAULT now()
 )
 
--- name: publisher_find_table
--- Read whether the table that stores the publisher of an outbox exists, and whether it does under its former name.
-SELECT
-    to_regclass(%(name)s) IS NOT NULL AS there,
-    (
-        SELECT count(*) = 2 FROM pg_attribute
-        WHERE attrelid = to_regclass(%(former)s) AND attname IN ('only_row', 'road')
-    ) AS outdated
+-- name: publisher_is_outdated
+-- Read whether the table that stores the publisher of an outbox exists under its former name.
+SELECT count(*) = 2 AS outdated FROM pg_attribute
+WHERE attrelid = to_regclass(%(former)s) AND attname IN ('only_row', 'road')
 
 -- name: publisher_outbox_is_empty
 -- Read whether an outbox has no rows.

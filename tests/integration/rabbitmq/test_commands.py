@@ -128,6 +128,16 @@ def test_destroy_keeps_rows_and_whatever_others_use(to_rabbitmq: ToRabbitMQ) -> 
     assert len(site.take()) == 3
 
 
+def test_destroy_keeps_an_exchange_that_routes_through_its_alternate(unapplied: ToRabbitMQ) -> None:
+    site = unapplied
+    with site.channel() as channel:
+        channel.exchange_declare(EXCHANGE, "topic", durable=True, arguments={"alternate-exchange": "rest"})
+    assert site.run("apply").code == 0
+    assert site.run("destroy", "--yes", "--data").code == 0
+    with site.channel() as channel:
+        channel.exchange_declare(EXCHANGE, passive=True)
+
+
 def test_an_outbox_that_somebody_else_publishes_is_not_ours(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
 
@@ -139,6 +149,10 @@ def test_an_outbox_that_somebody_else_publishes_is_not_ours(to_rabbitmq: ToRabbi
     with site.site.database.connect() as conn:
         conn.execute("CREATE PUBLICATION theirs FOR TABLE outbox")
         assert "theirs" in why_kept()
+        conn.execute("DROP PUBLICATION theirs; CREATE PUBLICATION theirs FOR ALL TABLES")
+        assert re.search(
+            r"remove +table +public.outbox +publication theirs", site.run("destroy", "--data").out
+        )
         conn.execute("DROP PUBLICATION theirs; UPDATE outbox_relay SET pipeline = 'other'")
         assert "pipeline other" in why_kept()
         assert "pipeline other" in site.run("audit").err

@@ -186,7 +186,7 @@ class ExchangeClient:
                 raise
 
     def difference(self) -> str:
-        """Return the broker's error text if the existing exchange has the wrong type or is not durable.
+        """Return the broker's error text if the existing exchange is not as `declare` would make it.
 
         AMQP cannot report an exchange's settings. So this method declares the exchange again with the
         expected settings, and sees whether the broker objects. Returns "" if the settings match. Also returns
@@ -196,7 +196,7 @@ class ExchangeClient:
             try:
                 self._declare(channel)
             except exceptions.ChannelClosedByBroker as error:
-                if "arg 'type'" in error.reply_text or "arg 'durable'" in error.reply_text:
+                if error.reply_code == spec.PRECONDITION_FAILED:
                     return error.reply_text
         return ""
 
@@ -294,9 +294,7 @@ def plan(broker: RabbitMQ) -> ObjectPlan:
     """
     name = broker.exchange
     try:
-        with closing(ExchangeClient(broker)) as client:
-            client.require()
-            difference = client.difference() if broker.declare else ""
+        difference = _difference(broker)
     except ExchangeMissing:
         if not broker.declare:
             return blocked(KIND, name, "does not exist", "create it, or set relay.declare: true")
@@ -306,11 +304,17 @@ def plan(broker: RabbitMQ) -> ObjectPlan:
     except Unreachable as error:
         why = f"could not be read: {error.where}: {error.problem}"
         return blocked(KIND, name, why, error.remedy, unseen=True)
-    if difference:
+    if "arg 'type'" in difference or "arg 'durable'" in difference:
         return blocked(
             KIND, name, difference, "correct relay.exchange_type, or choose another relay.exchange"
         )
     return ObjectPlan(KIND, name, State.PRESENT)
+
+
+def _difference(broker: RabbitMQ) -> str:
+    with closing(ExchangeClient(broker)) as client:
+        client.require()
+        return client.difference() if broker.declare else ""
 
 
 def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
@@ -320,12 +324,15 @@ def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
 
 
 def plan_removal(broker: RabbitMQ) -> Removal:
-    """Plan to delete the exchange if `apply` declares it. Raises Unreachable."""
+    """Plan to delete the exchange if it is the one that `apply` declares. Raises Unreachable.
+
+    RabbitMQ does not tell who declared it. One with an alternate exchange routes without any binding.
+    """
     try:
-        call(broker, ExchangeClient.require)
+        as_declared = not _difference(broker) and broker.declare
     except ExchangeMissing:
         return removal_of(KIND, broker.exchange, exists=False)
-    return removal_of(KIND, broker.exchange, True, "" if broker.declare else "apply did not create it")
+    return removal_of(KIND, broker.exchange, True, "" if as_declared else "apply did not create it")
 
 
 def require_writable(broker: RabbitMQ) -> None:
