@@ -32,6 +32,8 @@ class Thresholds:
     # With an older proof of delivery the verdict is `unproven`.
     proof_current: float = 10.0
     proof_stale: float = 300.0
+    # Rows that are deleted as they are written look the same if rolled back, so a few prove nothing.
+    rows_without_records: int = 3
     catalog_xmin_warn: int = 50_000_000
     catalog_xmin_critical: int = 200_000_000
     dead_rows: int = 10_000

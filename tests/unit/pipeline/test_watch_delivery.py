@@ -17,11 +17,15 @@ from support.watch_samples import (
     KAFKA,
     KAFKA_GONE,
     NOW,
+    WAL,
     down,
     later,
     outranked,
     relayed,
     verdict,
+    with_group,
+    with_outbox,
+    with_slot,
     with_standing,
 )
 from support.watched_states import answer_after
@@ -126,6 +130,41 @@ def test_a_stale_proof_is_a_warning(sample: Sample) -> None:
         verdict(first_pass, later(first_pass, 301)),
     ):
         assert (answer.key, answer.severity) == ("proof_stale", Severity.WARNING)
+
+
+def uncompared(seconds: int, *, passed: bool = True, **counts: int) -> Sample:
+    """A look at an outbox whose rows cannot be compared; `counts` are added to its statistics."""
+    sample = later(with_standing(HEALTHY, unavailable="no ordered column"), seconds, wal=seconds)
+    start = {"inserted": 5000, "live": 5000, "deleted": 0}
+    sample = with_outbox(sample, **{name: start[name] + more for name, more in counts.items()})
+    return with_slot(sample, confirmed_lsn=WAL + seconds) if passed else sample
+
+
+@pytest.mark.parametrize(
+    ("counts", "key"),
+    [
+        ({"inserted": 9, "live": 9}, "proof_stale"),
+        ({"inserted": 9, "deleted": 9}, "proof_stale"),  # keep=False
+        ({"inserted": 2, "deleted": 2}, "unproven"),
+        ({"inserted": 9}, "unproven"),  # rolled back
+        ({"live": 9}, "unproven"),  # analyzed
+    ],
+)
+def test_rows_that_cannot_be_compared_and_leave_no_record(counts: dict[str, int], key: str) -> None:
+    before = [uncompared(0), uncompared(15), uncompared(20, passed=True, **counts)]
+    after = uncompared(25, passed=True, **counts)
+    assert verdict(*before, after).key == key
+    assert verdict(*before, with_group(after, end=5001)).key == "unproven"
+    assert "proof_stale" not in {
+        one.code for one in verdict(*before, replace(after, kafka=None)).all_findings
+    }
+
+
+def test_rows_that_are_counted_late_or_still_on_their_way_are_no_suspicion() -> None:
+    late = [uncompared(seconds, inserted=9, live=9) for seconds in (11, 20, 30)]
+    assert verdict(uncompared(0), *late).key == "unproven"
+    waiting = [uncompared(seconds, passed=False, inserted=9, live=9) for seconds in (20, 30)]
+    assert verdict(uncompared(0), uncompared(15), *waiting).key == "unproven"
 
 
 def test_a_fault_that_stops_delivery_explains_a_stale_proof() -> None:

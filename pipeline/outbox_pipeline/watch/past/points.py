@@ -44,6 +44,7 @@ class Point:
     reply_at: float | None = None
     reply_age: float | None = None  # the server's clock minus `reply_at`, so it includes clock skew
     inserted: int | None = None
+    kept_or_deleted: int | None = None  # grows with each row that was committed or deleted again
     offset: int | None = None
     tickers: int | None = None  # sessions of the ticker
     produced: int | None = None  # sum of the topics' end offsets
@@ -97,6 +98,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         redo=server.redo_position,
         tickers=postgres.tickers,
         inserted=outbox.inserted if outbox else postgres.changed_rows,
+        kept_or_deleted=outbox.live + outbox.deleted if outbox else None,
         other_restart=_other_restart(postgres, slot_name),
     )
     relay = postgres.relay

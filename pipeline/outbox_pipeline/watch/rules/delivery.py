@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
 from outbox_pipeline.servers.gap_table import described
@@ -24,6 +26,13 @@ CATCH_UP = NextStep(
     "the watch as a service",
     ("outboxctl status --wait 300",),
 )
+AUDIT = NextStep(
+    "find out whether these events are missing. If so, look for what filters or reroutes them: the "
+    "connector's transforms and include lists, or kafka.topic",
+    ("outboxctl audit",),
+)
+# An idle session reports its inserts to the statistics up to 10 s late (pgstat.c, PGSTAT_IDLE_INTERVAL).
+LATE_COUNT_SECONDS = 12.0
 
 
 @VerdictKind(
@@ -113,14 +122,47 @@ def oldest_in_flight(facts: Facts) -> float | None:
 )
 def proof_stale(facts: Facts) -> Diagnosis | None:
     standing, age = facts.sample.standing, proof_age(facts)
-    if standing is None or standing.unavailable or facts.postgres is None:
+    if standing is None or facts.postgres is None:
         return None
+    if standing.unavailable:
+        return _rows_without_records(facts)
     if age is None:
         since = standing_since(facts.points, lambda point: point.never_proven)
         age = facts.sample.at - since.at if since else 0.0
     if age < facts.thresholds.proof_stale:
         return None
     return Diagnosis(_behind(facts, standing), CATCH_UP, evidence={"seconds": age})
+
+
+def _rows_without_records(facts: Facts) -> Diagnosis | None:
+    """Report rows that were written while no topic grew, once the slot has passed them or they are old.
+
+    The counts are statistics, so this is a suspicion. It misses a loss while any other event arrives.
+    """
+    quiet = standing_since(facts.points, lambda point: point.produced)
+    if quiet is None or facts.slot is None or not facts.past:
+        return None
+    # A record is on Kafka before the slot passes it, but within one sample Kafka may be read first.
+    confirmed, old = facts.past[-1].confirmed or 0, facts.sample.at - facts.thresholds.proof_stale
+    due = [
+        (point.inserted, point.kept_or_deleted)
+        for point in facts.past
+        if point.inserted is not None
+        and point.kept_or_deleted is not None
+        and point.at >= quiet.at + LATE_COUNT_SECONDS
+        and ((point.wal or 0) <= confirmed or point.at <= old)
+    ]
+    # The first counter also grows with a rollback, the second with a new estimate by ANALYZE.
+    rows = sum(max(0, min(now[0] - before[0], now[1] - before[1])) for before, now in pairwise(due))
+    if rows < facts.thresholds.rows_without_records:
+        return None
+    seconds = facts.sample.at - quiet.at
+    return Diagnosis(
+        f"nothing seems to be delivered: in the last {duration(seconds)}, about {count(rows, 'row')} were "
+        f"written to {facts.names.table}, and no record has reached its topics",
+        AUDIT,
+        evidence={"seconds": seconds, "rows": rows},
+    )
 
 
 def _behind(facts: Facts, standing: Standing) -> str:

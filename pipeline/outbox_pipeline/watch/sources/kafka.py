@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
@@ -16,6 +15,7 @@ from outbox_connectors.definition import Kafka
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import Administrator, ClientPool, PerCluster, administrator
 from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
+from outbox_pipeline.servers.topic_reader import topic_pattern
 from outbox_pipeline.servers.unread_records import UnreadRecords
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample
 
@@ -119,9 +119,7 @@ class KafkaSource:
         self._listed_at, clients.listing.latest = -inf, (-inf, {})
 
     def _list(self, clients: _Clients) -> None:
-        before, _, after = self._kafka.topic.partition("{aggregate_type}")
-        pattern = re.compile(f"{re.escape(before)}.+{re.escape(after)}")
-        topics = self._topics(clients)
+        pattern, topics = topic_pattern(self._kafka.topic), self._topics(clients)
         if self._heartbeat_topic:
             listed = self._heartbeat_topic in topics
             hidden = not listed and clients.topics.is_forbidden(self._heartbeat_topic)
