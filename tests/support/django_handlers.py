@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from contextvars import copy_context
 from typing import Any, Final
 
 import django
 from django.conf import settings
-from django.db import DatabaseError, IntegrityError, close_old_connections, models, transaction
+from django.db import DatabaseError, IntegrityError, close_old_connections, connections, models, transaction
 
 from outbox_consumers import Event, Reject, Skip
 from support.ordinary_handlers import Case, F, account, is_third
@@ -220,6 +222,16 @@ def commits_on_the_driver(connection: Any, event: Event) -> None:
 def writes_to_a_second_database(connection: Any, event: Event) -> None:
     write(event)
     write(event, using="second")
+
+
+@case(refused=True)
+def ignores_a_write_refused_in_a_thread(connection: Any, event: Event) -> None:
+    def work() -> None:
+        with closing(connections["default"]):
+            write(event)
+
+    with ThreadPoolExecutor() as threads:
+        threads.submit(copy_context().run, work)
 
 
 @case()

@@ -11,16 +11,24 @@ import threading
 from collections.abc import Callable
 from contextvars import ContextVar, Token
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.statements import writes
 
 log = logging.getLogger("outbox_consumers")
 
-# While a handler runs: its event type, and the alias of the Django connection that holds its transaction.
+
+class Transaction(Protocol):
+    """What is needed here of a `HandlerTransaction`."""
+
+    django_alias: str | None
+    refusal: Exception | None
+
+
+# While a handler runs: its event type and its transaction.
 # A context variable follows the handler into the threads of `sync_to_async`.
-RUNNING: Final[ContextVar[tuple[str, str | None] | None]] = ContextVar("outbox_handler", default=None)
+RUNNING: Final[ContextVar[tuple[str, Transaction] | None]] = ContextVar("outbox_handler", default=None)
 # Marks the connection that holds the transaction: another thread has another one of the same alias.
 HOLDS_TRANSACTION: Final = "outbox_transaction"
 # No context follows a handler into a thread that it starts. So a write is suspect if it comes, while a
@@ -29,10 +37,10 @@ _running_in_threads: Final[dict[int, str]] = {}  # event types, by thread
 _thread: Final = threading.local()
 
 
-def begin_call(event_type: str, alias: str | None) -> Token[Any]:
+def begin_call(event_type: str, transaction: Transaction) -> Token[Any]:
     """Note that a handler runs. Pass the result to `end_call`."""
     _running_in_threads[threading.get_ident()] = event_type
-    return RUNNING.set((event_type, alias))
+    return RUNNING.set((event_type, transaction))
 
 
 def end_call(token: Token[Any]) -> None:
@@ -69,13 +77,14 @@ def _watch(connection: Any, **_: object) -> None:
 def _inspect(execute: Callable[..., Any], statement: object, values: object, many: bool, context: Any) -> Any:
     running, connection = RUNNING.get(), context["connection"]
     if running is not None and not hasattr(connection, HOLDS_TRANSACTION) and writes(str(statement)):
-        event_type, alias = running
-        if alias is not None:
+        event_type, transaction = running
+        if (alias := transaction.django_alias) is not None:
             where = "another thread" if alias == connection.alias else f"the database {connection.alias!r}"
-            raise UsageError(
+            transaction.refusal = UsageError(  # the handler may never hear of an error in another thread
                 f"the handler of {event_type} writes through {where}, outside the transaction of its event",
                 remedy=f"write to {alias!r} in the handler's thread, or do it in transaction.on_commit()",
             )
+            raise transaction.refusal
         _warn(event_type, connection.alias)
     elif running is None and not hasattr(_thread, "known") and _running_in_threads and writes(str(statement)):
         for event_type in list(_running_in_threads.values())[:1]:

@@ -47,6 +47,7 @@ class HandlerTransaction(ABC):
     """
 
     django_alias: str | None = None  # of the Django connection that holds the transaction
+    refusal: Exception | None = None  # of something that the running handler did; it fails the call
 
     def __init__(self, *, shared: bool) -> None:
         self.called: list[Event] = []
@@ -96,7 +97,7 @@ class HandlerTransaction(ABC):
         if not self.called:
             other_connections.watch()
         self.called += events
-        running = other_connections.begin_call(route.event_type, self.django_alias)
+        running = other_connections.begin_call(route.event_type, self)
         try:
             if route.span is None:
                 self._run(route, events)

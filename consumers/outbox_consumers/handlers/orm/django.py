@@ -148,7 +148,7 @@ class AtomicTransaction(OrmTransaction):
         finally:
             del connection.close
             while (block := connection.atomic_blocks[-1]) is not self._block:  # our commit would end this one
-                self._refusal = UsageError(
+                self.refusal = UsageError(
                     "a handler returned inside an atomic() block", remedy="write `with transaction.atomic():`"
                 )
                 block.__exit__(Exception, None, None)

@@ -260,7 +260,7 @@ class SqlAlchemyTransaction(OrmTransaction):
             self._begin()
             self._pending.flush(self._connection)
         except Exception as error:
-            self._refusal = error  # the running handler may take it for its own, and catch it
+            self.refusal = error  # the running handler may take it for its own, and catch it
             raise
         finally:
             self._flushing = False
@@ -417,7 +417,7 @@ class SqlAlchemyTransaction(OrmTransaction):
             raise
         except BaseException:
             self._abandoned = True
-            self._refusal = HandlerInterrupted(
+            self.refusal = HandlerInterrupted(
                 "a handler went on after one of its statements was cancelled, which ends the transaction",
                 remedy="let the time-out propagate, or use SET LOCAL statement_timeout in a savepoint",
             )
@@ -430,8 +430,8 @@ class SqlAlchemyTransaction(OrmTransaction):
             super()._explain(error)
 
     def _require_finished(self) -> None:
-        if self._refusal is not None:
-            raise self._refusal
+        if self.refusal is not None:
+            raise self.refusal
         if self._busy or self._not_started():
             raise UsageError(
                 "an asynchronous handler returned without awaiting one of its statements",
@@ -465,8 +465,8 @@ class SqlAlchemyTransaction(OrmTransaction):
             )
         if session is not self._session:
             raise _used_afterwards()
-        if self._refusal is not None:
-            raise self._refusal
+        if self.refusal is not None:
+            raise self.refusal
         if bind is not self._connection and bind is not self._engine and not self._in_test(bind):
             raise UsageError(
                 f"a handler's session uses another database ({bind.engine.url.database}) than the inbox",
@@ -508,13 +508,13 @@ class SqlAlchemyTransaction(OrmTransaction):
         """Take the place of ROLLBACK. It does not raise, which would hide the error that led here."""
         usable = self._used and not self._abandoned and self._status() != Status.UNKNOWN
         if usable and not self._undo_handler():
-            self._refusal = TransactionEndedByHandler("a handler rolled back, so it has to be called alone")
+            self.refusal = TransactionEndedByHandler("a handler rolled back, so it has to be called alone")
         self._used = self._wrote = False
 
     def _close(self, session: Session, close: Callable[[], None]) -> None:
         """Refuse what is ambiguous: close() discards changes, and returning commits them."""
         if self._wrote or session.new or session.dirty or session.deleted:
-            self._refusal = TransactionEndedByHandler(
+            self.refusal = TransactionEndedByHandler(
                 "a handler closed its session, which would discard its changes",
                 remedy="leave the session open, or call commit() or rollback() first",
             )

@@ -93,7 +93,6 @@ class OrmTransaction(HandlerTransaction):
         self._callbacks: list[Callable[[], object]] = []  # for after the commit
         self._stateful = self._role = False
         self._marked = False  # there is a savepoint to which the running handler can return
-        self._refusal: Exception | None = None  # of something that the running handler did
         self._active_at, self._longest_pause = 0.0, 0.0
 
     @property
@@ -148,8 +147,8 @@ class OrmTransaction(HandlerTransaction):
         self._active_at, self._longest_pause = now, max(self._longest_pause, now - self._active_at)
 
     def _begin_for_handler(self) -> None:
-        if self._refusal is not None:
-            raise self._refusal
+        if self.refusal is not None:
+            raise self.refusal
         self._begin(savepoint=not self._shared and not self._marked)
         if self._status() == Status.IDLE:
             raise transaction_ended(self.savepoint_advice)
@@ -188,8 +187,8 @@ class OrmTransaction(HandlerTransaction):
 
     def _verify(self) -> None:
         self._marked = False
-        if self._refusal is not None:
-            raise self._refusal
+        if self.refusal is not None:
+            raise self.refusal
         if self._raw is None:
             return
         if (status := self._status()) == Status.INERROR:
