@@ -8,8 +8,9 @@ coroutine holds the connection. So that same object has to become an AsyncConnec
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache, wraps
 from typing import Any, Final, NoReturn
@@ -32,6 +33,9 @@ OPEN_GUARD: Final = (
 CLOSE_GUARD: Final = b"CLOSE outbox_guard;"
 _RESTORED: Final = ("lock", "cursor_factory", "server_cursor_factory", "row_factory")  # after each call
 _IDLE: Final = pq.TransactionStatus.IDLE
+_CANCEL_SECONDS: Final = 5.0  # for the request that cancels a statement
+# How often to look whether a task has left a dead socket, for which it needs a few turns of the event loop.
+_LOOKS, _LOOK_SECONDS = 50, 0.01
 
 
 @dataclass(slots=True)
@@ -62,14 +66,40 @@ def call_has_ended() -> UsageError:
     )
 
 
-class _EndedLock:
-    """The lock of a connection object whose handler has returned. psycopg takes it before each statement."""
+def cut_off(conn: psycopg.BaseConnection[Any]) -> None:
+    """End all traffic on a connection. Unlike `close`, this keeps the number of its socket in use."""
+    with socket.fromfd(conn.fileno(), socket.AF_UNSPEC, socket.SOCK_STREAM) as copy:
+        copy.shutdown(socket.SHUT_RDWR)
+
+
+class _CallLock:
+    """The lock of one asynchronous call's connection object. psycopg takes it for each statement."""
+
+    def __init__(self, lock: Any) -> None:
+        self._lock = lock if hasattr(lock, "__aenter__") else asyncio.Lock()
+        self.waiting = 0  # tasks that want it
+        self.held = self.ended = False
 
     async def __aenter__(self) -> None:
+        if not self.ended:
+            self.waiting += 1
+            try:
+                await self._lock.__aenter__()
+            finally:
+                self.waiting -= 1
+            self.held = not self.ended
+            if self.held:
+                return
+            await self._lock.__aexit__(None, None, None)
         raise call_has_ended()
 
     async def __aexit__(self, *_: object) -> None:
-        pass
+        self.held = False
+        await self._lock.__aexit__(None, None, None)
+
+
+def _refuse_late(*arguments: Any, **options: Any) -> NoReturn:
+    raise call_has_ended()
 
 
 def _refuse(*arguments: Any, **options: Any) -> NoReturn:
@@ -251,16 +281,43 @@ class HandlerView:
     def make_asynchronous(self) -> None:
         conn = self.connection
         conn.__class__ = AsyncHandlerConnection
-        if not hasattr(conn.lock, "__aenter__"):
-            conn.lock = asyncio.Lock()
+        conn.lock = _CallLock(conn.lock)
         conn.cursor_factory, conn.server_cursor_factory = psycopg.AsyncCursor, psycopg.AsyncServerCursor
+
+    async def take_from_tasks(self) -> bool:
+        """End the call inside an event loop where its tasks live on. Returns whether one used the connection.
+
+        If one was in a statement or a block, the connection is closed, but only after the task has left the
+        socket: the loop would otherwise take the next socket with that number for this one, and not watch it.
+        """
+        conn = self.connection
+        with suppress(asyncio.CancelledError):  # this must run to its end; the runner knows that it cancelled
+            await asyncio.sleep(0)  # a task that was just created gets to its first statement
+        self._detach()
+        if not (conn.lock.held or conn._num_transactions or conn._pipeline):
+            return bool(conn.lock.waiting)
+        with suppress(psycopg.Error, OSError, asyncio.CancelledError):
+            cut_off(conn)
+            await conn.cancel_safe(
+                timeout=_CANCEL_SECONDS
+            )  # or the server would keep the locks until its end
+        for _ in range(_LOOKS):
+            if conn.lock.held:  # to the last if the task awaits something else, such as the rows of its COPY
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(_LOOK_SECONDS)
+        conn.pgconn.finish()
+        return True
 
     def __exit__(self, *_: object) -> None:
         if self.connection.__class__ is AsyncHandlerConnection:
-            # In the application's event loop, the handler's tasks may live on.
-            self.connection.__dict__ = self._shared | {"lock": _EndedLock(), "state": TransactionState()}
-            self.connection = self._new_connection()
+            self._detach()
         self._shared.update(self._own)
+
+    def _detach(self) -> None:
+        """Leave the handler's tasks with an object that cannot send anything."""
+        self.connection.lock.ended = True
+        self.connection.__dict__ = self._shared | {"wait": _refuse_late, "state": TransactionState()}
+        self.connection = self._new_connection()
 
     def _new_connection(self) -> Any:
         conn = object.__new__(HandlerConnection)

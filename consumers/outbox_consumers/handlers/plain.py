@@ -21,7 +21,7 @@ from outbox_consumers.handlers.connection import (
     TransactionState,
     transaction_ended,
 )
-from outbox_consumers.handlers.runner import Runner, resolved
+from outbox_consumers.handlers.runner import Runner, SharedLoop, resolved
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import OwnStatements
 
@@ -56,6 +56,7 @@ class PlainTransaction(HandlerTransaction):
         self._view = HandlerView(self.connection, self._state)
         self._first = True  # no earlier call has left anything in the transaction
         self._savepoint = False  # one was set before this call
+        self._left_running = False  # a task of the handler was still using the connection
 
     @property
     def stateful(self) -> bool:
@@ -135,6 +136,8 @@ class PlainTransaction(HandlerTransaction):
             while self._state.statements:
                 if inspect.getcoroutinestate(one := self._state.statements.pop()) == inspect.CORO_CREATED:
                     one.close()
+            if isinstance(self._session.runner, SharedLoop):  # a private loop cancels the tasks instead
+                self._left_running = await self._view.take_from_tasks()
 
     def _accept_skip(self) -> bool:
         if self.connection.pgconn.transaction_status != Status.INERROR:
@@ -149,6 +152,11 @@ class PlainTransaction(HandlerTransaction):
 
     def _verify(self) -> None:
         status = self.connection.pgconn.transaction_status
+        if self._left_running:
+            raise UsageError(
+                "a handler returned while one of its tasks was using the connection",
+                remedy="let the handler wait for every task that uses its connection",
+            )
         if status == Status.INERROR:
             raise SwallowedDatabaseError(
                 "a handler caught a database error and returned, so PostgreSQL would roll everything back",

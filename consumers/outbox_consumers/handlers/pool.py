@@ -7,7 +7,6 @@ stand-in until the first statement. psycopg takes the object's lock before every
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 from collections import deque
 from concurrent.futures import Future, wait
@@ -23,7 +22,7 @@ from psycopg.adapt import Transformer
 from outbox_connectors.shared.clients.drivers import Rows
 from outbox_connectors.shared.clients.drivers.protocol import Values
 from outbox_connectors.shared.service import background_thread
-from outbox_consumers.handlers.connection import call_has_ended
+from outbox_consumers.handlers.connection import call_has_ended, cut_off
 from outbox_consumers.handlers.plain import PlainTransaction
 from outbox_consumers.handlers.runner import Runner
 from outbox_consumers.handlers.session import ConsumerSession, Database, connect
@@ -47,8 +46,7 @@ class Pool:
         with self._connecting:
             if self._stand_in is None:
                 self._stand_in = connect(self.database, "outbox consumer")
-                with socket.fromfd(self._stand_in.fileno(), socket.AF_UNSPEC, socket.SOCK_STREAM) as copy:
-                    copy.shutdown(socket.SHUT_RDWR)
+                cut_off(self._stand_in)
             return self._stand_in
 
     def request(self) -> Future[ConsumerSession]:

@@ -12,25 +12,25 @@ from typing import Any
 import psycopg
 import pytest
 
-from fixtures.consumer import Bench
-from outbox_consumers import Consumer, DurableInbox, Event, RetryStrategy
+from fixtures.consumer import QUICK, Bench
+from outbox_consumers import Consumer, DurableInbox, Event, RetryStrategy, Skip
 from outbox_consumers.errors import Failed, Stopped, UsageError
 from outbox_consumers.inbox import job_tables, schema
 from support import pages
 from support.waiting import until
 
 INSERT = "INSERT INTO effect (event_id, consumer, key, n) VALUES (%s, 'billing', %s, %s)"
+ONCE = RetryStrategy(max_attempts=1)
 KINDS = pytest.mark.parametrize("kind", ["one at a time", "concurrent", "durable"])
 
 
-def application(bench: Bench, kind: str) -> Consumer | DurableInbox:
-    once = RetryStrategy(max_attempts=1)
+def application(bench: Bench, kind: str, retry: RetryStrategy = ONCE) -> Consumer | DurableInbox:
     if kind != "durable":
-        return bench.app(concurrency=5 if kind == "concurrent" else 1, retry=once)
+        return bench.app(concurrency=5 if kind == "concurrent" else 1, retry=retry)
     with bench.database.connect() as conn:
         schema.apply(conn, job_tables.steps())
     kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
-    return DurableInbox("billing", kafka=kafka, dsn=bench.dsn, topics=[bench.topic], retry=once)
+    return DurableInbox("billing", kafka=kafka, dsn=bench.dsn, topics=[bench.topic], retry=retry)
 
 
 async def write(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
@@ -71,6 +71,65 @@ def test_handlers_run_in_the_caller_s_loop_and_leave_its_tasks_and_signals_alone
 
     bench.send_many(30, keys=7)
     asyncio.run(main())
+    bench.applied_once()
+    bench.applied_in_order()
+
+
+async def sleep_in_a_statement(conn: psycopg.AsyncConnection[Any], inside: asyncio.Event) -> None:
+    inside.set()
+    await psycopg.AsyncCursor(conn).execute("SELECT pg_sleep(600)")
+
+
+async def wait_in_a_copy(conn: psycopg.AsyncConnection[Any], inside: asyncio.Event) -> None:
+    async with conn.cursor().copy("COPY effect (n) FROM STDIN") as copy:
+        inside.set()
+        while True:
+            await copy.write("-1\n")
+            await asyncio.sleep(0.01)
+
+
+async def wait_in_a_savepoint(conn: psycopg.AsyncConnection[Any], inside: asyncio.Event) -> None:
+    async with conn.transaction():
+        inside.set()
+        await asyncio.to_thread(until, lambda: conn.closed)
+
+
+@KINDS
+@pytest.mark.parametrize("work", [sleep_in_a_statement, wait_in_a_copy, wait_in_a_savepoint])
+def test_a_task_left_on_the_connection_fails_its_event_and_no_other(
+    bench: Bench, kind: str, work: Callable[..., Any]
+) -> None:
+    app, left = application(bench, kind, QUICK), list[asyncio.Task[None]]()
+    attempts, sessions = list[tuple[int, int]](), list[int]()
+
+    @app.handler("Placed")
+    async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+        await write(conn, event)
+        await conn.execute("SELECT pg_sleep(0.01)")  # so that it waits for its socket
+        attempts.append((event.data["n"], event.attempt))
+        if event.data["n"] < 3 and event.attempt == 1:
+            sessions.append(conn.info.backend_pid)
+            inside = asyncio.Event()
+            left.append(asyncio.create_task(work(conn, inside)))
+            if work is not wait_in_a_savepoint:  # another task waits for its turn
+                left.append(asyncio.create_task(write(conn, event)))
+            if work is not sleep_in_a_statement:  # or else the tasks have not even begun
+                await inside.wait()
+            if event.data["n"] == 1:
+                raise Skip
+            if event.data["n"] == 2:
+                raise LookupError
+
+    async def main() -> None:
+        async with app.running():
+            await reached(lambda: len(bench.effects()) >= 12 and all(task.done() for task in left))
+            alive = "SELECT FROM pg_stat_activity WHERE pid = ANY(%s)"
+            await reached(lambda: not bench.query(alive, sessions))
+        await asyncio.gather(*left, return_exceptions=True)
+
+    bench.send_many(12, keys=5)
+    asyncio.run(main())
+    assert {n for n, attempt in attempts if attempt > 1} == {0, 1, 2}
     bench.applied_once()
     bench.applied_in_order()
 
