@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from threading import Event
 from typing import Any
 
@@ -29,7 +30,8 @@ from outbox_pipeline.servers.relay_names import relay_names
 @click.option(
     "--until-empty",
     is_flag=True,
-    help="Exit when nothing more can be published; with 4 if dead letters hold events back.",
+    help="Exit once every row committed before the start is published; later rows may remain. Exits 4 if "
+    "dead letters hold events back, and 1 if it is stopped earlier.",
 )
 @click.option(
     "--mode",
@@ -111,7 +113,7 @@ def relay_(
     )
     if not settings.transactions:
         output.warning("transactions are off: after a crash up to one batch per stripe is published again")
-    stop, waiter = Event(), Waiter()
+    stop, waiter, began = Event(), Waiter(), time.monotonic()
 
     def end() -> None:
         stop.set()
@@ -121,23 +123,32 @@ def relay_(
         done = relay.run(
             invocation.definition(), settings, say=output.progress, stop=stop, waiter=waiter, listen=address
         )
-    why, code = (stopping.received, ExitCode.OK) if stopping.received else _left(invocation, settings, done)
+    if not stopping.received:
+        why, code = _left(invocation, settings, done, began)
+    elif settings.until_empty:
+        why, code = f"{stopping.received}; rows from before its start may be unpublished", ExitCode.FAILED
+    else:
+        why, code = stopping.received, ExitCode.OK
     output.progress(f"the relay ended: {why}")
     line = ", ".join(f"{name.replace('_', ' ')} {n:,}" for name, n in done.document().items())
     return CommandResult(done.document(), [line], code)
 
 
-def _left(invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters) -> tuple[str, ExitCode]:
+def _left(
+    invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters, began: float
+) -> tuple[str, ExitCode]:
     """Describe what a relay that found nothing more to publish has left undelivered, with the exit code."""
     with invocation.pipeline() as pipeline:
         blocked = dead_letters.count_blocked(pipeline.conn, pipeline.definition)
+        # The table also has those of other relays, and of workers that were killed.
+        recent = dead_letters.count(pipeline.conn, pipeline.definition, seconds=time.monotonic() - began)
     see = "see outboxctl dead-letters outbox list"
     if blocked:
         return f"rows that wait behind dead letters: {blocked:,}; {see}", ExitCode.WARNING
-    if done.dead_letters:
+    if dead := max(recent, done.dead_letters):
         code = ExitCode.OK if settings.on_poison is relay.OnPoison.SKIP else ExitCode.WARNING
-        return f"rows that became dead letters: {done.dead_letters:,}; {see}", code
-    return "no row is left", ExitCode.OK
+        return f"rows that became dead letters: {dead:,}; {see}", code
+    return "no row from before its start is left", ExitCode.OK
 
 
 def _stored_mode(invocation: Invocation) -> relay.Mode:

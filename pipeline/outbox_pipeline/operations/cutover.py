@@ -24,6 +24,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import captured_table, delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED
 from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay.worker_session import highest_position
 from outbox_pipeline.servers import (
     Connection,
     catalog,
@@ -62,7 +63,7 @@ def establish(
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("the cutover", "position")
-    highest = _highest(conn, shape)
+    highest = highest_position(conn, shape)
 
     def advance(end: str) -> None:
         for shard in definition.shards:
@@ -73,7 +74,7 @@ def establish(
         # The sequence spares the writers a scan of the table. It is not used if it was set back.
         until = _last_assigned(conn, shape)
         if until == 0 or until < highest:
-            until = _highest(conn, shape)
+            until = highest_position(conn, shape)
         ((end,),) = conn.execute(statements.get("cutover_read_log_end"))
         # A separate commit flushes the WAL up to here; a slot cannot be advanced beyond the flushed WAL.
         other.execute(statements.get("cutover_flush_log"))
@@ -96,11 +97,6 @@ def establish(
             remedy="stop that client (outboxctl connectors stop), then run this command again",
         ) from error
     return until
-
-
-def _highest(conn: Connection, shape: OutboxShape) -> int:
-    ((position,),) = conn.execute(shape.statement("cutover_read_highest_position"), {})
-    return int(position)
 
 
 def _last_assigned(conn: Connection, shape: OutboxShape) -> int:

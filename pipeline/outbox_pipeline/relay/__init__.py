@@ -15,6 +15,7 @@ killed or frozen at any point. With `transactions=False` or with RabbitMQ, deliv
 
 from __future__ import annotations
 
+from dataclasses import replace
 from threading import Event
 
 import psycopg
@@ -27,7 +28,8 @@ from outbox_pipeline.relay.settings import Mode, OnPoison, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_processes import supervise
-from outbox_pipeline.servers import Say, postgres
+from outbox_pipeline.relay.worker_session import highest_position
+from outbox_pipeline.servers import Say, outbox_shape, postgres
 
 __all__ = ["Mode", "OnPoison", "RelayCounters", "RelaySettings", "run"]
 
@@ -41,7 +43,10 @@ def run(
     waiter: Waiter | None = None,
     listen: tuple[str, int] | None = None,
 ) -> RelayCounters:
-    """Publish rows until `stop` is set or, with `until_empty`, until the outbox is empty.
+    """Publish rows until `stop` is set or, with `until_empty`, until the backlog is published.
+
+    The backlog is every row that was committed before the call, whichever relay owns its stripe. A row that
+    becomes a dead letter, or waits behind one, is not waited for. Later rows may be published too.
 
     A single worker runs in the calling thread. Multiple workers run as separate processes. To stop promptly,
     set `stop` and then call `waiter.wake()`, which is safe in a signal handler. In-flight batches are
@@ -54,6 +59,9 @@ def run(
     try:
         with postgres.as_admin(definition, "outboxctl relay") as conn:
             stripes = admission.check_start(conn, definition, settings)
+            if settings.until_empty:
+                last = highest_position(conn, outbox_shape.read(conn, definition.outbox))
+                settings = replace(settings, backlog_end=last)
     except psycopg.OperationalError as error:
         problem = " ".join((error.diag.message_primary or str(error)).split())
         where = f"PostgreSQL, database {definition.postgres.database}"

@@ -62,12 +62,13 @@ def find(
         return cursor.execute(_statement(conn, definition, "relay_list_dead_letters"), values).fetchall()
 
 
-def count(conn: Connection, definition: Definition) -> int:
-    """Count the dead letters; 0 if their table does not exist."""
+def count(conn: Connection, definition: Definition, *, seconds: float | None = None) -> int:
+    """Count the dead letters, or those of the last `seconds`; 0 if their table does not exist."""
     if not _exists(conn, definition):
         return 0
-    row = conn.execute(_statement(conn, definition, "relay_count_dead_letters")).fetchone()
-    return int(row[0]) if row else 0
+    query = _statement(conn, definition, "relay_count_dead_letters")
+    ((found,),) = conn.execute(query, {"seconds": seconds})
+    return int(found)
 
 
 def count_blocked(conn: Connection, definition: Definition) -> int:

@@ -15,6 +15,7 @@ MAX_BATCH: Final = 10_000
 MAX_BATCH_BYTES: Final = 8_000_000
 # If a worker is frozen for this long, PostgreSQL terminates its session, which releases its locks.
 IDLE_SESSION_MS: Final = 10_000
+LAST_POSITION: Final = 2**63 - 1
 
 
 class Mode(StrEnum):
@@ -42,3 +43,4 @@ class RelaySettings:
     transactions: bool = True
     on_poison: OnPoison = OnPoison.BLOCK_AGGREGATE
     until_empty: bool = False
+    backlog_end: int = LAST_POSITION  # `until_empty` waits for the rows up to this position; set by `run`

@@ -9,6 +9,7 @@ and other workers can then take over the stripes.
 
 from __future__ import annotations
 
+import math
 import random
 import time
 from collections.abc import Callable
@@ -45,6 +46,12 @@ LONGEST_BACKOFF_SECONDS: Final = 10.0
 BACKOFF_JITTER: Final = 0.3
 RAISE_SECONDS: Final = 1.0  # minimum time between two updates of the scan starts (see `scan_start`)
 RAISE_ROWS: Final = 500  # minimum number of rows published between two such updates
+BACKLOG_SECONDS: Final = 0.1  # between two checks whether the backlog is published
+QUIET_SECONDS: Final = 5.0  # how long a worker waits for the backlog of others before it says so
+
+
+class UnwritableRows(Failed):
+    """Rows of the backlog remain because their topics are not writable. Other workers can carry on."""
 
 
 class RelayWorker:
@@ -78,9 +85,12 @@ class RelayWorker:
         self._next_read = 0.0
         self._next_raise = 0.0
         self._raise_at = RAISE_ROWS
+        self._next_backlog_check = 0.0
+        self._announce_wait_at: float | None = None
+        self._left_behind: UnwritableRows | None = None
 
     def run(self) -> RelayCounters:
-        """Publish rows until `stop` is set or, with `until_empty`, until the outbox is empty.
+        """Publish rows until `stop` is set or, with `until_empty`, until the backlog is published.
 
         Waits while the database or a broker is unavailable. Raises OutboxError on a permanent failure.
         """
@@ -113,6 +123,8 @@ class RelayWorker:
                 self._abandon()
                 self.report.database, self.report.stripes = False, 0
                 session.close()
+        if self._left_behind:
+            raise self._left_behind
         return self.counters
 
     def _open(self) -> RelaySession | None:
@@ -158,11 +170,12 @@ class RelayWorker:
         self._waiter.watch(session.conn.fileno())
         self._next_rebalance = self._next_read = 0.0
         grace_ends: float | None = None
+        self._left_behind = None
         while True:
             self.report.came_round_at, self.report.stripes = time.monotonic(), len(self._mine)
             self.report.database = True
             self._collect(session)
-            if self._stop.is_set():
+            if grace_ends or self._stop.is_set() or self._backlog_is_done(session):
                 grace_ends = grace_ends or time.monotonic() + GRACE_SECONDS
                 for owned in self._mine.values():
                     owned.to_release = True
@@ -174,18 +187,17 @@ class RelayWorker:
             self._raise_scan_starts(session)
             if grace_ends is not None and (not self._mine or time.monotonic() >= grace_ends):
                 return True
-            if self._settings.until_empty and self._empty(session):
-                return True
-            self._waiter.wait(0.0 if session.has_notification else self._idle_seconds())
+            self._waiter.wait(0.0 if session.has_notification else self._idle_seconds(bool(grace_ends)))
 
-    def _idle_seconds(self) -> float:
+    def _idle_seconds(self, ending: bool) -> float:
         moments = [self._next_rebalance, self._next_read]
         moments += [c.resume_at for c in self._mine.values() if c.phase is Phase.PAUSING]
+        moments += [self._next_backlog_check] if self._settings.until_empty else []
         if any(
             c.phase is Phase.READY and (c.may_have_rows or c.progress.published) for c in self._mine.values()
         ):
             return 0.0
-        if self._stop.is_set():
+        if ending:
             return 0.1
         return min(moments) - time.monotonic()
 
@@ -403,21 +415,31 @@ class RelayWorker:
         else:
             self._send(owned)
 
-    def _empty(self, session: RelaySession) -> bool:
-        """Return whether the outbox has no rows left to publish, for this worker or any other.
+    def _backlog_is_done(self, session: RelaySession) -> bool:
+        """Return whether `until_empty` has no row left to wait for, in the stripes of any worker.
 
-        Raises Failed if rows remain, but all of them are for topics that the relay cannot write to.
+        A row leaves the outbox only once it is published or a dead letter. Rows after the backlog are
+        published meanwhile, because no other relay can have this worker's stripes, but are not waited for.
         """
-        if any(
-            c.phase is not Phase.READY or c.may_have_rows or c.progress.published for c in self._mine.values()
-        ):
+        now, end = time.monotonic(), self._settings.backlog_end
+        if not self._settings.until_empty or not self._next_rebalance or now < self._next_backlog_check:
             return False
-        unwritable = self._unwritable.now(time.monotonic())
-        if session.waiting(range(self._stripes), unwritable):
+        self._next_backlog_check = now + BACKLOG_SECONDS
+        unwritable = self._unwritable.now(now)
+        if session.waiting(self._mine, unwritable, end):
             return False
-        if unwritable and session.waiting(range(self._stripes), ()):
-            raise Failed(
+        waiting = session.waiting(range(self._stripes), unwritable, end)
+        stuck = session.waiting(range(self._stripes), (), end) - waiting if unwritable else frozenset()
+        others = session.workers().held - self._mine.keys() if stuck else frozenset()
+        # Only its owner learns that a stripe is stuck, so such owners must not wait for each other.
+        if (stuck and not waiting) or (stuck & self._mine.keys() and waiting <= others):
+            self._left_behind = UnwritableRows(
                 f"rows of {', '.join(sorted(unwritable))} remain unpublished: their topic is not writable",
                 remedy="create the topic or grant write access to it, then run the relay again",
             )
-        return True
+            return True
+        self._announce_wait_at = self._announce_wait_at or now + QUIET_SECONDS
+        if waiting and now >= self._announce_wait_at:
+            self._say(f"waiting for other workers to publish stripes {', '.join(map(str, sorted(waiting)))}")
+            self._announce_wait_at = math.inf
+        return not waiting

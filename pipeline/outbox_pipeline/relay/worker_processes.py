@@ -31,7 +31,7 @@ from outbox_pipeline.relay.health import (
 )
 from outbox_pipeline.relay.settings import RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
-from outbox_pipeline.relay.worker import RelayWorker
+from outbox_pipeline.relay.worker import RelayWorker, UnwritableRows
 from outbox_pipeline.servers import Say
 
 # More than a batch has. With Python's 700, collecting takes a third of the time to build its records.
@@ -112,6 +112,8 @@ class _WorkerProcesses:
             self.started.add(place)
         elif isinstance(message, WorkerReport):
             self.reports[place] = message
+        elif isinstance(message, UnwritableRows):  # the others publish what they can
+            self.failure = self.failure or message
         elif isinstance(message, OutboxError):
             self._fail(message)
         else:

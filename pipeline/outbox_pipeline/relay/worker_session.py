@@ -21,7 +21,7 @@ from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
-from outbox_pipeline.relay.settings import IDLE_SESSION_MS, MAX_BATCH_BYTES, Mode
+from outbox_pipeline.relay.settings import IDLE_SESSION_MS, LAST_POSITION, MAX_BATCH_BYTES, Mode
 from outbox_pipeline.servers import Connection, postgres, row_format
 from outbox_pipeline.servers.outbox_shape import (
     OutboxShape,
@@ -31,8 +31,6 @@ from outbox_pipeline.servers.outbox_shape import (
 )
 from outbox_pipeline.servers.relay_names import RelayNames, relay_names, stripe_of
 from outbox_pipeline.servers.row_format import RowFormat
-
-LAST_POSITION = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,12 +148,14 @@ class RelaySession:
 
     # -- batches -------------------------------------------------------------------------------------
 
-    def waiting(self, stripes: Collection[int], unwritable: Collection[str]) -> frozenset[int]:
+    def waiting(
+        self, stripes: Collection[int], unwritable: Collection[str], until: int = LAST_POSITION
+    ) -> frozenset[int]:
         values = {
             "stripes": list(stripes),
             "starts": [self._starts.of(stripe) for stripe in stripes],
             "unwritable": list(unwritable),
-            "until": self.until,
+            "until": min(until, self.until),
         }
         return frozenset(
             found for (found,) in self.conn.execute(self._statement("relay_read_waiting_stripes"), values)
@@ -220,6 +220,12 @@ class RelaySession:
         values = {"id": row.id, "cause": cause, "attempts": attempts, "blocks": blocks}
         name = self.row_format.shape.variant("relay_add_dead_letter")
         self.conn.execute(self._statement(name), values)
+
+
+def highest_position(conn: Connection, shape: OutboxShape) -> int:
+    """Return the highest position of the committed rows in the outbox, or 0 if there is none."""
+    ((position,),) = conn.execute(shape.statement("cutover_read_highest_position"), {})
+    return int(position)
 
 
 def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str, sql.Composable]:

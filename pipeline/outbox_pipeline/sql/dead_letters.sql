@@ -48,8 +48,9 @@ WHERE EXISTS (
 )
 
 -- name: relay_count_dead_letters
--- Count the dead letters.
+-- Count the dead letters, or those of the last seconds.
 SELECT count(*) FROM {dead_letter}
+WHERE %(seconds)s::float8 IS NULL OR failed_at >= now() - make_interval(secs => %(seconds)s::float8)
 
 -- name: relay_create_blocking_index
 -- Create the index that finds the aggregates blocked by a dead letter. Blocks writes to the dead letters while it is built.

@@ -23,8 +23,8 @@ from outbox_connectors.record import Row
 from outbox_pipeline import outbox
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
-from outbox_pipeline.relay.settings import Mode
-from outbox_pipeline.relay.worker_session import LAST_POSITION, RelaySession
+from outbox_pipeline.relay.settings import LAST_POSITION, Mode
+from outbox_pipeline.relay.worker_session import RelaySession
 from support.run_length import sized
 
 HOURS = sized(6, 24)
