@@ -51,8 +51,8 @@ class RelaySession:
         self.conn = conn
         self.until = LAST_POSITION  # this worker does not publish rows after this position
         self._names = relay_names(rows.definition)
-        self._placeholders = identifiers(self._names, rows, stripes)
-        self._composed: dict[str, bytes] = {}
+        self._stripes = stripes
+        self._composed: dict[tuple[str, Mode], bytes] = {}
         self.has_notification = True  # rows may have been written before LISTEN
         self._starts = ScanStarts()
         conn.add_notify_handler(self._on_notify)  # for notifications that arrive with a query's result
@@ -76,10 +76,11 @@ class RelaySession:
         """End the session, which releases its locks."""
         self.conn.close()
 
-    def _statement(self, name: LiteralString) -> bytes:
-        if name not in self._composed:
-            self._composed[name] = statements.compose(name, **self._placeholders).as_bytes(self.conn)
-        return self._composed[name]
+    def _statement(self, name: LiteralString, mode: Mode = Mode.DELETE) -> bytes:
+        if (name, mode) not in self._composed:
+            places = identifiers(self._names, self.row_format, self._stripes, mode)
+            self._composed[name, mode] = statements.compose(name, **places).as_bytes(self.conn)
+        return self._composed[name, mode]
 
     def notified(self) -> bool:
         """Read the notifications that have arrived, without waiting; return whether there were any."""
@@ -196,9 +197,8 @@ class RelaySession:
             "until": self.until,
             "unwritable": list(unwritable),
         }
-        name: LiteralString = "relay_read_next" if mode is Mode.DELETE else "relay_read_next_archiving"
         with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
-            return cursor.execute(self._statement(name), choice).fetchall()
+            return cursor.execute(self._statement("relay_read_next", mode), choice).fetchall()
 
     def clear(self, stripe: int, published: int, mode: Mode) -> None:
         name: LiteralString = "relay_delete_batch" if mode is Mode.DELETE else "relay_archive_batch"
@@ -228,18 +228,25 @@ def highest_position(conn: Connection, shape: OutboxShape) -> int:
     return int(position)
 
 
-def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str, sql.Composable]:
+def identifiers(
+    names: RelayNames, rows: RowFormat, stripes: int, mode: Mode = Mode.DELETE
+) -> Mapping[str, sql.Composable]:
     """Return the SQL to substitute for each placeholder in the relay's SQL templates."""
     binary = rows.definition.outbox.payload is Payload.BYTEA
     places = rows.places()
     size = sql.SQL("octet_length({})").format(places["payload_on_the_wire"])
+    columns, history = _column_lists(rows.shape), names.qualified(names.history)
+    archived = sql.SQL(", archived AS (INSERT INTO {history} ({columns}) SELECT {columns} FROM gone)")
+    archives = mode is Mode.ARCHIVE
     return {
         **places,
-        **_column_lists(rows.shape),
+        **columns,
+        "returning": sql.SQL("RETURNING *" if archives else ""),
+        "archived": archived.format(history=history, **columns) if archives else sql.SQL(""),
         "settings": names.qualified(names.settings),
         "batch": names.qualified(names.batch),
         "dead_letter": names.qualified(names.dead_letter),
-        "history": names.qualified(names.history),
+        "history": history,
         "history_default": names.qualified(f"{names.history}_default"),
         "notify": names.qualified(names.notify),
         "blocking_index": sql.Identifier(names.blocking_index),

@@ -76,7 +76,7 @@ SELECT
 FROM unnest(%(stripes)s::integer[], %(starts)s::bigint[]) AS s (stripe, start)
 
 -- name: relay_read_next
--- Delete a stripe's published batch, select the next rows in the order of their positions, and store them as batch n, in one statement.
+-- Delete or archive a stripe's published batch, select the next rows in the order of their positions, and store them as batch n, in one statement.
 WITH found AS (
     SELECT *
     FROM {rows} AS o
@@ -119,63 +119,8 @@ forgotten AS (
 gone AS (
     DELETE FROM {table}
     WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s AND n = %(published)s)::{id_type}[])
-)
-SELECT
-    id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
-    occurred_at::text, traceparent, correlation_id, causation_id, headers::text
-FROM next
-ORDER BY position
-
--- name: relay_read_next_archiving
--- Move a stripe's published batch to the history, select the next rows in the order of their positions, and store them as batch n, in one statement.
-WITH found AS (
-    SELECT *
-    FROM {rows} AS o
-    WHERE {stripe_of} = %(stripe)s
-        AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE stripe = %(stripe)s AND n = %(published)s)
-        AND o.position >= %(start)s
-        AND o.position <= %(until)s
-        AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
-        AND (
-            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
-            OR NOT EXISTS (
-                SELECT FROM {dead_letter} AS d
-                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
-                    AND d.position <= o.position
-            )
-        )
-    ORDER BY position
-    LIMIT %(limit)s
-),
-sized AS (
-    SELECT
-        *,
-        sum(coalesce(pg_column_size(payload), 0)) OVER (ORDER BY position)
-            - coalesce(pg_column_size(payload), 0) AS bytes_before
-    FROM found
-),
-next AS MATERIALIZED (
-    SELECT * FROM sized WHERE bytes_before < %(max_bytes)s
-),
-noted AS (
-    INSERT INTO {batch} (stripe, n, ids)
-    SELECT %(stripe)s, %(n)s, array_agg(id ORDER BY position) FROM next HAVING count(*) > 0
-),
-forgotten AS (
-    DELETE FROM {batch}
-    WHERE stripe = %(stripe)s
-        AND n = (SELECT b.n FROM {batch} AS b WHERE b.stripe = %(stripe)s ORDER BY b.n DESC LIMIT 1)
-        AND EXISTS (SELECT FROM next)
-),
-gone AS (
-    DELETE FROM {table}
-    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s AND n = %(published)s)::{id_type}[])
-    RETURNING *
-),
-archived AS (
-    INSERT INTO {history} ({columns})
-    SELECT {columns} FROM gone
-)
+    {returning}
+){archived}
 SELECT
     id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
     occurred_at::text, traceparent, correlation_id, causation_id, headers::text

@@ -28,7 +28,7 @@ from outbox_pipeline.provision import tables
 from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
-from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay import Mode, relay_objects
 from outbox_pipeline.relay.worker_session import identifiers
 from outbox_pipeline.servers import auxiliary_tables, catalog, outbox_shape, row_format
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
@@ -184,6 +184,7 @@ def test_statements_on_the_outbox_are_understood_with_other_columns(site: Site, 
         for statement in relay_ddl(rows):
             conn.execute(statement)
         queries |= {name: _of_relay(name, rows) for name in RELAY_QUERIES if f"{name}_adopted" not in NAMES}
+        queries["relay_read_next, archiving"] = _of_relay("relay_read_next", rows, Mode.ARCHIVE)
         refused = {name: reason for name, query in queries.items() if (reason := _prepared(conn, query))}
     assert not refused, "\n".join(f"{name}: {reason}" for name, reason in refused.items())
 
@@ -237,8 +238,8 @@ def _fields(name: str) -> set[str]:
     return {field for _, field, _, _ in string.Formatter().parse(text) if field}
 
 
-def _of_relay(name: str, rows: RowFormat) -> sql.Composed:
-    places = identifiers(relay_names(rows.definition), rows, 8)
+def _of_relay(name: str, rows: RowFormat, mode: Mode = Mode.DELETE) -> sql.Composed:
+    places = identifiers(relay_names(rows.definition), rows, 8, mode)
     return sql.SQL(statements.get(name)).format(unroutable="x", **places)
 
 
@@ -260,7 +261,8 @@ def _refusal(conn: psycopg.Connection, site: Site, name: str) -> str:
         return _prepared(conn, sql.SQL(insertion(OutboxTable(site.definition.outbox.table, fields))))
     text = statements.get(name, server_major(conn))
     if name in RELAY_QUERIES:
-        return _prepared(conn, _of_relay(name, row_format.read(conn, site.definition)))
+        rows = row_format.read(conn, site.definition)
+        return " ".join(_prepared(conn, _of_relay(name, rows, mode)) for mode in Mode).strip()
     definition = site.definition
     table = definition.heartbeat_table if name.startswith("heartbeat_") else definition.outbox.table
     table = auxiliary_tables.name(table, "dedup") if name.startswith("dedup_") else table
