@@ -31,7 +31,6 @@ TASK = {"id": 0, "state": "FAILED", "worker_id": "w", "trace": "a.B: c\nCaused b
 STATUS = {"name": "shop", "connector": {"state": "PAUSED", "worker_id": "w", "version": "3"}, "tasks": [TASK]}
 OFFSET = {"lsn": 1, "lsn_proc": 1, "ts_usec": 1, "messageType": "COMMIT"}
 ANSWERS: dict[str, Any] = {
-    "": {"version": "4.3.1", "kafka_cluster_id": "k"},
     "connectors": ["shop", "crm"],
     "connectors?expand=status": {"shop": {"status": STATUS}},
     "connector-plugins?connectorsOnly=false": [{"class": DEBEZIUM_POSTGRES, "version": "3.7.0.Final"}],
@@ -123,7 +122,7 @@ def test_answers_of_connect(server: FaultyServer, tmp_path: Path, monkeypatch: p
             return
         connect = Connect(url=url, connector="", auth=ConnectAuth(), config={})
         with impatient(connect) as client, suppress(OutboxError):  # as commands do that need a database
-            client.worker()
+            client.debezium_version()
             client.absent("shop")
             client.offsets("shop")
 

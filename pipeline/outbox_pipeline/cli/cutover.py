@@ -76,11 +76,11 @@ def switch_(
             line = f"publisher now: {'connector' if has_slot else 'relay'}; steps: {_STEPS[publisher]}"
             return CommandResult(document, [line])
         if publisher == "relay":
-            done = switch.to_relay(pipeline, delivered_until=delivered_until)
+            rows = switch.to_relay(pipeline, delivered_until=delivered_until)
         else:
-            done = switch.to_cdc(pipeline)
+            rows = switch.to_cdc(pipeline)
     line = _START_RELAY if publisher == "relay" else "the connector is the publisher now"
-    return CommandResult({"publisher": done.publisher, "rows": done.rows}, [line])
+    return CommandResult({"publisher": publisher, "rows": rows}, [line])
 
 
 def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> CommandResult:
@@ -111,11 +111,7 @@ def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> Comma
     metavar="TIME",
     help="If an old slot is lost during resharding, recover only events from this time on (ISO 8601).",
 )
-@click.option(
-    "--dry-run",
-    is_flag=True,
-    help="Show the steps and how long they would block writes to the outbox. Change nothing.",
-)
+@dry_run_option("Show the steps and how long they would block writes to the outbox. Change nothing.")
 @pass_invocation
 def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bool) -> CommandResult:
     """Distribute the events of a live outbox across SHARDS slots and connectors.

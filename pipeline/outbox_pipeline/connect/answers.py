@@ -17,23 +17,6 @@ _OFFSET = re.compile(r"PostgresOffsetContext \[.{0,2000}\], but")
 
 
 @dataclass(frozen=True, slots=True)
-class ConnectWorker:
-    """The version and Kafka cluster id of the Connect worker that handled a request."""
-
-    version: str
-    kafka_cluster_id: str
-
-
-@dataclass(frozen=True, slots=True)
-class Plugin:
-    """A class that the worker can load. `kind` is source, sink, converter, transformation, ..."""
-
-    class_name: str
-    kind: str
-    version: str
-
-
-@dataclass(frozen=True, slots=True)
 class FieldError:
     """A one-line validation error that Connect reports for a connector property."""
 
@@ -170,17 +153,6 @@ def _short(cause: str) -> str:
     name, separator, text = cause.partition(": ")
     text = _OFFSET.sub("the stored offset, but", text)
     return f"{name.rpartition('.')[2]}{separator}{text}" if " " not in name else cause
-
-
-def worker(body: Mapping[str, Any]) -> ConnectWorker:
-    """Parse Kafka Connect's response to `GET /`: the worker's version and the Kafka cluster id."""
-    return ConnectWorker(str(body.get("version", "")), str(body.get("kafka_cluster_id", "")))
-
-
-def plugin(body: Mapping[str, Any]) -> Plugin:
-    """Parse an entry of `GET /connector-plugins`."""
-    version = body.get("version")
-    return Plugin(str(body["class"]), str(body.get("type", "")), "" if version is None else str(version))
 
 
 def explained(message: str, config: Mapping[str, str]) -> str:

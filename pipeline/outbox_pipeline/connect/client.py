@@ -18,27 +18,11 @@ from outbox_connectors.definition import Connect
 from outbox_connectors.definition_file import kept_properties
 from outbox_connectors.errors import AccessDenied, Failed
 from outbox_pipeline.connect import answers
-from outbox_pipeline.connect.answers import (
-    ConnectorStatus,
-    ConnectWorker,
-    FieldError,
-    Plugin,
-    SourceOffset,
-    TaskStatus,
-    explained,
-)
-from outbox_pipeline.connect.transport import HttpAnswer, NotKafkaConnect, Transport, growing_delays
+from outbox_pipeline.connect.answers import ConnectorStatus, FieldError, SourceOffset, TaskStatus, explained
+from outbox_pipeline.connect.transport import HttpAnswer, NotKafkaConnect, Transport
 from outbox_pipeline.servers import time_limits
 
-__all__ = [
-    "ConnectClient",
-    "ConnectWorker",
-    "ConnectorStatus",
-    "FieldError",
-    "Plugin",
-    "SourceOffset",
-    "TaskStatus",
-]
+__all__ = ["ConnectClient", "ConnectorStatus", "FieldError", "SourceOffset", "TaskStatus"]
 
 DELETED_BY_ANOTHER = "was deleted by another client after it had been registered"
 OWNED_BY_ANOTHER = (
@@ -60,7 +44,6 @@ class ConnectClient:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._http = Transport(connect, timeout=timeout, patience=patience, sleep=sleep, clock=clock)
-        self._sleep, self._clock = sleep, clock
         self._keep = {connect.connector: connect.keep}
 
     def __enter__(self) -> Self:
@@ -79,20 +62,12 @@ class ConnectClient:
 
     # The worker
 
-    def worker(self) -> ConnectWorker:
-        answer = self._http.send("GET", "/")
-        with self._parsing("its version"):
-            return answers.worker(answer.body)
-
-    def plugins(self) -> tuple[Plugin, ...]:
-        """List every class that the worker can load: connectors, transformations, predicates, converters."""
-        answer = self._http.send("GET", "/connector-plugins", params={"connectorsOnly": "false"})
-        with self._parsing("the list of plug-ins"):
-            return tuple(answers.plugin(entry) for entry in answer.body)
-
     def debezium_version(self) -> Version | None:
         """Return the newest version of Debezium's PostgreSQL connector on the worker, or None."""
-        versions = (p.version for p in self.plugins() if p.class_name == DEBEZIUM_POSTGRES and p.version)
+        answer = self._http.send("GET", "/connector-plugins", params={"connectorsOnly": "false"})
+        with self._parsing("the list of plug-ins"):
+            found = [one.get("version") for one in answer.body if one["class"] == DEBEZIUM_POSTGRES]
+        versions = (str(version) for version in found if version not in (None, ""))
         with self._parsing("the version of Debezium"):
             return max((Version.parse(text) for text in versions), default=None)
 
@@ -174,8 +149,8 @@ class ConnectClient:
         )
         self._until_visible(name)
 
-    def put_config(self, name: str, config: Mapping[str, str]) -> bool:
-        """Create a connector or replace its whole configuration; return True if it was created.
+    def put_config(self, name: str, config: Mapping[str, str]) -> None:
+        """Create a connector or replace its whole configuration.
 
         The task restarts only if the configuration differs. A STOPPED connector remains STOPPED. Raises
         Failed if Connect refuses the configuration; the old one then remains in effect.
@@ -185,7 +160,6 @@ class ConnectClient:
         )
         self._accepted(name, answer)
         self._until_visible(name)
-        return answer.status == 201
 
     def validate(self, config: Mapping[str, str]) -> tuple[FieldError, ...]:
         """Ask Connect to validate a configuration, and return the errors.
@@ -216,17 +190,14 @@ class ConnectClient:
 
         A connector that was just created has no status yet. In that case, waits for the status to appear.
         """
-        deadline, delays = self._clock() + time_limits.CONNECT_VISIBLE, growing_delays()
-        while True:
+        for _ in self._http.attempts(time_limits.CONNECT_VISIBLE):
             answer = self._http.send("GET", f"{_path(name)}/status")
             if answer.status != 404:
                 with self._parsing(f"the status of {name}"):
                     return answers.status(answer.body)
             if self.config(name) is None:
                 return None
-            if self._clock() >= deadline:
-                return ConnectorStatus(name=name, state="UNASSIGNED", worker_id="", tasks=())
-            self._sleep(next(delays))
+        return ConnectorStatus(name=name, state="UNASSIGNED", worker_id="", tasks=())
 
     def pause(self, name: str) -> None:
         """Pause a connector and wait until it is PAUSED. Its replication connection stays open."""
@@ -311,16 +282,15 @@ class ConnectClient:
     # Waiting
 
     def _change_offsets(self, name: str, method: str, body: object) -> None:
-        deadline, delays = self._clock() + time_limits.CONNECT_VISIBLE, growing_delays()
-        while True:
+        for _ in self._http.attempts(time_limits.CONNECT_VISIBLE):
             answer = self._known(name, method, "/offsets", body=body, accept=(400,))
             if answer.status < 400:
                 return
             # Connect reports STOPPED before the last task has ended.
             status = self.status(name)
-            if status is None or not status.stopped or self._clock() >= deadline:
-                raise Failed(answer.message, where=self.where)
-            self._sleep(next(delays))
+            if status is None or not status.stopped:
+                break
+        raise Failed(answer.message, where=self.where)
 
     def _known(
         self,
@@ -337,8 +307,7 @@ class ConnectClient:
         Retries after a 404, because some workers may not know about a new connector yet. Raises Failed for an
         error status that is not in `accept`.
         """
-        deadline, delays = self._clock() + time_limits.CONNECT_VISIBLE, growing_delays()
-        while True:
+        for _ in self._http.attempts(time_limits.CONNECT_VISIBLE):
             answer = self._http.send(
                 method, _path(name) + suffix, body=body, params=params, timeout=time_limits.CONNECT_CHANGE
             )
@@ -346,9 +315,9 @@ class ConnectClient:
                 return answer
             if answer.status != 404:
                 raise Failed(answer.message, where=self.where)
-            if self.config(name) is None or self._clock() >= deadline:
-                raise self.absent(name)
-            self._sleep(next(delays))
+            if self.config(name) is None:
+                break
+        raise self.absent(name)
 
     def _accepted(self, name: str, answer: HttpAnswer) -> None:
         if answer.status >= 400:
@@ -374,11 +343,8 @@ class ConnectClient:
         *,
         remedy: str = "",
     ) -> None:
-        deadline, delays = self._clock() + seconds, growing_delays()
-        while not reached():
-            if self._clock() >= deadline:
-                raise Failed(f"{problem} after {seconds:.0f} s", where=self.where, remedy=remedy)
-            self._sleep(min(next(delays), 1.0))
+        if not any(reached() for _ in self._http.attempts(seconds, longest_pause=1.0)):
+            raise Failed(f"{problem} after {seconds:.0f} s", where=self.where, remedy=remedy)
 
 
 def _path(name: str) -> str:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -27,6 +26,7 @@ from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_connectors.shared.text.masking import HIDDEN
@@ -296,9 +296,9 @@ def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> Non
     A task that fails again stays FAILED, so the wait has a limit: `seconds`, but at least RESTART_SECONDS.
     Reaching the limit is not an error.
     """
-    deadline = time.monotonic() + max(seconds, RESTART_SECONDS)
-    while (status := client.status(name)) and status.failed and time.monotonic() < deadline:
-        time.sleep(0.2)
+    for _ in backoff.attempts(max(seconds, RESTART_SECONDS), 0.2):
+        if not ((status := client.status(name)) and status.failed):
+            return
 
 
 def watch_start(
@@ -311,14 +311,14 @@ def watch_start(
     A connector with a wrong configuration often reports RUNNING at first. Most mistakes that pass Connect's
     validation make the task fail within 0.3 to 12 s (measured on Debezium 3.7.0.Final).
     """
-    deadline = time.monotonic() + seconds
-    while True:
+    for _ in backoff.attempts(seconds, POLL_SECONDS):
         status = client.status(name)
         if status is None:
             raise Failed(f"connector {name} disappeared", where=client.where)
-        if status.failed or status.state in ("STOPPED", "PAUSED") or time.monotonic() >= deadline:
-            return status
-        time.sleep(POLL_SECONDS)
+        if status.failed or status.state in ("STOPPED", "PAUSED"):
+            break
+    assert status is not None  # there is at least one attempt
+    return status
 
 
 def explain(status: ConnectorStatus) -> str:

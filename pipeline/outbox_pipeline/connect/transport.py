@@ -135,15 +135,15 @@ class Transport:
         split = _address(connect.url)
         self.url = _without_credentials(split)
         self.where = f"Kafka Connect at {self.url}"
-        self.clock, self.sleep = clock, sleep
+        self._clock, self._sleep = clock, sleep
         self._timeout, self._patience = timeout, patience
         self._by_operator = connect.managed_by is ManagedBy.OPERATOR
         self._session = TimedSession()
         self._session.auth = _authentication(connect.auth, split.username, split.password)
-        self._verify: bool | str = _file("ca_file", connect.auth.ca_file) or True
+        verify = _file("ca_file", connect.auth.ca_file) or True
         # Read the proxy and TLS settings from the environment once. Otherwise requests reads them for every
         # request, which takes a fifth of its CPU time.
-        found = self._session.merge_environment_settings(self.url, {}, None, self._verify, None)
+        found = self._session.merge_environment_settings(self.url, {}, None, verify, None)
         self._session.proxies, self._verify = dict(found["proxies"]), found["verify"] or True
         self._session.auth = self._session.auth or requests.utils.get_netrc_auth(self.url)
         self._session.trust_env = False
@@ -154,6 +154,11 @@ class Transport:
 
     def close(self) -> None:
         self._session.close()
+
+    def attempts(self, seconds: float, longest_pause: float = LONGEST_DELAY_SECONDS) -> Iterator[None]:
+        """Yield for each attempt within `seconds`. The pauses begin at 0.1 s and double each time."""
+        pauses = (backoff.delay(n, FIRST_DELAY_SECONDS, longest_pause) for n in itertools.count(1))
+        return backoff.attempts(seconds, pauses, clock=self._clock, sleep=self._sleep)
 
     def send(
         self,
@@ -172,14 +177,11 @@ class Transport:
         Raises Unreachable if there is no response, and NotKafkaConnect if another service responds. Raises
         LoginFailed or AccessDenied if Connect denies access, and Failed for any other error.
         """
-        deadline, delays = self.clock() + self._patience, growing_delays()
-        while True:
+        for _ in self.attempts(self._patience):
             answer = self._once(method, path, body, params, timeout or self._timeout)
             if not _is_temporary(answer):
                 return self._checked(answer)
-            if self.clock() >= deadline:
-                raise self._unreachable(_temporary_problem(answer), _remedy_of(answer))
-            self.sleep(next(delays))
+        raise self._unreachable(_temporary_problem(answer), _remedy_of(answer))
 
     def _once(
         self, method: str, path: str, body: object, params: Mapping[str, str] | None, timeout: float
@@ -282,12 +284,6 @@ def _without_credentials(split: SplitResult) -> str:
     host = f"[{hostname}]" if ":" in hostname else hostname
     port = f":{split.port}" if split.port else ""
     return f"{split.scheme}://{host}{port}{split.path.rstrip('/')}"
-
-
-def growing_delays() -> Iterator[float]:
-    """Yield the delays between attempts: 0.1 s, doubled each time, at most 5 s."""
-    for attempt in itertools.count(1):
-        yield backoff.delay(attempt, FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS)
 
 
 def _is_temporary(answer: HttpAnswer) -> bool:

@@ -25,6 +25,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import sections
 from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration, restart_guard
@@ -301,15 +302,14 @@ def _await_offset(client: ConnectClient, name: str, position: int) -> None:
     it, because earlier records may still be on their way to other partitions. Raises Failed after
     OFFSET_SECONDS.
     """
-    deadline = time.monotonic() + OFFSET_SECONDS
-    while (stored := client.offsets(name)) is None or (stored.resume_at or 0) < position:
-        if time.monotonic() > deadline:
-            raise Failed(
-                "stopped before Kafka acknowledged all its records",
-                where=f"connector {name}",
-                remedy="check the brokers, then run this command again",
-            )
-        time.sleep(POLL_SECONDS)
+    for _ in backoff.attempts(OFFSET_SECONDS, POLL_SECONDS):
+        if (stored := client.offsets(name)) is not None and (stored.resume_at or 0) >= position:
+            return
+    raise Failed(
+        "stopped before Kafka acknowledged all its records",
+        where=f"connector {name}",
+        remedy="check the brokers, then run this command again",
+    )
 
 
 def _start(shard: Pipeline) -> None:

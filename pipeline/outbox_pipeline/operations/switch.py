@@ -19,10 +19,8 @@ To resume an interrupted switch, run it again. It inspects the servers to see wh
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from threading import Event
 from typing import LiteralString
 
@@ -30,6 +28,7 @@ import psycopg
 from psycopg import sql
 
 from outbox_connectors.errors import Failed, Refused
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
@@ -60,25 +59,13 @@ WORKERS_EXIT_SECONDS = 180.0
 NO_CUTOVER_YET = -1  # stored instead of a position while a switch has begun but has no cutover yet
 
 
-@dataclass(frozen=True, slots=True)
-class SwitchResult:
-    """The new publisher and the number of rows that the switch processed.
-
-    For a switch to the relay, `rows` counts the rows moved to the history table. For a switch to the
-    connector, it counts the remaining rows that the relay published.
-    """
-
-    publisher: str
-    rows: int
-
-
-def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> SwitchResult:
+def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> int:
     """Switch the outbox from the connector to the relay. The relay must be started separately.
 
     The relay must not repeat what the connector has published. Rows whose ids are found in Kafka are
     therefore moved from the outbox to the history table. Most rows are moved while the connector is
     still running, so that delivery pauses only briefly. The switch works even if the slot was dropped
-    or the database was restored.
+    or the database was restored. Returns the number of rows moved.
 
     Raises Refused if it is not known whether a row was delivered, for example because its record may have
     expired. All rows up to the position `delivered_until` are treated as delivered.
@@ -107,7 +94,7 @@ def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> Switc
         publisher.write(conn, definition, Publisher.RELAY, publisher.SWITCH_TO_RELAY)
         with suppress(psycopg.errors.InsufficientPrivilege):
             gap_table.mark_repaired(conn, definition)
-    return SwitchResult("relay", moved)
+    return moved
 
 
 def check_to_relay(pipeline: Pipeline) -> None:
@@ -257,11 +244,12 @@ def _archive(pipeline: Pipeline, shape: OutboxShape, ids: list[EventId]) -> int:
     return pipeline.conn.execute(query, {"ids": ids}).rowcount
 
 
-def to_cdc(pipeline: Pipeline) -> SwitchResult:
+def to_cdc(pipeline: Pipeline) -> int:
     """Switch publishing from the relay to the Debezium connector, and verify that delivery works.
 
     Terminates the database sessions of the relay's workers. The relay then refuses to run for as long
     as the connector's slot exists. Writes to the outbox are blocked for a few tens of milliseconds.
+    Returns the number of remaining rows that the relay published.
 
     Raises Refused in these cases, among others:
 
@@ -293,7 +281,7 @@ def to_cdc(pipeline: Pipeline) -> SwitchResult:
         published_rows = _relay_remaining(pipeline, until)
         _start_connector(pipeline)
         _write_cutover(pipeline, None)
-    return SwitchResult("cdc", published_rows)
+    return published_rows
 
 
 def _lost_slots(pipeline: Pipeline) -> list[str]:
@@ -301,7 +289,7 @@ def _lost_slots(pipeline: Pipeline) -> list[str]:
     return [name for name, slot in live.items() if slot is None or slot.lost]
 
 
-def _keep_connector(pipeline: Pipeline) -> SwitchResult:
+def _keep_connector(pipeline: Pipeline) -> int:
     """Handle `outboxctl switch --to cdc` for an outbox that the connector already publishes.
 
     Resumes the connector if it is stopped, then verifies delivery. Raises Refused if the connector is stopped
@@ -320,22 +308,19 @@ def _keep_connector(pipeline: Pipeline) -> SwitchResult:
     for name in stopped:
         client.resume(name)
     cutover.wait_for_canary(pipeline)
-    return SwitchResult("cdc", 0)
+    return 0
 
 
 @contextmanager
 def workers_kept_out(conn: Connection, names: RelayNames) -> Iterator[None]:
     """Terminate the relay workers' database sessions and lock the workers out until the context exits."""
     lock = {"lock": names.lock}
-    deadline = time.monotonic() + WORKERS_EXIT_SECONDS
-    while True:
-        row = conn.execute(statements.get("switch_block_relay_start"), lock).fetchone()
-        if row and row[0]:
+    for _ in backoff.attempts(WORKERS_EXIT_SECONDS, 0.05):
+        if next(iter(conn.execute(statements.get("switch_block_relay_start"), lock)))[0]:
             break
-        if time.monotonic() > deadline:
-            raise Failed("the relay's workers keep reconnecting", remedy="stop the relay first")
         conn.execute(statements.get("switch_end_workers"), lock)
-        time.sleep(0.05)
+    else:
+        raise Failed("the relay's workers keep reconnecting", remedy="stop the relay first")
     try:
         yield
     finally:

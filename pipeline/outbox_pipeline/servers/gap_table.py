@@ -7,7 +7,6 @@ or an operator writes it off. Reading needs SELECT on the table, recording INSER
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -18,6 +17,7 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, TableName
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, trust
 
@@ -113,15 +113,14 @@ def checkable(conn: Connection, definition: Definition, seconds: float) -> tuple
 
     A comparison that begins afterwards sees every row that was written during these gaps.
     """
-    gaps, deadline = open_gaps(conn, definition), time.monotonic() + seconds
+    gaps = open_gaps(conn, definition)
     if not gaps:
         return ()
     ((_, first_later),) = conn.execute(statements.get("gap_read_transactions"))
-    while next(iter(conn.execute(statements.get("gap_read_transactions"))))[0] < first_later:
-        if time.monotonic() >= deadline:
-            return ()
-        time.sleep(POLL_SECONDS)
-    return gaps
+    for _ in backoff.attempts(seconds, POLL_SECONDS):
+        if next(iter(conn.execute(statements.get("gap_read_transactions"))))[0] >= first_later:
+            return gaps
+    return ()
 
 
 def close(conn: Connection, definition: Definition, gaps: Iterable[Gap], by: str) -> None:

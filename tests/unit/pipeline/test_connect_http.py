@@ -31,7 +31,7 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.transport import NotKafkaConnect
 
 Scripted = tuple[int, str, str]  # status, content type, body
-WORKER: Scripted = (200, "application/json", json.dumps({"version": "4.3.1", "kafka_cluster_id": "k"}))
+WORKER: Scripted = (200, "application/json", json.dumps(["shop"]))
 REBALANCE: Scripted = (
     409,
     "application/json",
@@ -118,7 +118,7 @@ def client(
 
 def failure(url: str, *, time: Time | None = None, timeout: float = 5) -> OutboxError:
     with client(url, time=time, timeout=timeout) as connect, pytest.raises(OutboxError) as caught:
-        connect.worker()
+        connect.names()
     assert "\n" not in str(caught.value)
     return caught.value
 
@@ -126,7 +126,7 @@ def failure(url: str, *, time: Time | None = None, timeout: float = 5) -> Outbox
 def test_a_rebalance_is_waited_out_with_growing_delay(serve: Serve) -> None:
     script, time = serve(REBALANCE, REBALANCE, REBALANCE, WORKER), Time()
     with client(script.url, time=time) as connect:
-        assert connect.worker().version == "4.3.1"
+        assert connect.names() == ("shop",)
     assert time.sleeps == [0.1, 0.2, 0.4]
 
 
@@ -150,13 +150,13 @@ def test_a_connector_that_exists_is_no_rebalance(serve: Serve) -> None:
 def test_a_worker_that_starts_is_waited_for(serve: Serve) -> None:
     starting = (503, "application/json", json.dumps({"status": "starting", "message": "Worker is starting"}))
     with client(serve(starting, WORKER).url) as connect:
-        assert connect.worker().kafka_cluster_id == "k"
+        assert connect.names() == ("shop",)
 
 
 def test_a_worker_whose_web_server_is_up_first_is_waited_for(serve: Serve) -> None:
     body = json.dumps({"message": "Not Found", "url": "/", "status": "404"})
     with client(serve((404, "application/json", body), WORKER).url) as connect:
-        assert connect.worker().kafka_cluster_id == "k"
+        assert connect.names() == ("shop",)
 
 
 def test_a_worker_that_cannot_reach_its_leader_says_so(serve: Serve) -> None:
@@ -178,7 +178,7 @@ def test_a_worker_that_expects_a_rebalance_needs_only_time(serve: Serve) -> None
 def test_a_page_is_not_kafka_connect(serve: Serve, status: int) -> None:
     error = failure(serve((status, "text/html; charset=utf-8", "<html>\nnginx</html>")).url + "/prefix")
     assert isinstance(error, NotKafkaConnect)
-    assert error.problem == f"answers GET / with {status} and text/html, not with JSON"
+    assert error.problem == f"answers GET /connectors with {status} and text/html, not with JSON"
     assert "path prefix" in error.remedy
 
 
@@ -198,8 +198,8 @@ def test_a_wrong_path_prefix_is_told_apart_from_an_absent_connector(serve: Serve
 def test_a_path_prefix_stands_before_every_path(serve: Serve) -> None:
     script = serve(WORKER)
     with client(f"{script.url}/kafka/connect/") as connect:
-        connect.worker()
-    assert script.requests[0][1] == "/kafka/connect/"
+        connect.names()
+    assert script.requests[0][1] == "/kafka/connect/connectors"
 
 
 @pytest.mark.parametrize(("status", "kind"), [(401, LoginFailed), (403, AccessDenied)])
@@ -222,7 +222,7 @@ def test_a_redirect_is_not_followed(serve: Serve) -> None:
 def test_credentials_of_the_definition_are_sent_as_basic_auth(serve: Serve) -> None:
     script = serve(WORKER)
     with client(script.url, auth=ConnectAuth(user="ann", password=Secret("pä:ss"))) as connect:
-        connect.worker()
+        connect.names()
     expected = base64.b64encode("ann:pä:ss".encode()).decode()
     assert script.requests[0][2]["Authorization"] == f"Basic {expected}"
 
@@ -230,14 +230,14 @@ def test_credentials_of_the_definition_are_sent_as_basic_auth(serve: Serve) -> N
 def test_credentials_of_the_url_are_sent_as_basic_auth(serve: Serve) -> None:
     script = serve(WORKER)
     with client(script.url.replace("http://", "http://ann:a%40b@")) as connect:
-        connect.worker()
+        connect.names()
     assert script.requests[0][2]["Authorization"] == f"Basic {base64.b64encode(b'ann:a@b').decode()}"
 
 
 def test_a_bearer_token_is_sent(serve: Serve) -> None:
     script = serve(WORKER)
     with client(script.url, auth=ConnectAuth(bearer=Secret("t0ken"))) as connect:
-        connect.worker()
+        connect.names()
     assert script.requests[0][2]["Authorization"] == "Bearer t0ken"
 
 
@@ -271,7 +271,7 @@ def test_a_silent_server_is_left_after_the_time_out() -> None:
         silent.listen()
         error = failure(f"http://127.0.0.1:{silent.getsockname()[1]}", timeout=0.2)
     assert isinstance(error, Unreachable)
-    assert "no answer to GET / within" in error.problem
+    assert "no answer to GET /connectors within" in error.problem
 
 
 def test_a_server_that_hangs_up_is_described() -> None:

@@ -20,10 +20,10 @@ pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="makes c
 
 
 class Worker(BaseHTTPRequestHandler):
-    """Answers as a worker's root does."""
+    """Answers with a list of connectors."""
 
     def do_GET(self) -> None:
-        body = b'{"version": "4.3.1", "kafka_cluster_id": "k"}'
+        body = b'["shop"]'
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
@@ -79,12 +79,12 @@ def client(url: str, auth: ConnectAuth) -> ConnectClient:
 def test_the_files_of_the_definition_are_used(url: str, certificate: tuple[Path, Path]) -> None:
     cert, key = (str(path) for path in certificate)
     with client(url, ConnectAuth(ca_file=cert, cert_file=cert, key_file=key)) as connect:
-        assert connect.worker().version == "4.3.1"
+        assert connect.names() == ("shop",)
 
 
 def test_an_unknown_authority_is_named(url: str) -> None:
     with client(url, ConnectAuth()) as connect, pytest.raises(Unreachable) as caught:
-        connect.worker()
+        connect.names()
     assert "TLS failed: " in str(caught.value)
     assert "certificate verify failed" in str(caught.value)
     assert "connect.auth.ca_file" in str(caught.value)
@@ -97,7 +97,7 @@ def test_the_definition_wins_over_the_environment(
     cert, key = (str(path) for path in certificate)
     monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(tmp_path / "missing.pem"))
     with client(url, ConnectAuth(ca_file=cert, cert_file=cert, key_file=key)) as connect:
-        assert connect.worker().version == "4.3.1"
+        assert connect.names() == ("shop",)
 
 
 @pytest.mark.parametrize("url", ["client certificate"], indirect=True)
@@ -106,6 +106,6 @@ def test_a_server_that_wants_a_certificate_says_so(url: str, certificate: tuple[
         client(url, ConnectAuth(ca_file=str(certificate[0]))) as connect,
         pytest.raises(Unreachable) as caught,
     ):
-        connect.worker()
+        connect.names()
     assert "TLS failed: " in str(caught.value), str(caught.value)
     assert "connect.auth.cert_file" in str(caught.value)

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
+import time
+from collections.abc import Callable, Iterable, Iterator
+
 
 def delay(
     attempt: int,
@@ -22,6 +26,22 @@ def delay(
     except OverflowError:
         seconds = longest
     return spread(min(seconds, longest), jitter, random)
+
+
+def attempts(
+    seconds: float,
+    pauses: float | Iterable[float],
+    *,
+    clock: Callable[[], float] = time.monotonic,
+    sleep: Callable[[float], None] = time.sleep,
+) -> Iterator[None]:
+    """Yield at once, and again after each pause. Ends after the first attempt that ends past `seconds`."""
+    deadline = clock() + seconds
+    for pause in pauses if isinstance(pauses, Iterable) else itertools.repeat(pauses):
+        yield
+        if clock() >= deadline:
+            return
+        sleep(pause)
 
 
 def spread(seconds: float, jitter: float, random: float) -> float:
