@@ -18,7 +18,6 @@ from confluent_kafka.admin import (
     AlterConfigOpType,
     ConfigEntry,
     ConfigResource,
-    ConfigSource,
     NewPartitions,
     NewTopic,
     ResourceType,
@@ -28,11 +27,13 @@ from confluent_kafka.admin import (
 from outbox_connectors import record
 from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_connectors.errors import Failed, UsageError
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.kafka import Administrator, administrator
+from outbox_pipeline.servers.kafka import Administrator, Result, administrator
 
 POLL_SECONDS = 0.05
 SECONDS = time_limits.KAFKA_ADMIN
+_UNKNOWN = KafkaError.UNKNOWN_TOPIC_OR_PART
 
 _REMEDIES = {
     KafkaError.INVALID_REPLICATION_FACTOR: "lower replication_factor to the number of running brokers",
@@ -52,7 +53,6 @@ class TopicState:
     partitions: int
     replication_factor: int  # the smallest number of replicas of any partition
     config: Mapping[str, str]
-    overrides: Mapping[str, str]  # the part of `config` that was set on this topic
     leaderless: int  # partitions without a leader, which cannot be written at the moment
 
 
@@ -61,9 +61,8 @@ class TopicNames:
 
     def __init__(self, admin: Administrator) -> None:
         """Read the names. Raises Unreachable."""
-        seconds = time_limits.KAFKA_ADMIN
-        admin.wait(admin.client.describe_cluster(request_timeout=seconds), seconds)  # says why, if it fails
-        self._names = {record.collision_key(n): n for n in admin.client.list_topics(timeout=seconds).topics}
+        admin.wait(admin.client.describe_cluster(request_timeout=SECONDS), SECONDS)  # says why, if it fails
+        self._names = {record.collision_key(n): n for n in admin.client.list_topics(timeout=SECONDS).topics}
 
     def why_impossible(self, topic: str) -> str:
         """Return why no topic can have this name, or "". From then on a possible name counts as taken."""
@@ -108,14 +107,8 @@ def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
         NewTopic(s.name, s.partitions, replication_factor=s.replication_factor, config=dict(s.config))
         for s in specs
     ]
-    created = []
-    for name, future in admin.client.create_topics(wanted, request_timeout=SECONDS).items():
-        try:
-            admin.wait(future, SECONDS, "CREATE", f"topic {name}")
-            created.append(name)
-        except KafkaException as error:
-            if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
-                raise _failed(error, f"topic {name} cannot be created", admin.servers) from error
+    answers = admin.client.create_topics(wanted, request_timeout=SECONDS)
+    created = _results(admin, answers, "CREATE", "created", ignored=KafkaError.TOPIC_ALREADY_EXISTS)
     _await(
         admin,
         [spec.name for spec in specs],
@@ -135,12 +128,7 @@ def add_partitions(kafka: Kafka, counts: Mapping[str, int]) -> None:
     admin = administrator(kafka)
     wanted = [NewPartitions(name, total) for name, total in counts.items()]
     for name, future in admin.client.create_partitions(wanted, request_timeout=SECONDS).items():
-        try:
-            admin.wait(future, SECONDS, "ALTER", f"topic {name}")
-        except KafkaException as error:
-            raise _failed(
-                error, f"topic {name} cannot be expanded to {counts[name]} partitions", admin.servers
-            ) from error
+        _results(admin, {name: future}, "ALTER", f"expanded to {counts[name]} partitions")
     _await(
         admin,
         list(counts),
@@ -148,75 +136,47 @@ def add_partitions(kafka: Kafka, counts: Mapping[str, int]) -> None:
     )
 
 
-def alter_config(kafka: Kafka, changes: Mapping[str, Mapping[str, str | None]]) -> None:
+def alter_config(kafka: Kafka, changes: Mapping[str, Mapping[str, str]]) -> None:
     """Set the given topic properties, and wait until the broker reports the new values.
 
-    A value of None resets a property to the broker's default. Other properties are left unchanged. Raises
-    Failed if the broker rejects a property or value.
+    Other properties are left unchanged. Raises Failed if the broker rejects a property or value.
     """
     if not any(changes.values()):
         return
     admin = administrator(kafka)
     resources = [_altered(name, properties) for name, properties in changes.items() if properties]
     answers = admin.client.incremental_alter_configs(resources, request_timeout=SECONDS)
-    for resource, future in answers.items():
-        try:
-            admin.wait(future, SECONDS, "ALTER_CONFIGS", f"topic {resource.name}")
-        except KafkaException as error:
-            raise _failed(error, f"topic {resource.name} cannot be changed", admin.servers) from error
-    deadline = admin.clock() + SECONDS
-    while not _shows(configs(admin, list(changes), SECONDS), changes):
-        if admin.clock() > deadline:
-            raise Failed(
-                "the broker accepted the new topic properties but does not report them", where=admin.servers
-            )
-        time.sleep(POLL_SECONDS)
+    _results(admin, {one.name: future for one, future in answers.items()}, "ALTER_CONFIGS", "changed")
+    for _ in backoff.attempts(SECONDS, POLL_SECONDS):
+        if _shows(configs(admin, list(changes), SECONDS), changes):
+            return
+    raise Failed("the broker accepted the new topic properties but does not report them", where=admin.servers)
 
 
-def _altered(name: str, properties: Mapping[str, str | None]) -> ConfigResource:
+def _altered(name: str, properties: Mapping[str, str]) -> ConfigResource:
     entries = [
-        ConfigEntry(
-            key,
-            value,
-            incremental_operation=AlterConfigOpType.DELETE if value is None else AlterConfigOpType.SET,
-        )
+        ConfigEntry(key, value, incremental_operation=AlterConfigOpType.SET)
         for key, value in properties.items()
     ]
     return ConfigResource(ResourceType.TOPIC, name, incremental_configs=entries)
 
 
 def _shows(
-    configs: Mapping[str, Mapping[str, ConfigEntry]], changes: Mapping[str, Mapping[str, str | None]]
+    configs: Mapping[str, Mapping[str, ConfigEntry]], changes: Mapping[str, Mapping[str, str]]
 ) -> bool:
     return all(
-        name in configs and _has(configs[name].get(key), value)
+        key in configs.get(name, {}) and configs[name][key].value == value
         for name, properties in changes.items()
         for key, value in properties.items()
     )
 
 
-def _has(entry: ConfigEntry | None, value: str | None) -> bool:
-    """Return whether the topic setting `entry` equals `value`.
-
-    If `value` is None, return whether the topic uses the broker's default for that setting.
-    """
-    if entry is None:
-        return value is None
-    return not _is_override(entry) if value is None else bool(entry.value == value)
-
-
-def _is_override(entry: ConfigEntry) -> bool:
-    return ConfigSource(entry.source) is ConfigSource.DYNAMIC_TOPIC_CONFIG
-
-
 def _state(found: TopicDescription, config: Mapping[str, ConfigEntry]) -> TopicState:
-    values = {key: entry.value for key, entry in config.items() if entry.value is not None}
     return TopicState(
         name=found.name,
         partitions=len(found.partitions),
         replication_factor=min((len(p.replicas) for p in found.partitions), default=0),
-        config=values,
-        overrides={key: value for key, value in values.items() if _is_override(config[key])},
+        config={key: entry.value for key, entry in config.items() if entry.value is not None},
         leaderless=sum(1 for p in found.partitions if p.leader is None),
     )
 
@@ -230,18 +190,8 @@ def describe(
     if "" in names:
         raise UsageError("a topic needs a name")
     answers = admin.client.describe_topics(TopicCollection(list(names)), request_timeout=timeout_seconds)
-    return {name: _described(admin, name, future, timeout_seconds) for name, future in answers.items()}
-
-
-def _described(
-    admin: Administrator, name: str, future: Future[TopicDescription], timeout_seconds: float
-) -> TopicDescription | None:
-    try:
-        return admin.wait(future, timeout_seconds, "DESCRIBE", f"topic {name}")
-    except KafkaException as error:
-        if error.args[0].code() == KafkaError.UNKNOWN_TOPIC_OR_PART:
-            return None
-        raise _failed(error, f"topic {name} cannot be described", admin.servers) from error
+    found = _results(admin, answers, "DESCRIBE", "described", timeout_seconds, ignored=_UNKNOWN)
+    return {name: found.get(name) for name in answers}
 
 
 def configs(
@@ -252,16 +202,8 @@ def configs(
         return {}
     resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
     answers = admin.client.describe_configs(resources, request_timeout=timeout_seconds)
-    found: dict[str, Mapping[str, ConfigEntry]] = {}
-    for resource, future in answers.items():
-        try:
-            found[resource.name] = admin.wait(
-                future, timeout_seconds, "DESCRIBE_CONFIGS", f"topic {resource.name}"
-            )
-        except KafkaException as error:
-            if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
-                raise _failed(error, f"topic {resource.name} cannot be described", admin.servers) from error
-    return found
+    by_name = {resource.name: future for resource, future in answers.items()}
+    return _results(admin, by_name, "DESCRIBE_CONFIGS", "described", timeout_seconds, ignored=_UNKNOWN)
 
 
 def _await(
@@ -273,20 +215,34 @@ def _await(
 
     Polling is needed because the controller acknowledges a change before it has reached all brokers.
     """
-    deadline = admin.clock() + SECONDS
-    while True:
+    for _ in backoff.attempts(SECONDS, POLL_SECONDS):
         pending = [n for n, state in describe(admin, names, SECONDS).items() if not ready(state)]
         if not pending:
             return
-        if admin.clock() > deadline:
-            raise Failed(
-                f"topic {pending[0]} was accepted by the controller but is not ready after {SECONDS:.0f} s",
-                where=admin.servers,
-                remedy="check that every broker is running",
-            )
-        time.sleep(POLL_SECONDS)
+    raise Failed(
+        f"topic {pending[0]} was accepted by the controller but is not ready after {SECONDS:.0f} s",
+        where=admin.servers,
+        remedy="check that every broker is running",
+    )
 
 
-def _failed(error: KafkaException, what: str, where: str) -> Failed:
-    reason = error.args[0]
-    return Failed(f"{what}: {reason.str().rstrip('.')}", where=where, remedy=_REMEDIES.get(reason.code(), ""))
+def _results(
+    admin: Administrator,
+    answers: Mapping[str, Future[Result]],
+    operation: str,
+    done: str,
+    timeout_seconds: float = SECONDS,
+    *,
+    ignored: int | None = None,
+) -> dict[str, Result]:
+    """Wait for each topic's answer, and leave out those with the error code `ignored`. Raises Failed."""
+    found = {}
+    for name, future in answers.items():
+        try:
+            found[name] = admin.wait(future, timeout_seconds, operation, f"topic {name}")
+        except KafkaException as error:
+            reason = error.args[0]
+            if reason.code() != ignored:
+                problem = f"topic {name} cannot be {done}: {reason.str().rstrip('.')}"
+                raise Failed(problem, where=admin.servers, remedy=_REMEDIES.get(reason.code(), "")) from error
+    return found

@@ -37,7 +37,7 @@ def test_a_topic_is_created_and_seen_as_asked_for(stack: Stack, pipeline_name: s
     state = topics.inspect(broker, [pipeline_name])[pipeline_name]
     assert state is not None
     assert (state.partitions, state.replication_factor, state.leaderless) == (3, 1, 0)
-    assert state.overrides == asked.config
+    assert asked.config.items() <= state.config.items()
     assert state.config["cleanup.policy"] == "delete"
 
 
@@ -72,10 +72,10 @@ def test_partitions_are_added_and_never_taken_away(stack: Stack, pipeline_name: 
 def test_properties_change_one_by_one(stack: Stack, pipeline_name: str) -> None:
     broker = kafka(stack.kafka)
     topics.create(broker, [spec(pipeline_name, config={"retention.ms": "1000000", "segment.ms": "500000"})])
-    topics.alter_config(broker, {pipeline_name: {"retention.ms": "2000000", "segment.ms": None}})
+    topics.alter_config(broker, {pipeline_name: {"retention.ms": "2000000"}})
     state = topics.inspect(broker, [pipeline_name])[pipeline_name]
     assert state is not None
-    assert state.overrides == {"retention.ms": "2000000"}
+    assert (state.config["retention.ms"], state.config["segment.ms"]) == ("2000000", "500000")
 
 
 @pytest.mark.parametrize(

@@ -253,7 +253,7 @@ SPEC = TopicSpec("outbox.event.order", 6, 1, {"retention.ms": "1000", "cleanup.p
 
 def live_topic(partitions: int = 6, config: Mapping[str, str] | None = None) -> TopicState:
     sound = {"retention.ms": "1000", "cleanup.policy": "delete", "max.message.bytes": "1048588"}
-    return TopicState(SPEC.name, partitions, 1, {**sound, **(config or {})}, {}, 0)
+    return TopicState(SPEC.name, partitions, 1, {**sound, **(config or {})}, 0)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from outbox_pipeline.servers.topics import TopicState
 
 
 def topic(replicas: int, insync: int) -> TopicState:
-    return TopicState("t", 1, replicas, {"min.insync.replicas": str(insync)}, {}, 0)
+    return TopicState("t", 1, replicas, {"min.insync.replicas": str(insync)}, 0)
 
 
 def test_three_replicas_of_which_two_are_required_are_fine() -> None:
