@@ -331,12 +331,9 @@ def _overridden_streams(view: View) -> Iterator[Finding]:
 
 
 def _misspelt(view: View) -> Iterator[Finding]:
-    for key, known in (("read.only", ("true", "false")),):
-        if view.get(key) and view.get(key).lower() not in known:
-            cause = (
-                f"{key}={view.get(key)} is neither true nor false; Connect's validation does not report this"
-            )
-            yield mistake("misspelt_value", W, cause, f"set {key}=false")
+    if (value := view.get("read.only")).lower() not in ("", "true", "false"):
+        cause = f"read.only={value} is neither true nor false; Connect's validation does not report this"
+        yield mistake("misspelt_value", W, cause, "set read.only=false")
     ours = {prop.key for prop in profile.properties()}
     for key in view.config:
         if (

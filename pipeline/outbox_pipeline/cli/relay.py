@@ -18,7 +18,7 @@ from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.health import RelayCounters
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, DEFAULT_STRIPES, MAX_BATCH, MAX_STRIPES
 from outbox_pipeline.relay.wakeup import Waiter
-from outbox_pipeline.servers import postgres, publisher
+from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import Plan, State
 from outbox_pipeline.servers.relay_names import relay_names
 
@@ -163,8 +163,7 @@ def _init(
 ) -> CommandResult:
     definition = invocation.definition()
     with postgres.as_admin(definition, "outboxctl relay") as conn:
-        stored = publisher.read_relay_settings(conn, relay_names(definition))
-        number = stripes or (stored[1] if stored else DEFAULT_STRIPES)
+        number = stripes or relay_objects.current_options(conn, definition).stripes
         options = relay_objects.SetUpOptions(number, notify=notify, archive=archive)
         if dry_run:
             found = relay_objects.plan(conn, definition, options)

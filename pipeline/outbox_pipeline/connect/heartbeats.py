@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
@@ -129,8 +130,5 @@ class HeartbeatCheck:
 
 def why_not(definition: Definition, *, client: ConnectClient | None = None, only_ours: bool = False) -> str:
     """Return why a heartbeat must not be written now, or "" if it may be."""
-    check = HeartbeatCheck(definition, client)
-    try:
+    with closing(HeartbeatCheck(definition, client)) as check:
         return check.why_not(only_ours=only_ours)
-    finally:
-        check.close()

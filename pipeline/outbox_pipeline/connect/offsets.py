@@ -27,7 +27,6 @@ from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql
-from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset
 from outbox_pipeline.servers import catalog, lsn, time_limits
 from outbox_pipeline.servers.catalog import Slot
@@ -286,12 +285,15 @@ def plan_set(
     """
     _require_stopped(status)
     _require_startable(positions, wanted)
-    effect, obstacle = _effect(conn, positions, wanted)
-    if effect is None and not accept_loss:
-        raise Refused(
-            f"the number of rows that would be skipped is not known: {obstacle}",
-            remedy="fix that, or accept the loss with --accept-loss",
-        )
+    effect = None
+    try:
+        effect = effect_of_resuming(conn, positions, wanted)
+    except psycopg.Error as error:
+        if not accept_loss:
+            raise Refused(
+                f"the number of rows that would be skipped is not known: {str(error).splitlines()[0]}",
+                remedy="fix that, or accept the loss with --accept-loss",
+            ) from error
     if effect is not None and effect.skipped and not accept_loss:
         raise Refused(
             f"{effect.skipped:,} rows would never be delivered",
@@ -322,7 +324,7 @@ def plan_reset(status: ConnectorStatus | None, positions: Positions, accept_loss
         raise Refused(
             f"slot {positions.slot_name} {state}: without an offset the connector begins at the end of the "
             "log, and rows written since the stored offset are never sent",
-            remedy=f"{offsets.verdicts(positions)[0].next_step}; or accept the loss with --accept-loss",
+            remedy=f"{verdicts(positions)[0].next_step}; or accept the loss with --accept-loss",
         )
     start = lsn.text(positions.confirmed) if positions.confirmed is not None else "the end of the log"
     mode = positions.config.get("snapshot.mode", "initial")
@@ -332,21 +334,11 @@ def plan_reset(status: ConnectorStatus | None, positions: Positions, accept_loss
     return OffsetChange("reset", _have(positions), None, None, None, text)
 
 
-def _effect(
-    conn: psycopg.Connection[Any], positions: Positions, wanted: int
-) -> tuple[ResumeEffect | None, str]:
-    """Count the rows that resuming at `wanted` would skip or repeat.
-
-    Returns (counts, "") on success, or (None, error message) if the slot cannot be read.
-    """
-    assert positions.slot is not None  # checked by _require_startable
-    confirmed = positions.confirmed or 0
+def effect_of_resuming(conn: psycopg.Connection[Any], positions: Positions, wanted: int) -> ResumeEffect:
+    """Count the rows that resuming at `wanted` would skip or repeat. Raises as `peek`."""
     publication = positions.config.get("publication.name", "dbz_publication")
-    try:
-        held = offsets.peek(conn, positions.slot_name, publication, wanted, positions.offset)
-    except psycopg.Error as error:
-        return None, str(error).splitlines()[0]
-    return offsets.effect(held, wanted, confirmed, positions.offset), ""
+    held = peek(conn, positions.slot_name, publication, wanted, positions.offset)
+    return effect(held, wanted, positions.confirmed or 0, positions.offset)
 
 
 def _require_stopped(status: ConnectorStatus | None) -> None:
@@ -363,7 +355,7 @@ def _require_startable(positions: Positions, wanted: int) -> None:
         state = "does not exist" if positions.slot is None else "is lost"
         raise Refused(
             f"slot {positions.slot_name} {state}: there is no position to resume from",
-            remedy=str(offsets.verdicts(positions)[0].next_step),
+            remedy=str(verdicts(positions)[0].next_step),
         )
     if positions.restart is not None and wanted < positions.restart:
         raise Refused(

@@ -20,6 +20,7 @@ from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay.settings import LAST_POSITION
 from outbox_pipeline.servers import Connection, outbox_shape, publisher, trust, wide_publications
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import on_one_line
@@ -29,7 +30,6 @@ from outbox_pipeline.servers.relay_names import relay_names
 BATCH_ROWS = 5000
 QUIET_SECONDS = 5.0  # how long the table is watched for a poller that still runs
 _REASON = "taken over from a poller, which had published: "  # stored, and compared later
-_EVERY_POSITION = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ def plan(pipeline: Pipeline, condition: str) -> RowCounts | None:
         raise Failed("is not set up for a relay", where=where, remedy="run outboxctl relay --init --archive")
     tables.refuse_referenced(conn, shape.table)
     wide_publications.refuse_new_tables(conn, shape.table, "legacy")
-    found = _count(conn, shape, condition, _EVERY_POSITION)
+    found = _count(conn, shape, condition, LAST_POSITION)
     if found.unknown:
         raise Refused(
             f"the condition is NULL for {found.unknown:,} rows, which may or may not be published",

@@ -300,11 +300,7 @@ def _read_connector(pipeline: Pipeline, *, count: bool) -> UpgradeConnector:
     state = offsets.state_of(positions)
     idle = status.stopped and positions.slot is not None and not positions.slot.active
     countable = count and idle and broken_slot(state) is None
-    undelivered = _undelivered(conn, positions) if countable else None
+    undelivered = (
+        offsets.effect_of_resuming(conn, positions, _BEYOND_EVERY_COMMIT).skipped if countable else None
+    )
     return UpgradeConnector(name, state, registration.is_working(status), status.failed, undelivered)
-
-
-def _undelivered(conn: Connection, positions: offsets.Positions) -> int:
-    publication = positions.config.get("publication.name", "dbz_publication")
-    held = offsets.peek(conn, positions.slot_name, publication, _BEYOND_EVERY_COMMIT, positions.offset)
-    return offsets.effect(held, _BEYOND_EVERY_COMMIT, positions.confirmed or 0, positions.offset).skipped

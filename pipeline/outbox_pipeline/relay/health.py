@@ -82,10 +82,9 @@ class MonitoredRelay:
         wanted: int,
         reports: Callable[[], Sequence[WorkerReport]],
         ended: Callable[[], RelayCounters] = RelayCounters,  # the sum of the workers that have exited
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._pipeline, self._wanted = pipeline, wanted
-        self._reports, self._ended, self._clock = reports, ended, clock
+        self._reports, self._ended = reports, ended
 
     def health(self) -> RelayHealth:
         """Return the relay's current health status.
@@ -93,7 +92,7 @@ class MonitoredRelay:
         The relay is unhealthy if any worker is missing, has no database session, or is hung.
         """
         reports = self._reports()
-        now = self._clock()
+        now = time.monotonic()
         begun = [report for report in reports if report.came_round_at]
         silent = max((now - report.came_round_at for report in begun), default=0.0)
         database = bool(begun) and all(report.database for report in begun)

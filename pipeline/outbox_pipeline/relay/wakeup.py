@@ -65,9 +65,3 @@ class Waiter:
             else:
                 has_data = True
         return has_data
-
-    def close(self) -> None:
-        """Close the pipe and the selector, but not the watched socket."""
-        self._selector.close()
-        os.close(self._read)
-        os.close(self._write)

@@ -100,10 +100,7 @@ class RelaySession:
 
         Registration fails while `outboxctl switch` is changing the outbox's publisher.
         """
-        row = self.conn.execute(
-            statements.get("relay_try_worker_lock"), {"lock": self._names.lock}
-        ).fetchone()
-        return bool(row and row[0])
+        return self._lock("relay_try_worker_lock")
 
     def workers(self) -> WorkersSeen:
         asked = {"lock": self._names.lock, "slot": self.row_format.definition.postgres.slot}
@@ -111,14 +108,15 @@ class RelaySession:
         return WorkersSeen(workers, frozenset(held), frozenset(mine), slot)
 
     def try_stripe(self, stripe: int) -> bool:
-        values = {"lock": self._names.lock, "stripe": stripe}
         self._starts.forget(stripe)
-        row = self.conn.execute(statements.get("relay_try_stripe_lock"), values).fetchone()
-        return bool(row and row[0])
+        return self._lock("relay_try_stripe_lock", stripe=stripe)
 
     def release_stripe(self, stripe: int) -> None:
-        values = {"lock": self._names.lock, "stripe": stripe}
-        self.conn.execute(statements.get("relay_release_stripe_lock"), values)
+        self._lock("relay_release_stripe_lock", stripe=stripe)
+
+    def _lock(self, name: str, **values: int) -> bool:
+        ((done,),) = self.conn.execute(statements.get(name), {"lock": self._names.lock, **values})
+        return bool(done)
 
     # -- scan starts --------------------------------------------------------------------------------------
 

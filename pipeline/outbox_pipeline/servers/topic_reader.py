@@ -52,7 +52,6 @@ REFRESH_SECONDS = 2.0
 UNREADABLE = "headers unreadable: a name is not UTF-8"
 
 GROUP: Final = "outboxctl-trace"  # never joined
-_BATCH: Final = 1000
 _POLL_SECONDS: Final = 0.05
 
 
@@ -295,15 +294,13 @@ def arrivals(
     unavailable, but raises Unreachable if it rejects the client.
     """
     began = looked = time.monotonic()
-    left = limit
+    count = 0
     while timeout_seconds is None or time.monotonic() - began < timeout_seconds:
         for arrived in reader.read(READ_SECONDS):
-            if left is not None and left <= 0:
-                return
             yield arrived
-            left = None if left is None else left - 1
-        if left is not None and left <= 0:
-            return
+            count += 1
+            if count == limit:
+                return
         if time.monotonic() - looked >= REFRESH_SECONDS:
             with contextlib.suppress(Unreachable):
                 reader.follow(pattern)
@@ -334,7 +331,7 @@ class RecordSearch:
         left = {one for one in starts if starts[one] < ends.get(one, 0)}
         self._consumer.assign([TopicPartition(*one, starts[one]) for one in left])
         while left and time.monotonic() < self.deadline:
-            for message in self._consumer.consume(_BATCH, _POLL_SECONDS):
+            for message in self._consumer.consume(BATCH, _POLL_SECONDS):
                 one, error = (message.topic() or "", message.partition() or 0), message.error()
                 if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                     raise missing_acl("READ", f"topic {one[0]}", "Kafka")
