@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import wait
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.live import Live
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import Failed, Unreachable, UsageError
+from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import Stopping
@@ -192,13 +192,8 @@ def _tick_only(invocation: Invocation, options: WatchOptions, once: bool) -> Com
         wait(sent)  # let every shard finish before raising the error of any one shard
         ticks = ticker.total([one.result() for one in sent])
     else:
-        with suppress(Unreachable), invocation.pipeline():
-            pass  # a refusal ends the command with its own exit code
         watch = RunningWatch(definition, options, output.progress)
-        seconds = definition.watch.ticker.total_seconds()
         with Stopping(watch.stop):
-            for shard in definition.shards:
-                output.progress(f"ticking every {seconds:g} s for connector {shard.connect.connector}")
             _run(watch, lambda answer: None)
         output.progress("stopped")
         ticks = watch.ticks()

@@ -258,13 +258,17 @@ class RunningWatch:
             stack.callback(self._reconciliation.close)
             for shard in self._shards:
                 stack.callback(shard.sampler.close)
-            self._refuse_pooler()  # before the threads start, so that it is reported once
+            self._check_session()  # before the threads start, so that it is reported once
             if options.serve:
                 server = StatusServer(self.pages.reply, *listen_address(options.serve, "--serve"))
                 self._report(f"serving {stack.enter_context(server).url}")
             if not options.store:
                 self._report("observing only: no ticks are sent, no partitions created, no rows pruned")
-            for shard in self._shards:
+            for shard, defined in zip(self._shards, self._definition.shards, strict=True):
+                if not options.sample:
+                    self._report(
+                        f"ticking every {shard.tick_seconds:g} s for connector {defined.connect.connector}"
+                    )
                 if shard.tick_seconds:
                     self._start(stack, "ticker", shard.tick)
                 if shard.tick_seconds and options.sample:
@@ -295,14 +299,13 @@ class RunningWatch:
         stack.callback(thread.join, STOP_SECONDS)
         stack.callback(self.stop)
 
-    def _refuse_pooler(self) -> None:
-        """Raise Refused if postgres.admin points to a connection pooler.
+    def _check_session(self) -> None:
+        """Raise Refused if postgres.admin points to a connection pooler, or a ticker alone would be refused.
 
         This check runs before the threads start, so that the error is reported only once.
         """
-        target = self._definition.postgres
         with suppress(Unreachable):  # the samples report that
-            postgres.connect(target.admin, application_name=APPLICATION_NAME, dbname=target.database).close()
+            postgres.as_admin(self._definition, APPLICATION_NAME, only_look=self._options.sample).close()
 
     def _sample(self, show: Callable[[Assessment], None], turn: Turn) -> None:
         due = saved = time.monotonic()
