@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any
 
 from psycopg.rows import dict_row
+from psycopg.sql import SQL
 
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_pipeline import sql
@@ -201,6 +203,12 @@ def read_writers(conn: Connection) -> list[OpenTransaction]:
     return [one for one in read_transactions(conn) if one.xid is not None]
 
 
+@cache
+def publication_statement(name: str, major: int) -> bytes:
+    """Return a statement whose `{entries}` are the tables and schemas in publications on this version."""
+    return sql.compose(name, entries=SQL(sql.get("read_publication_entries", major))).as_bytes(None)
+
+
 def publication_values(name: str | None, outbox: TableName | None, *, members: bool) -> dict[str, object]:
     """Return the parameters of the statement `read_publication`.
 
@@ -213,7 +221,7 @@ def publication_values(name: str | None, outbox: TableName | None, *, members: b
 
 def read_publication(conn: Connection, name: str | None) -> Publication | None:
     """Read a publication with its members; None if it does not exist."""
-    statement = sql.get("read_publication", server_major(conn))
+    statement = publication_statement("read_publication", server_major(conn))
     row = conn.execute(statement, publication_values(name, None, members=True)).fetchone()
     return Publication(**row[0]) if row else None
 

@@ -19,7 +19,7 @@ The hash can be negative. A bit mask removes the sign, because `abs` would fail 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
@@ -31,6 +31,7 @@ from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
+from outbox_pipeline.servers.catalog import Slot, read_slots
 
 KIND: Final = "shards"
 SHARDS_DIFFER: Final = "shards_differ"
@@ -86,24 +87,28 @@ class ShardLayout:
 
 
 def read(conn: psycopg.Connection[Any], definition: Definition) -> ShardLayout:
-    """Read how a pipeline is currently split into shards, with one query on the system catalogs."""
+    """Read how a pipeline is currently split into shards, with two queries on the system catalogs."""
     base = definition.whole.postgres
-    names = {"base_slot": base.slot, "base_publication": base.publication}
-    row = conn.execute(statements.get("read_shard_layout"), names).fetchone()
-    assert row is not None  # a SELECT without FROM
-    return parse(row[0], **names)
+    ((found,),) = conn.execute(
+        statements.get("read_publication_comments"), {"base_publication": base.publication}
+    )
+    return parse(found, read_slots(conn).values(), base.slot, base.publication)
 
 
-def parse(document: Mapping[str, Any], base_slot: str, base_publication: str) -> ShardLayout:
-    """Build a ShardLayout from the JSON result of the `read_shard_layout` query. Pure."""
-    comments = {CaptureShard.named(name, base_slot): "" for name in document["slots"]}
-    for name, text in document["publications"].items():
+def parse(
+    found: Mapping[str, Any], slots: Iterable[Slot], base_slot: str, base_publication: str
+) -> ShardLayout:
+    """Build a ShardLayout from the slots and the JSON result of `read_publication_comments`. Pure."""
+    comments = {
+        CaptureShard.named(one.name, base_slot): "" for one in slots if one.database == found["database"]
+    }
+    for name, text in found["comments"].items():
         comments[CaptureShard.named(name, base_publication)] = text or ""
     phases = {phase.comment: phase for phase in ShardPhase}
-    found = [
+    live = [
         LiveShard(shard, phases.get(text, ShardPhase.ACTIVE)) for shard, text in comments.items() if shard
     ]
-    return ShardLayout(tuple(sorted(found, key=lambda one: (one.shard.count, one.shard.number))))
+    return ShardLayout(tuple(sorted(live, key=lambda one: (one.shard.count, one.shard.number))))
 
 
 def judge(layout: ShardLayout, count: int) -> Finding | None:

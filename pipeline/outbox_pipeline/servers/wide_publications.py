@@ -13,11 +13,12 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import psycopg
+from psycopg.rows import class_row
 
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import Refused
-from outbox_pipeline.servers.catalog import DEBEZIUM
-from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.catalog import DEBEZIUM, publication_statement
+from outbox_pipeline.servers.postgres import server_major
 
 _HIDDEN: Final = "<insufficient privilege>"
 REMEDY: Final = (
@@ -55,7 +56,9 @@ def read(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> Wi
     """Read who would receive the tables `<outbox>_<suffix>`. One query on catalogs."""
     tables = [f"{outbox.name}_{suffix}" for suffix in suffixes]
     values = {"schema": outbox.schema, "tables": tables, "debezium": DEBEZIUM}
-    return read_rows(conn, WidePublications, "read_wide_publications", **values)[0]
+    with conn.cursor(row_factory=class_row(WidePublications)) as cursor:
+        (found,) = cursor.execute(publication_statement("read_wide_publications", server_major(conn)), values)
+    return found
 
 
 def refuse_new_tables(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> None:

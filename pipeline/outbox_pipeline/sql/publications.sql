@@ -68,83 +68,15 @@ WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname NOT IN ('
 ORDER BY n.nspname, c.relname
 
 -- name: read_publication
--- Read a publication, and whether it covers the outbox table (PostgreSQL 14 has no row filters, column lists or schemas in publications).
-WITH RECURSIVE publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s),
-members AS (
-    SELECT r.prrelid AS oid FROM pg_publication_rel AS r JOIN publication AS p ON p.oid = r.prpubid
-),
-tree AS (
-    SELECT c.oid, c.relkind, c.oid IN (SELECT oid FROM members) AS covered
-    FROM pg_class AS c
-    JOIN pg_namespace AS n ON n.oid = c.relnamespace
-    WHERE n.nspname = %(schema)s AND c.relname = %(table)s AND c.relkind IN ('r', 'p')
-    UNION
-    SELECT c.oid, c.relkind, t.covered OR c.oid IN (SELECT oid FROM members)
-    FROM tree AS t
-    JOIN pg_inherits AS i ON i.inhparent = t.oid
-    JOIN pg_class AS c ON c.oid = i.inhrelid
-)
-SELECT jsonb_build_object(
-    'owner', pg_get_userbyid(p.pubowner),
-    'ours', pg_has_role(p.pubowner, 'USAGE'),
-    'all_tables', p.puballtables,
-    'operations', array_remove(ARRAY[
-        CASE WHEN p.pubinsert THEN 'insert' END, CASE WHEN p.pubupdate THEN 'update' END,
-        CASE WHEN p.pubdelete THEN 'delete' END, CASE WHEN p.pubtruncate THEN 'truncate' END
-    ], NULL),
-    'via_root', p.pubviaroot,
-    'schemas', '[]'::jsonb,
-    'tables', ARRAY(
-        SELECT jsonb_build_object('schema', n.nspname, 'name', c.relname, 'filter', NULL, 'columns', NULL)
-        FROM pg_publication_rel AS r
-        JOIN pg_class AS c ON c.oid = r.prrelid
-        JOIN pg_namespace AS n ON n.oid = c.relnamespace
-        WHERE r.prpubid = p.oid AND %(members)s
-        ORDER BY n.nspname, c.relname
-    ),
-    'covers_table', p.puballtables OR coalesce(
-        (SELECT bool_and(covered) FROM tree WHERE relkind = 'r'), (SELECT bool_and(covered) FROM tree), FALSE
-    ),
-    'covers_heartbeat', EXISTS (
-        SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
-        WHERE n.nspname = %(schema)s AND c.relname = %(heartbeat)s
-            AND (p.puballtables OR c.oid IN (SELECT oid FROM members))
-    ),
-    'row_filter', FALSE,
-    'column_list', FALSE
-) AS publication
-FROM publication AS p
-
--- name: read_publication_after_slot
--- Read whether a publication was created or changed after the slot's catalog_xmin. False if the slot may have inherited that value from another slot.
--- A new slot inherits the horizon of existing slots, so apply and reshard record in a comment that the publication came first.
-SELECT
-    age(p.xmin) < age(s.catalog_xmin) AND NOT EXISTS (
-        SELECT FROM pg_replication_slots AS o
-        WHERE o.slot_name <> s.slot_name AND age(o.catalog_xmin) >= age(s.catalog_xmin)
-    ) AND NOT EXISTS (
-        SELECT FROM pg_description AS d
-        WHERE
-            d.classoid = p.tableoid AND d.objoid = p.oid AND (
-                d.description = %(comment)s || CAST(p.xmin AS text)
-                OR (starts_with(d.description, 'outboxctl reshard:') AND age(d.xmin) <= age(p.xmin))
-            )
-    ) AS late
-FROM pg_publication AS p, pg_replication_slots AS s
-WHERE p.pubname = %(publication)s AND s.slot_name = %(slot)s
-
--- name: read_publication_pg15
 -- Read a publication, whether it covers the outbox table, and the row filters and column lists that restrict it.
 -- The view pg_publication_tables would lock the tables (from PostgreSQL 16 on).
 WITH RECURSIVE publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s),
+entries AS (SELECT e.* FROM ({entries}) AS e JOIN publication AS p ON p.oid = e.prpubid),
 members AS (
-    SELECT r.prrelid AS oid, r.prqual IS NOT NULL AS filtered, r.prattrs IS NOT NULL AS narrowed
-    FROM pg_publication_rel AS r JOIN publication AS p ON p.oid = r.prpubid
+    SELECT prrelid AS oid, prqual IS NOT NULL AS filtered, prattrs IS NOT NULL AS narrowed
+    FROM entries WHERE prrelid IS NOT NULL
     UNION ALL
-    SELECT c.oid, FALSE, FALSE
-    FROM pg_publication_namespace AS s
-    JOIN publication AS p ON p.oid = s.pnpubid
-    JOIN pg_class AS c ON c.relnamespace = s.pnnspid
+    SELECT c.oid, FALSE, FALSE FROM entries AS s JOIN pg_class AS c ON c.relnamespace = s.pnnspid
 ),
 tree AS (
     SELECT c.oid, c.relkind, c.oid IN (SELECT oid FROM members) AS covered
@@ -167,15 +99,14 @@ SELECT jsonb_build_object(
     ], NULL),
     'via_root', p.pubviaroot,
     'schemas', ARRAY(
-        SELECT n.nspname FROM pg_publication_namespace AS s JOIN pg_namespace AS n ON n.oid = s.pnnspid
-        WHERE s.pnpubid = p.oid ORDER BY 1
+        SELECT n.nspname FROM entries AS s JOIN pg_namespace AS n ON n.oid = s.pnnspid ORDER BY 1
     ),
     'tables', ARRAY(
         SELECT jsonb_build_object('schema', n.nspname, 'name', c.relname, 'filter', pg_get_expr(r.prqual, r.prrelid), 'columns', r.prattrs::text)
-        FROM pg_publication_rel AS r
+        FROM entries AS r
         JOIN pg_class AS c ON c.oid = r.prrelid
         JOIN pg_namespace AS n ON n.oid = c.relnamespace
-        WHERE r.prpubid = p.oid AND %(members)s
+        WHERE %(members)s
         ORDER BY n.nspname, c.relname
     ),
     'covers_table', p.puballtables OR coalesce(
@@ -193,6 +124,44 @@ SELECT jsonb_build_object(
 ) AS publication
 FROM publication AS p
 
+-- name: read_publication_after_slot
+-- Read whether a publication was created or changed after the slot's catalog_xmin. False if the slot may have inherited that value from another slot.
+-- A new slot inherits the horizon of existing slots, so apply and reshard record in a comment that the publication came first.
+SELECT
+    age(p.xmin) < age(s.catalog_xmin) AND NOT EXISTS (
+        SELECT FROM pg_replication_slots AS o
+        WHERE o.slot_name <> s.slot_name AND age(o.catalog_xmin) >= age(s.catalog_xmin)
+    ) AND NOT EXISTS (
+        SELECT FROM pg_description AS d
+        WHERE
+            d.classoid = p.tableoid AND d.objoid = p.oid AND (
+                d.description = %(comment)s || CAST(p.xmin AS text)
+                OR (starts_with(d.description, 'outboxctl reshard:') AND age(d.xmin) <= age(p.xmin))
+            )
+    ) AS late
+FROM pg_publication AS p, pg_replication_slots AS s
+WHERE p.pubname = %(publication)s AND s.slot_name = %(slot)s
+
+-- name: read_publication_comments
+-- Read the comments on the publications whose names begin like the pipeline's, and the name of this database.
+SELECT jsonb_build_object(
+    'database', current_database(),
+    'comments', coalesce(jsonb_object_agg(pubname, obj_description(oid, 'pg_publication')), '{}')
+) AS comments
+FROM pg_publication
+WHERE starts_with(pubname, %(base_publication)s)
+
+-- name: read_publication_entries
+-- Read the tables that publications name (PostgreSQL 14 has no row filters, column lists or schemas in publications).
+SELECT prpubid, prrelid, NULL::pg_node_tree AS prqual, NULL::int2vector AS prattrs, NULL::oid AS pnnspid
+FROM pg_publication_rel
+
+-- name: read_publication_entries_pg15
+-- Read the tables that publications name, with their row filters and column lists, and the schemas that they name.
+SELECT prpubid, prrelid, prqual, prattrs, NULL::oid AS pnnspid FROM pg_publication_rel
+UNION ALL
+SELECT pnpubid, NULL, NULL, NULL, pnnspid FROM pg_publication_namespace
+
 -- name: read_publication_version
 -- Read the id of the transaction that last changed a publication. Returns no row if another role owns it or somebody else has set its comment.
 SELECT CAST(p.xmin AS text) AS version
@@ -201,49 +170,13 @@ WHERE
     p.pubname = %(publication)s AND pg_has_role(p.pubowner, 'USAGE')
     AND starts_with(obj_description(p.oid, 'pg_publication'), %(comment)s) IS NOT FALSE
 
--- name: read_shard_layout
--- Read the slots and publications whose names begin like the pipeline's, and the comments on these publications.
-SELECT jsonb_build_object(
-    'slots', (
-        SELECT coalesce(jsonb_agg(slot_name), '[]')
-        FROM pg_replication_slots
-        WHERE starts_with(slot_name, %(base_slot)s) AND database = current_database()
-    ),
-    'publications', (
-        SELECT coalesce(jsonb_object_agg(pubname, obj_description(oid, 'pg_publication')), '{}')
-        FROM pg_publication
-        WHERE starts_with(pubname, %(base_publication)s)
-    )
-) AS layout
-
 -- name: read_wide_publications
 -- Read the publications that get every new table of a schema, the commands of connected readers other than Debezium, and which of some tables do not exist yet.
 SELECT
     ARRAY(
         SELECT p.pubname::text FROM pg_publication AS p
-        WHERE p.puballtables
-        ORDER BY 1
-    ) AS publications,
-    ARRAY(
-        SELECT a.query FROM pg_replication_slots AS r JOIN pg_stat_activity AS a ON a.pid = r.active_pid
-        WHERE r.database = current_database() AND r.plugin = 'pgoutput'
-            AND NOT starts_with(a.application_name, %(debezium)s)
-    ) AS readers,
-    ARRAY(
-        SELECT wanted FROM unnest(%(tables)s::text[]) AS wanted
-        WHERE NOT EXISTS (
-            SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
-            WHERE n.nspname = %(schema)s AND c.relname = wanted
-        )
-    ) AS new_tables
-
--- name: read_wide_publications_pg15
--- Read the publications that get every new table of a schema, the commands of connected readers other than Debezium, and which of some tables do not exist yet.
-SELECT
-    ARRAY(
-        SELECT p.pubname::text FROM pg_publication AS p
         WHERE p.puballtables OR p.oid IN (
-            SELECT s.pnpubid FROM pg_publication_namespace AS s JOIN pg_namespace AS n ON n.oid = s.pnnspid
+            SELECT s.prpubid FROM ({entries}) AS s JOIN pg_namespace AS n ON n.oid = s.pnnspid
             WHERE n.nspname = %(schema)s
         )
         ORDER BY 1

@@ -160,6 +160,7 @@ SELECT jsonb_build_object(
         FROM pg_settings WHERE name = ANY(%(settings)s)
     ),
     'slots', (SELECT coalesce(jsonb_agg(s), '[]') FROM ({read_slots}) AS s),
+    'publications', ({read_publication_comments}),
     'transactions', (
         SELECT coalesce(jsonb_agg(t ORDER BY greatest(t.xid_age, t.xmin_age) DESC), '[]')
         FROM (SELECT * FROM ({read_transactions}) AS every ORDER BY greatest(xid_age, xmin_age) DESC LIMIT 20) AS t
@@ -203,18 +204,15 @@ SELECT
     pg_catalog.set_config('idle_session_timeout', '0', FALSE)
 
 -- name: watch_shard_filter
--- Read the row filter of a shard's publication: PostgreSQL 14 has none.
-SELECT '' AS row_filter
-
--- name: watch_shard_filter_pg15
 -- Read the row filter that applies to the outbox in the publication of a shard; '' if none does. AccessShare.
 -- No row if the table is not a member by its name.
+WITH entries AS ({entries})
 SELECT CASE
-    WHEN EXISTS (SELECT FROM pg_publication_namespace AS s WHERE s.pnpubid = p.oid AND s.pnnspid = n.oid) THEN ''
+    WHEN EXISTS (SELECT FROM entries AS s WHERE s.prpubid = p.oid AND s.pnnspid = n.oid) THEN ''
     ELSE coalesce(pg_get_expr(r.prqual, r.prrelid), '')
 END AS row_filter
 FROM pg_publication AS p
-JOIN pg_publication_rel AS r ON r.prpubid = p.oid
+JOIN entries AS r ON r.prpubid = p.oid
 JOIN pg_class AS c ON c.oid = r.prrelid
 JOIN pg_namespace AS n ON n.oid = c.relnamespace
 WHERE p.pubname = %(publication)s AND n.nspname = %(schema)s AND c.relname = %(table)s

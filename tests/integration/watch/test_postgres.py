@@ -148,6 +148,7 @@ def test_the_sample_takes_no_lock_above_access_share(place: Place) -> None:
             "schema": "public",
             "table": "outbox",
             "publication": place.names.publication,
+            "base_publication": place.names.publication,
             "ticker": "",
             "settings": list(SETTINGS),
         }

@@ -28,6 +28,7 @@ from support.watch_samples import (
     HEALTHY,
     NAMES,
     NOW,
+    SLOT,
     STANDING,
     down,
     growing,
@@ -114,19 +115,24 @@ def test_a_shard_is_stuck_only_if_its_own_rows_wait(pending: int) -> None:
     assert (verdict(*samples).key == "sink_not_acking") is bool(pending)
 
 
+def two_new_slots(comments: dict[str, str]) -> shard_layout.ShardLayout:
+    slots = [replace(SLOT, name=name) for name in ("a_1of2", "a_2of2")]
+    slots.append(replace(SLOT, name="a_1of3", database="other"))
+    return shard_layout.parse({"database": SLOT.database, "comments": comments}, slots, "a", "a")
+
+
 @pytest.mark.parametrize(
     ("old", "key"), [({}, "shards_differ"), ({"a": ShardPhase.DRAINING.comment}, "reshard_unfinished")]
 )
 def test_a_slot_that_a_reshard_replaces_is_not_reported_missing(old: dict[str, str], key: str) -> None:
-    layout = shard_layout.parse({"slots": ["a_1of2", "a_2of2"], "publications": old}, "a", "a")
+    layout = two_new_slots(old)
     answer = assessed(with_postgres(HEALTHY, slots=(), publication=None, layout=layout))
     assert (answer.verdict.key, answer.verdict.findings) == (key, ())
     assert not present_gaps(answer.facts, compared=False)
 
 
 def test_an_unfinished_reshard_shows_the_time_left() -> None:
-    live = {"slots": ["a_1of2", "a_2of2"], "publications": {"a": ShardPhase.DRAINING.comment}}
-    layout = shard_layout.parse(live, "a", "a")
+    layout = two_new_slots({"a": ShardPhase.DRAINING.comment})
     found = verdict(*(with_postgres(down(one), layout=layout) for one in growing(300)))
     assert found.key == "reshard_unfinished"
     assert "the slot will be invalidated" in found.cause

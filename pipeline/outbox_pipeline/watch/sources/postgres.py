@@ -27,7 +27,7 @@ from outbox_pipeline.servers import (
     shard_layout,
     trust,
 )
-from outbox_pipeline.servers.catalog import OpenTransaction, Publication
+from outbox_pipeline.servers.catalog import OpenTransaction, Publication, publication_statement
 from outbox_pipeline.servers.gap_table import read_gap
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.positions import publication_of
@@ -98,10 +98,8 @@ class PostgresSource:
         }
         self._shard, self._key = names.shard, names.key_column
         suffix = f"_{names.shard.suffix}" if names.shard else ""
-        self._base_names = {
-            "base_slot": names.slot.removesuffix(suffix),
-            "base_publication": names.publication.removesuffix(suffix),
-        }
+        self._base_names = names.slot.removesuffix(suffix), names.publication.removesuffix(suffix)
+        self._parameters["base_publication"] = self._base_names[1]
         self._wrong_filter = False
         self._relay = RelaySource(RelayNames(table.schema, table.name, names.pipeline))
         self._look_again = False
@@ -165,13 +163,13 @@ class PostgresSource:
         wrongly believes that the statement has been prepared.
         """
         major = conn.info.server_version // 10000
-        main, publication, found, wal, gaps, oldest = (psycopg.Cursor(conn) for _ in range(6))
-        layout, row_filter = psycopg.Cursor(conn), psycopg.Cursor(conn)
+        main, publication, found, wal, gaps, oldest, row_filter = (psycopg.Cursor(conn) for _ in range(7))
         try:
             with conn.pipeline() as pipeline:
                 main.execute(sample_statement(), self._parameters, prepare=True)
-                publication.execute(sql.get("read_publication", major), self._parameters, prepare=True)
-                layout.execute(sql.get("read_shard_layout"), self._base_names, prepare=True)
+                publication.execute(
+                    publication_statement("read_publication", major), self._parameters, prepare=True
+                )
                 found.execute(sql.get("gap_find"), self._parameters, prepare=True)
                 self._relay.send_objects(conn)
                 pipeline.sync()  # a failure of what follows does not affect the sample
@@ -182,7 +180,9 @@ class PostgresSource:
                     wal.execute(sql.get("watch_wal_size"), prepare=True)
                     pipeline.sync()
                 if self._shard:
-                    row_filter.execute(sql.get("watch_shard_filter", major), self._parameters, prepare=True)
+                    row_filter.execute(
+                        publication_statement("watch_shard_filter", major), self._parameters, prepare=True
+                    )
                     pipeline.sync()
                 self._relay.send_contents(conn, self._shape, trusted=self._trusted, readable=self._readable)
                 pipeline.sync()
@@ -198,21 +198,22 @@ class PostgresSource:
         document = first(main)
         if document is None:
             raise psycopg.OperationalError("the statement was cut short by a lock or its time-out")
-        sample = self._with_shards(read(document, first(publication)), first(layout), first(row_filter))
+        sample = self._with_shards(
+            read(document, first(publication)), document["publications"], first(row_filter)
+        )
         self._may_list_wal = document["server"]["may_list_wal"]
         self._readable = self._trusted and sample.outbox is not None and sample.outbox.readable
         sample = replace(sample, gap_table=self._gaps(conn, first(found), first(gaps)))
         relay, self._look_again = self._relay.read(trusted=self._trusted, readable=self._readable)
         return _completed(replace(sample, relay=relay), first(wal), first(oldest))
 
-    def _with_shards(self, sample: PostgresSample, layout: Any, row_filter: str | None) -> PostgresSample:
+    def _with_shards(self, sample: PostgresSample, comments: Any, row_filter: str | None) -> PostgresSample:
         """Return a copy of `sample` with information about shards added.
 
         `row_filter` is the WHERE clause of the watched shard's publication. It is None if a lock on
         the outbox table prevented reading the clause. The result of the previous check is then reused.
         """
-        if layout is not None:
-            sample = replace(sample, layout=shard_layout.parse(layout, **self._base_names))
+        sample = replace(sample, layout=shard_layout.parse(comments, sample.slots, *self._base_names))
         if self._shard is None or sample.publication is None:
             return sample
         if row_filter is not None:
@@ -253,7 +254,8 @@ def _completed(sample: PostgresSample, wal: Any, oldest: Any) -> PostgresSample:
 @cache
 def sample_statement() -> bytes:
     """Return the statement `watch_sample`, with those of the catalog in it."""
-    parts = {name: composed.SQL(sql.get(name)) for name in ("read_slots", "read_transactions")}
+    names = ("read_slots", "read_transactions", "read_publication_comments")
+    parts = {name: composed.SQL(sql.get(name)) for name in names}
     return composed.SQL(sql.get("watch_sample")).format(**parts).as_bytes(None)
 
 
@@ -359,9 +361,10 @@ class TablesSource:
             self._listed_at = time.monotonic()
         major = conn.info.server_version // 10000
         no_outbox = catalog.publication_values(publication_of(self._config), None, members=False)
-        values = {**no_outbox, "settings": list(SETTINGS), "ticker": ""}
+        values = {**no_outbox, "settings": list(SETTINGS), "ticker": "", "base_publication": None}
         document = first(conn.execute(sample_statement(), values, prepare=True))
-        sample = read(document, first(conn.execute(sql.get("read_publication", major), values, prepare=True)))
+        publication = conn.execute(publication_statement("read_publication", major), values, prepare=True)
+        sample = read(document, first(publication))
         if document["server"]["may_list_wal"]:
             wal = int(first(conn.execute(sql.get("watch_wal_size"), prepare=True)))
             sample = replace(sample, server=replace(sample.server, wal_dir_bytes=wal))
