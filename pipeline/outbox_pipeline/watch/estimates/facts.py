@@ -7,12 +7,12 @@ from dataclasses import dataclass, replace
 from itertools import pairwise, takewhile
 
 from outbox_connectors.definition import CaptureShard
-from outbox_pipeline.servers.catalog import Sender, Slot
+from outbox_pipeline.servers.catalog import OpenTransaction, Sender, Slot
 from outbox_pipeline.servers.destination import DestinationSample
 from outbox_pipeline.servers.unread_records import COUNTED, Unread
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts
-from outbox_pipeline.watch.estimates.pins import Pin, left_of, other_slot, pin_of, standing_seconds
+from outbox_pipeline.watch.estimates.pins import left_of, other_slot, pin_of, standing_seconds
 from outbox_pipeline.watch.past.history import History, comparable
 from outbox_pipeline.watch.past.points import GroupPoint, Point, lags
 from outbox_pipeline.watch.sources.sample import (
@@ -89,7 +89,7 @@ class Facts:
     eta: float | None  # seconds until the consumer has caught up; None: it is not seen to catch up
     will_be_gone: bool  # the backlog will be gone long before the slot is lost or the disk is full
     left: SecondsLeft | None  # while WAL piles up: the nearest forecast
-    pin: Pin | None  # the transaction that makes WAL pile up
+    pin: OpenTransaction | None  # the transaction that makes WAL pile up
     other: Slot | None  # a slot that is not ours, keeps much more WAL than ours and does not advance
     reserve: tuple[SecondsLeft, ...]  # how long slot and disk would last if consumption stopped now
 
@@ -146,14 +146,7 @@ class Facts:
 
     def unseen_seconds(self, source: str) -> float:
         """Return how many seconds a server has been unreachable, or 0 if it responded to this sample."""
-        if not any(unseen.source == source for unseen in self.sample.unseen):
-            return 0.0
-        since = self.sample.at
-        for point in reversed(self.sample_past):
-            if source not in point.unseen:
-                break
-            since = point.at
-        return self.sample.at - since
+        return lasted((*self.sample_past, self.present), lambda point: source in point.unseen)
 
 
 def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
@@ -162,23 +155,27 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     assert present.at == sample.at, "add the sample to the history before calling facts_of"
     points, notes = comparable(past, present)
     postgres = sample.postgres if isinstance(sample.postgres, PostgresSample) else None
-    slot = sender = None
-    if postgres is not None:
-        slot = next((s for s in postgres.slots if s.name == sample.names.slot), None)
-        sender = slot.sender if slot else None
+    slot = postgres.slot(sample.names.slot) if postgres else None
+    sender = slot.sender if slot else None
     still_from = standing_since(points, lambda p: p.confirmed)
     flush_lag = _flush_lag(points, still_from, sender)
     counted_from = _counted_from(points, still_from, flush_lag)
     confirmed_still = sample.at - still_from.at if still_from else 0.0
     reserve = forecasts(history.buckets, points, sample, slot) if slot and postgres else ()
-    wal_rate = rate(points, lambda p: p.wal)
-    kept = retained_bytes(postgres, slot) or 0
+    wal_rate, drain_rate = rate(points, lambda p: p.wal), rate(points, lambda p: p.confirmed)
+    retained = retained_bytes(postgres, slot)
+    kept = retained or 0
     pin = pin_of(points, slot, postgres, kept, wal_rate, reserve, thresholds) if slot and postgres else None
     stood = standing_seconds(points, slot, kept, wal_rate) if slot else 0.0
     left = left_of(points, slot, kept, reserve, pin, stood, thresholds)
     inserted_since = _since(counted_from, present, lambda p: p.inserted)
-    undelivered = _undelivered(postgres, slot, present)
     unconfirmed = unconfirmed_bytes(postgres, slot)
+    undelivered = _undelivered(unconfirmed, present)
+    produced, fresh = rate(points, lambda p: p.produced), confirmed_still < thresholds.stuck
+    eta = catch_up.catch_up_seconds(
+        catch_up.by_positions(undelivered, drain_rate, wal_rate),
+        catch_up.by_rows(points, unconfirmed, inserted_since, produced, fresh=fresh),
+    )
     other = (
         other_slot(points, _without_shards(postgres, sample.names), slot, thresholds) if postgres else None
     )
@@ -190,22 +187,22 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         notes=notes,
         slot=slot,
         sender=sender,
-        retained=retained_bytes(postgres, slot),
+        retained=retained,
         unconfirmed=unconfirmed,
         undelivered=undelivered,
         wal_rate=wal_rate,
-        drain_rate=rate(points, lambda p: p.confirmed),
+        drain_rate=drain_rate,
         insert_rate=rate(points, lambda p: p.inserted),
         confirmed_still=confirmed_still,
         flush_lag=flush_lag,
         inserted_since=inserted_since,
         decoded_since=_since(still_from, present, lambda p: p.total_txns),
         pending_seconds=_pending(points, counted_from),
-        ticking_seconds=_ticking(points),
-        session_seconds=_still(points, lambda p: p.pid),
+        ticking_seconds=lasted(points, lambda p: None if p.tickers is None else p.tickers > 0),
+        session_seconds=unchanged_seconds(points, lambda p: p.pid),
         offset_still=_offset_still(points, still_from),
         groups=_groups(sample, points),
-        eta=(eta := _eta(points, unconfirmed, undelivered, inserted_since, confirmed_still, thresholds)),
+        eta=eta,
         will_be_gone=_gone(points, slot, eta, left),
         left=left,
         pin=pin,
@@ -248,14 +245,13 @@ def unconfirmed_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int
     return max(0, postgres.server.wal_position - slot.confirmed_lsn)
 
 
-def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Point) -> int | None:
+def _undelivered(unconfirmed: int | None, present: Point) -> int | None:
     """Return the number of WAL bytes that the connector has not delivered yet.
 
     The count starts at the slot's confirmed position or at Kafka Connect's stored offset, whichever is
     further ahead. The stored offset can be ahead because Debezium confirms a position to the slot only when
     the next record arrives. This was observed on Debezium 3.7.0.Final, with no ticks being sent.
     """
-    unconfirmed = unconfirmed_bytes(postgres, slot)
     if unconfirmed is None or present.offset is None or present.wal is None:
         return unconfirmed
     return max(0, min(unconfirmed, present.wal - present.offset))
@@ -303,13 +299,10 @@ def _pending(points: Sequence[Point], still_from: Point | None) -> float:
     return present.at - grown[0] if grown else 0.0
 
 
-def _ticking(points: Sequence[Point]) -> float:
-    since = points[-1].at
-    for point in reversed(points):
-        if point.tickers == 0:
-            break
-        since = point.at if point.tickers else since
-    return points[-1].at - since
+def lasted(points: Sequence[Point], holds: Callable[[Point], bool | None]) -> float:
+    """Return for how many seconds a condition has held. Points for which it is None are skipped."""
+    run = takewhile(lambda point: holds(point) is not False, reversed(points))
+    return max((points[-1].at - point.at for point in run if holds(point)), default=0.0)
 
 
 def _offset_still(points: Sequence[Point], still_from: Point | None) -> float | None:
@@ -329,17 +322,13 @@ def standing_since(points: Sequence[Point], value: Callable[[Point], int | float
     present = value(points[-1])
     if present is None:
         return None
-    since = points[-1]
-    for point in reversed(points):
-        found = value(point)
-        if found is not None and found != present:
-            break
-        if found is not None:
-            since = point
+    known = (point for point in reversed(points) if value(point) is not None)
+    *_, since = takewhile(lambda point: value(point) == present, known)
     return since
 
 
-def _still(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> float:
+def unchanged_seconds(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> float:
+    """Return the age of `standing_since`, or 0 without it."""
     since = standing_since(points, value)
     return points[-1].at - since.at if since else 0.0
 
@@ -365,23 +354,6 @@ def rate(
     older = [(at, v) for at, v in known[:-1] if now - at <= seconds] or [known[-2]]
     at, first = older[0]
     return max(0.0, (last - first) / (now - at))
-
-
-def _eta(
-    points: Sequence[Point],
-    unconfirmed: int | None,
-    undelivered: int | None,
-    rows: int | None,
-    standing: float,
-    thresholds: Thresholds,
-) -> float | None:
-    produced = rate(points, lambda p: p.produced)
-    return catch_up.catch_up_seconds(
-        catch_up.by_positions(
-            undelivered, rate(points, lambda p: p.confirmed), rate(points, lambda p: p.wal)
-        ),
-        catch_up.by_rows(points, unconfirmed, rows, produced, fresh=standing < thresholds.stuck),
-    )
 
 
 def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None) -> bool:
@@ -411,7 +383,9 @@ def _group(
         group=group,
         lag=now.lag,
         lag_seconds=age if age is None or stuck is None else max(age, stuck.seconds),
-        still_seconds=_waiting(group.name, points),
+        still_seconds=lasted(
+            seen, lambda p: (one := p.groups[group.name]).committed == now.committed and one.lag > 0
+        ),
         growing=len(lag) > 2 and lag == sorted(lag) and lag[-1] > lag[0],
         stuck=stuck,
     )
@@ -435,19 +409,6 @@ def _stall(
         seconds = max(observed, present.at - max(unread.written_at, elsewhere))
     moved = present.groups[name].committed > same[-1].groups[name].committed
     return StuckPartition(*partition, unread, seconds, 2 * observed >= seconds, moved)
-
-
-def _waiting(name: str, points: Sequence[Point]) -> float:
-    present = points[-1].groups[name]
-    since = points[-1].at
-    for point in reversed(points):
-        seen = point.groups.get(name)
-        if seen is None:
-            continue
-        if seen.committed != present.committed or seen.lag == 0:
-            break
-        since = point.at
-    return points[-1].at - since
 
 
 def _lag_seconds(name: str, points: Sequence[Point], now: GroupPoint) -> float | None:

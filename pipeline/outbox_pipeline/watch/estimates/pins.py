@@ -11,7 +11,6 @@ the disk is nearly full.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median
 
@@ -26,14 +25,6 @@ STANDS_SECONDS = 30.0  # restart_lsn can stall for this long, even if it usually
 FIRST_STEP_SECONDS = 90.0  # used until an advance is observed: Connect stores offsets every minute by default
 PART = 3.0  # never wait for longer than a third of the time left
 STEPS = 1.25  # restart_lsn counts as stuck after this multiple of its usual interval between advances
-
-
-@dataclass(frozen=True, slots=True)
-class Pin:
-    """An open transaction that has made a slot keep WAL for at least `seconds`."""
-
-    holder: OpenTransaction
-    seconds: float
 
 
 def nearest(ends: Sequence[SecondsLeft]) -> SecondsLeft | None:
@@ -85,7 +76,7 @@ def pin_of(
     wal_rate: float | None,
     ends: Sequence[SecondsLeft],
     thresholds: Thresholds,
-) -> Pin | None:
+) -> OpenTransaction | None:
     """Find the open transaction that prevents a slot's restart_lsn from advancing.
 
     Returns None if there is no such transaction, or if it started too recently to be reported. `retained` is
@@ -99,7 +90,7 @@ def pin_of(
     if limit >= thresholds.pinned:
         kept = max(kept, thresholds.pinned)  # not urgent, so the rule goes by retained bytes instead
     seconds = kept if writer.seconds is None else min(kept, writer.seconds)
-    return Pin(writer, seconds) if seconds >= limit else None
+    return writer if seconds >= limit else None
 
 
 def usual_step(points: Sequence[Point]) -> float | None:
@@ -146,7 +137,7 @@ def left_of(
     slot: Slot | None,
     retained: int,
     ends: Sequence[SecondsLeft],
-    pin: Pin | None,
+    pin: OpenTransaction | None,
     standing: float,
     thresholds: Thresholds,
 ) -> SecondsLeft | None:

@@ -89,7 +89,7 @@ def point_of(sample: Sample) -> Point:
 
 
 def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Point:
-    server, outbox = postgres.server, postgres.outbox
+    server, outbox, relay = postgres.server, postgres.outbox, postgres.relay
     point = replace(
         point,
         cluster=f"{server.system_identifier}/{server.timeline}",
@@ -100,15 +100,11 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         inserted=outbox.inserted if outbox else postgres.changed_rows,
         kept_or_deleted=outbox.live + outbox.deleted if outbox else None,
         other_restart=_other_restart(postgres, slot_name),
-    )
-    relay = postgres.relay
-    point = replace(
-        point,
         relayed=postgres.by_relay(slot_name),
         relay_workers=relay.workers if relay else None,
         unowned_stripes=relay.unowned if relay else None,
     )
-    slot = next((slot for slot in postgres.slots if slot.name == slot_name), None)
+    slot = postgres.slot(slot_name)
     if slot is None:
         return point
     reply_at = slot.sender.reply_at if slot.sender else None

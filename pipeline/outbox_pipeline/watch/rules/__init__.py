@@ -16,7 +16,6 @@ from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.destination import implementation
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size, span
-from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft, rank
 
@@ -197,11 +196,6 @@ def waiting(facts: Facts) -> str:
         return ""
     rate = f", growing by {size(facts.wal_rate)}/s" if facts.wal_rate and facts.wal_rate >= 1024 else ""
     return f"; {size(facts.unconfirmed)} of WAL waiting{rate}"
-
-
-def kept_by(slot: Slot, postgres: PostgresSample) -> int:
-    """Return the bytes of WAL that a slot retains."""
-    return max(0, postgres.server.wal_position - (slot.restart_lsn or postgres.server.wal_position))
 
 
 def slot_title(slot: Slot) -> str:

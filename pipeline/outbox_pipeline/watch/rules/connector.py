@@ -7,7 +7,7 @@ from itertools import pairwise
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep, Severity
 from outbox_pipeline.servers.positions import SET_UP, HolderKind, PositionCode
-from outbox_pipeline.watch.estimates.facts import Facts, standing_since
+from outbox_pipeline.watch.estimates.facts import Facts, unchanged_seconds
 from outbox_pipeline.watch.past.points import restarts_of
 from outbox_pipeline.watch.rules import (
     NO_KAFKA,
@@ -35,8 +35,9 @@ def down_seconds(facts: Facts) -> float:
     """Return a lower bound on how many seconds the slot has been inactive, or 0 if it is active."""
     if facts.slot is None or facts.slot.active:
         return 0.0
-    since = standing_since(facts.points, lambda p: 0 if p.pid is None and p.confirmed is not None else p.pid)
-    watched = facts.sample.at - since.at if since else 0.0
+    watched = unchanged_seconds(
+        facts.points, lambda p: 0 if p.pid is None and p.confirmed is not None else p.pid
+    )
     return max(watched, facts.slot.inactive_seconds or 0.0)
 
 
@@ -219,8 +220,7 @@ def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
     present = facts.present
     if present.reply_at is None or present.reply_age is None:
         return 0.0
-    since = standing_since(facts.points, lambda p: p.reply_at)
-    watched = present.at - since.at if since else 0.0
+    watched = unchanged_seconds(facts.points, lambda p: p.reply_at)
     replies = {
         p.reply_at: p.reply_age for p in reversed(facts.points) if p.reply_at and p.reply_age is not None
     }

@@ -9,7 +9,7 @@ from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
 from outbox_pipeline.servers.gap_table import described
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.shell_commands import shell_word
-from outbox_pipeline.watch.estimates.facts import Facts, standing_since
+from outbox_pipeline.watch.estimates.facts import Facts, lasted, standing_since
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind, slot
 from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
@@ -127,8 +127,7 @@ def proof_stale(facts: Facts) -> Diagnosis | None:
     if standing.unavailable:
         return _rows_without_records(facts)
     if age is None:
-        since = standing_since(facts.points, lambda point: point.never_proven)
-        age = facts.sample.at - since.at if since else 0.0
+        age = lasted(facts.points, lambda point: point.never_proven)
     if age < facts.thresholds.proof_stale:
         return None
     return Diagnosis(_behind(facts, standing), CATCH_UP, evidence={"seconds": age})

@@ -6,14 +6,13 @@ from collections.abc import Iterator
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes
 from outbox_pipeline.watch.rules import (
     Diagnosis,
     Effect,
     Setup,
     VerdictKind,
     declared,
-    kept_by,
     severity_by_time,
     slot_title,
     time_left,
@@ -43,17 +42,16 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
     help. The cause can be any transaction on the server that has written data, including a prepared
     transaction (measured on PostgreSQL 13 to 18).
     """
-    slot, pin = facts.slot, facts.pin
-    if slot is None or pin is None or facts.retained is None or facts.unconfirmed is None:
+    slot, oldest = facts.slot, facts.pin
+    if slot is None or oldest is None or facts.retained is None or facts.unconfirmed is None:
         return None
-    if pin.holder == snapshot_session(facts):
+    if oldest == snapshot_session(facts):
         return None
     left = facts.left
     near = left is not None and left.earliest is not None and left.earliest < facts.thresholds.warn_left
     gap = facts.retained - facts.unconfirmed
     if not near and (gap < _many(facts) or facts.unconfirmed > max(gap, facts.thresholds.quiet_bytes)):
         return None
-    oldest = pin.holder
     age = f", open for {duration(oldest.seconds)}" if oldest.seconds is not None else ""
     return Diagnosis(
         f"{oldest.title}{age} keeps {size(max(gap, facts.retained if near else 0))} of WAL for slot "
@@ -99,11 +97,12 @@ def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
     severity = severity_by_time(end, Severity.OK, facts.thresholds)
     if severity is Severity.OK:
         return None
+    kept = retained_bytes(postgres, other) or 0
     return Diagnosis(
-        f"{slot_title(other)} keeps {size(kept_by(other, postgres))} of WAL and does not move"
+        f"{slot_title(other)} keeps {size(kept)} of WAL and does not move"
         f"{worded(end)}; a full disk stops every database on this server, including this pipeline's",
         look_at_slot(other),
-        evidence={"slot": other.name, "retained": kept_by(other, postgres), "pid": other.active_pid},
+        evidence={"slot": other.name, "retained": kept, "pid": other.active_pid},
         severity=severity,
     )
 
@@ -156,8 +155,7 @@ def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, Ne
         advice = "make room for the WAL until it ends: a restart begins the snapshot again"
         yield "the connector takes a snapshot", NextStep(advice, ("outboxctl slots",))
         return
-    if facts.pin is not None:
-        holder = facts.pin.holder
+    if (holder := facts.pin) is not None:
         age = f", open for {duration(holder.seconds)}" if holder.seconds is not None else ""
         yield f"{holder.title}{age}", look_at(holder)
     if left.end is End.DISK and facts.other is not None:

@@ -6,14 +6,13 @@ from outbox_connectors.findings import NextStep, Severity
 from outbox_pipeline.servers import catalog
 from outbox_pipeline.servers.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.shell_commands import psql
-from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes
 from outbox_pipeline.watch.rules import (
     NO_KAFKA,
     Diagnosis,
     Effect,
     Setup,
     VerdictKind,
-    kept_by,
     since,
     slot_title,
     time_left,
@@ -48,9 +47,7 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     unseen = facts.sample.postgres
     if not isinstance(unseen, Unseen):
         return None
-    seen = [p.at for p in facts.sample_past if p.wal is not None]
-    blind = [p.at for p in facts.sample_past if not seen or p.at > seen[-1]]
-    gone = facts.sample.at - blind[0] if blind else 0.0
+    gone = facts.unseen_seconds("postgres")
     subject = "outbox" if facts.names.destination.only_relay else "slot"
     return Diagnosis(
         f"{unseen.reason}{since(gone)}; the state of the {subject} is unknown",
@@ -128,10 +125,8 @@ def wal_unbounded(facts: Facts) -> Diagnosis | None:
 
 
 def _kept_most(facts: Facts) -> str:
-    if facts.other is None or facts.postgres is None:
-        return ""
-    other, postgres = facts.other, facts.postgres
-    return f"; the most WAL is kept by {slot_title(other)}, {size(kept_by(other, postgres))}"
+    kept = size(retained_bytes(facts.postgres, facts.other) or 0)
+    return f"; the most WAL is kept by {slot_title(facts.other)}, {kept}" if facts.other else ""
 
 
 @VerdictKind(
@@ -188,7 +183,7 @@ def explained_bytes(postgres: PostgresSample) -> int:
     since_redo = server.wal_position - server.redo_position
     settings = server.settings
     kept = max(retained, settings.wal_keep_bytes, since_redo)
-    return max(kept + settings.max_wal_bytes, settings.max_wal_bytes) + 2 * settings.segment_bytes
+    return kept + settings.max_wal_bytes + 2 * settings.segment_bytes
 
 
 @VerdictKind(

@@ -188,6 +188,9 @@ class PostgresSample:
     relay: RelaySample | None = None  # None: not looked for
     layout: ShardLayout = field(default_factory=ShardLayout)
 
+    def slot(self, name: str) -> Slot | None:
+        return next((found for found in self.slots if found.name == name), None)
+
     def by_relay(self, slot: str) -> bool:
         """Return whether the relay publishes the outbox: never while `slot` exists, even if it is lost.
 
@@ -195,7 +198,7 @@ class PostgresSample:
         monitoring, so commands that make changes use `servers.publisher` instead.
         """
         relay = self.relay
-        if relay is None or any(found.name == slot for found in self.slots):
+        if relay is None or self.slot(slot) is not None:
             return False
         return relay.is_stored if relay.stored else relay.workers > 0
 
