@@ -93,9 +93,7 @@ def status(
     if nagios:
         return _nagios(answer)
     found = document.status(answer.facts, answer.verdict) | ({"sample": _rows(answer)} if evidence else {})
-    return CommandResult(
-        found, _lines(answer, evidence), _exit_code(answer.verdict.severity, answer.nothing_seen)
-    )
+    return CommandResult(found, _lines(answer, evidence), _exit_code(answer))
 
 
 def _look(definition: Definition, options: _Options, turns: Turns | None = None) -> Assessment:
@@ -122,22 +120,18 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
 
 
 def _status_of_several(invocation: Invocation, options: _Options) -> CommandResult:
-    results, errors = several_pipelines.run_each(
-        invocation, lambda one, turns: overview.PipelineStatus.of(_look(one, options, turns))
-    )
+    results, errors = several_pipelines.run_each(invocation, lambda one, turns: _look(one, options, turns))
     answers = overview.worst_first(answer for _, answer in results)
-    table = output.table([answer.row for answer in answers], overview.HEADER)
+    table = output.table([overview.row(answer) for answer in answers], overview.HEADER)
     lines = [*table, overview.summary(answers, len(errors))] if answers else []
-    code = several_pipelines.exit_code(
-        (_exit_code(one.severity, one.nothing_seen) for one in answers), errors
-    )
+    code = several_pipelines.exit_code(map(_exit_code, answers), errors)
     return CommandResult(
         overview.statuses(answers, errors), lines, code, several_pipelines.error_lines(errors)
     )
 
 
-def _exit_code(severity: Severity, nothing_seen: bool) -> int:
-    return ExitCode.UNREACHABLE if nothing_seen else severity.exit_code
+def _exit_code(answer: Assessment) -> int:
+    return ExitCode.UNREACHABLE if answer.nothing_seen else answer.verdict.severity.exit_code
 
 
 def _rows(answer: Assessment) -> dict[str, Any]:

@@ -90,16 +90,15 @@ def run(
     sleep: Callable[[float], object],
     clock: Callable[[], float],
     report: Callable[[str], None],
-    ticks: Ticks | None = None,
+    ticks: Ticks,
     ticked: Callable[[Heartbeat], None] = lambda tick: None,
     why_not: Callable[[], str] = lambda: "",
-) -> Ticks:
+) -> None:
     """Send a tick every `interval_seconds` until `stopped()` is true, reconnecting as needed.
 
     `connect` opens an autocommit connection. While `why_not` gives a reason, ticks are skipped and the
     connection is closed. `sleep` should return early when a stop is requested.
     """
-    ticks = ticks or Ticks()
     conn: psycopg.Connection[Any] | None = None
     failures, withheld, due = 0, "", clock()
     try:
@@ -134,7 +133,6 @@ def run(
             sleep(max(0.0, due - clock()))
     finally:
         _close(conn)
-    return ticks
 
 
 def _report_withheld(before: str, now: str, report: Callable[[str], None]) -> None:

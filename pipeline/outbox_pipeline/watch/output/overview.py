@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any
 
 from outbox_connectors.errors import OutboxError, error_documents
 from outbox_connectors.findings import Severity
@@ -18,50 +17,46 @@ from outbox_pipeline.watch.verdict import rank
 HEADER = ("PIPELINE", "SEVERITY", "VERDICT", "WAL KEPT", "TIME LEFT", "CAUSE")
 
 
-@dataclass(frozen=True, slots=True)
-class PipelineStatus:
-    """A pipeline's JSON status document, with the fields that the overview table needs."""
-
-    content: Mapping[str, Any]
-    pipeline: str
-    severity: Severity
-    seconds_left: float  # until events may be lost; infinite if there is no forecast
-    nothing_seen: bool  # no server answered
-    row: tuple[str, ...]  # the columns in HEADER
-
-    @classmethod
-    def of(cls, answer: Assessment) -> Self:
-        content = {**document.status(answer.facts, answer.verdict), "nothing_seen": answer.nothing_seen}
-        name, severity, slot = str(content["pipeline"]), Severity(content["severity"]), content["slot"] or {}
-        retained, left = slot.get("retained_bytes"), (slot.get("seconds_left") or {}).get("earliest")
-        row = (
-            name,
-            severity.value,
-            str(content["verdict"]),
-            "-" if retained is None else size(retained),
-            "-" if left is None else duration(left),
-            "" if severity is Severity.OK else str(content["cause"]),
-        )
-        seconds = math.inf if left is None else float(left)
-        return cls(content, name, severity, seconds, answer.nothing_seen, row)
+def row(answer: Assessment) -> tuple[str, ...]:
+    """Return the columns in HEADER."""
+    verdict, retained, left = answer.verdict, answer.facts.retained, _seconds_left(answer)
+    return (
+        answer.facts.names.pipeline,
+        verdict.severity.value,
+        verdict.key,
+        "-" if retained is None else size(retained),
+        "-" if left == math.inf else duration(left),
+        "" if verdict.severity is Severity.OK else verdict.cause,
+    )
 
 
-def worst_first(found: Iterable[PipelineStatus]) -> list[PipelineStatus]:
+def _seconds_left(answer: Assessment) -> float:
+    left = answer.facts.left
+    return math.inf if left is None or left.earliest is None else left.earliest
+
+
+def worst_first(found: Iterable[Assessment]) -> list[Assessment]:
     """Sort pipelines by descending severity, then by the time until events may be lost, then by name."""
-    return sorted(found, key=lambda one: (-rank(one.severity), one.seconds_left, one.pipeline))
+    return sorted(
+        found, key=lambda one: (-rank(one.verdict.severity), _seconds_left(one), one.facts.names.pipeline)
+    )
 
 
-def summary(found: Sequence[PipelineStatus], unknown: int) -> str:
+def summary(found: Sequence[Assessment], unknown: int) -> str:
     """Count the pipelines by severity, as in `3 pipelines: 1 critical, 2 ok`.
 
     `unknown` is the number of further pipelines that have no status.
     """
-    counted = Counter(one.severity.value for one in worst_first(found))
+    counted = Counter(one.verdict.severity.value for one in worst_first(found))
     counted["unknown"] = unknown
     parts = ", ".join(f"{number} {word}" for word, number in counted.items() if number)
     return f"{count(counted.total(), 'pipeline')}: {parts}".removesuffix(": ")
 
 
-def statuses(found: Iterable[PipelineStatus], errors: Mapping[str, OutboxError]) -> dict[str, Any]:
+def statuses(found: Iterable[Assessment], errors: Mapping[str, OutboxError]) -> dict[str, Any]:
     """Build a JSON document with each pipeline's status and the error of each failed definition file."""
-    return {"pipelines": [one.content for one in worst_first(found)], "errors": error_documents(errors)}
+    pipelines = [
+        {**document.status(one.facts, one.verdict), "nothing_seen": one.nothing_seen}
+        for one in worst_first(found)
+    ]
+    return {"pipelines": pipelines, "errors": error_documents(errors)}

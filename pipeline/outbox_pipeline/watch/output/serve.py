@@ -14,9 +14,8 @@ from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.service.http_port import JSON, PLAIN, HttpPort, Reply
 from outbox_connectors.shared.text.escaping import json_text
-from outbox_pipeline.watch.assessment import AssessmentLog, WatchCounts
+from outbox_pipeline.watch.assessment import Assessment, AssessmentLog, WatchCounts
 from outbox_pipeline.watch.output import document, metrics, overview, page
-from outbox_pipeline.watch.output.overview import PipelineStatus
 from outbox_pipeline.watch.output.page import badge, html_document, html_text
 from outbox_pipeline.watch.rules import declared
 
@@ -116,15 +115,15 @@ class CombinedPages:
                 return Reply(HTTPStatus.OK, HTML, text.encode(), page.ALLOWS)
         return Reply(HTTPStatus.NOT_FOUND, PLAIN, _PATHS)
 
-    def _answers(self) -> list[overview.PipelineStatus]:
+    def _answers(self) -> list[Assessment]:
         answers = (site.state.answer for site in self.sites.values())
-        return [overview.PipelineStatus.of(answer) for answer in answers if answer is not None]
+        return [answer for answer in answers if answer is not None]
 
     def _passed(self, path: str) -> Iterator[bool]:
         return (site.reply(path).status is HTTPStatus.OK for site in self.sites.values())
 
 
-def _index(answers: Sequence[PipelineStatus], errors: Mapping[str, OutboxError], *, whole: bool) -> str:
+def _index(answers: Sequence[Assessment], errors: Mapping[str, OutboxError], *, whole: bool) -> str:
     title = overview.summary(answers, len(errors))
     rows = [_not_watched(error.in_file(file)) for file, error in errors.items()]
     rows += map(_pipeline, overview.worst_first(answers))
@@ -140,8 +139,8 @@ def _not_watched(reason: str) -> str:
     return f"<li>{badge(Severity.CRITICAL)}<b>Not watched</b><p>{html_text(reason)}</p></li>"
 
 
-def _pipeline(answer: PipelineStatus) -> str:
-    name, headline = html_text(answer.pipeline), declared()[answer.content["verdict"]].headline
-    cause = "" if answer.severity is Severity.OK else f"<small>{html_text(answer.content['cause'])}</small>"
+def _pipeline(answer: Assessment) -> str:
+    name, verdict = html_text(answer.facts.names.pipeline), answer.verdict
+    cause = "" if verdict.severity is Severity.OK else f"<small>{html_text(verdict.cause)}</small>"
     link = f'<b><a href="pipelines/{name}/">{name}</a></b>'
-    return f"<li>{badge(answer.severity)}{link}<p>{headline}{cause}</p></li>"
+    return f"<li>{badge(verdict.severity)}{link}<p>{declared()[verdict.key].headline}{cause}</p></li>"
