@@ -145,16 +145,16 @@ SELECT jsonb_build_object(
         'started_at', extract(epoch FROM pg_postmaster_start_time()),
         'clock', extract(epoch FROM clock_timestamp()),
         'in_recovery', pg_is_in_recovery(),
-        'wal_position', pg_wal_lsn_diff((SELECT lsn FROM position), '0/0'),
+        'wal_position', coalesce(pg_wal_lsn_diff((SELECT lsn FROM position), '0/0'), 0),
         'redo_position', pg_wal_lsn_diff((SELECT redo_lsn FROM checkpoint), '0/0'),
         'checkpoint_at', extract(epoch FROM (SELECT checkpoint_time FROM checkpoint)),
         'archive_failing', (
             SELECT coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), FALSE)
             FROM pg_stat_archiver
         ),
-        'monitor', pg_has_role('pg_monitor', 'USAGE'),
-        'may_list_wal', has_function_privilege('pg_ls_waldir()', 'EXECUTE')
+        'monitor', pg_has_role('pg_monitor', 'USAGE')
     ),
+    'may_list_wal', has_function_privilege('pg_ls_waldir()', 'EXECUTE'),
     'settings', (
         SELECT jsonb_object_agg(name, jsonb_build_array(setting, unit))
         FROM pg_settings WHERE name = ANY(%(settings)s)
@@ -167,13 +167,13 @@ SELECT jsonb_build_object(
     ),
     'outbox', (
         SELECT jsonb_build_object(
-            'inserted', t.inserted,
-            'deleted', t.deleted,
-            'live', t.live,
-            'dead', t.dead,
+            'inserted', coalesce(t.inserted, 0),
+            'deleted', coalesce(t.deleted, 0),
+            'live', coalesce(t.live, 0),
+            'dead', coalesce(t.dead, 0),
             'autovacuum_seconds', extract(epoch FROM clock_timestamp() - t.autovacuum_at),
-            'pages', t.pages,
-            'rows', t.tuples,
+            'bytes', coalesce(t.pages, 0) * 8192,
+            'estimated_rows', coalesce(CAST(t.tuples AS bigint), 0),
             'unlogged', (SELECT relpersistence = 'u' FROM pg_class WHERE oid = o.oid),
             'readable', has_table_privilege(o.oid, 'SELECT')
                 AND has_schema_privilege(CAST(%(schema)s AS text), 'USAGE'),
@@ -219,7 +219,7 @@ WHERE p.pubname = %(publication)s AND n.nspname = %(schema)s AND c.relname = %(t
 
 -- name: watch_wal_size
 -- Read the total size of the files in pg_wal. Needs EXECUTE on pg_ls_waldir(), which pg_monitor has; reads no table.
-SELECT coalesce(sum(size), 0) AS bytes FROM pg_ls_waldir()
+SELECT CAST(coalesce(sum(size), 0) AS bigint) AS bytes FROM pg_ls_waldir()
 
 -- name: watch_webhook_endpoints
 -- Read the state and backlog of the webhook endpoints, from the view that outboxctl inbox init --webhooks creates.

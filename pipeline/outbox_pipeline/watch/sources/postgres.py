@@ -13,7 +13,6 @@ import psycopg
 from psycopg import errors
 from psycopg import sql as composed
 from psycopg.conninfo import make_conninfo
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
 from outbox_connectors.errors import AccessDenied, Failed, Refused, Unreachable
@@ -32,7 +31,7 @@ from outbox_pipeline.servers.gap_table import read_gap
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.positions import publication_of
 from outbox_pipeline.servers.relay_names import RelayNames
-from outbox_pipeline.watch.sources.relay import RelaySource, first
+from outbox_pipeline.watch.sources.relay import RelaySource, age, first
 from outbox_pipeline.watch.sources.sample import (
     EndpointSample,
     GapTable,
@@ -45,7 +44,6 @@ from outbox_pipeline.watch.sources.sample import (
 )
 
 TIMEOUTS = {"statement_timeout": "3s", "lock_timeout": "300ms"}
-PAGE_BYTES = 8192
 SETTINGS = (
     "wal_level",
     "wal_segment_size",
@@ -71,7 +69,23 @@ _UNITS = {"B": 1, "kB": 1024, "8kB": 8192, "MB": 1024**2, "ms": 0.001, "s": 1, "
 TABLES_SECONDS: Final = 60.0  # a new table may be noticed this late
 
 
-class PostgresSource:
+class _Session:
+    """The connection of a source; None until its first look, and after a failure."""
+
+    _conn: psycopg.Connection[Any] | None = None
+
+    def close(self) -> None:
+        if self._conn is not None:
+            self._conn.close()
+        self._conn = None
+
+
+def _unanswered(error: psycopg.Error) -> str:
+    problem = " ".join(str(error).split()) or type(error).__name__
+    return f"PostgreSQL did not answer the status query: {problem}"
+
+
+class PostgresSource(_Session):
     """Samples PostgreSQL over one connection, which is opened lazily and reopened if it is lost.
 
     Values that cannot be read are None in the sample. `look` raises Unreachable if the server does not
@@ -103,7 +117,6 @@ class PostgresSource:
         self._wrong_filter = False
         self._relay = RelaySource(RelayNames(table.schema, table.name, names.pipeline))
         self._look_again = False
-        self._conn: psycopg.Connection[Any] | None = None
         self._may_list_wal = False
         self._readable = False
         self._trusted = False
@@ -124,14 +137,8 @@ class PostgresSource:
             return sample
         except psycopg.Error as error:
             self.close()
-            problem = " ".join(str(error).split()) or type(error).__name__
             kind = AccessDenied if isinstance(error, errors.InsufficientPrivilege) else Unreachable
-            raise kind(f"PostgreSQL did not answer the status query: {problem}") from error
-
-    def close(self) -> None:
-        if self._conn is not None:
-            self._conn.close()
-        self._conn = None
+            raise kind(_unanswered(error)) from error
 
     def _open(self) -> psycopg.Connection[Any]:
         conn = self._connect()
@@ -198,14 +205,13 @@ class PostgresSource:
         document = first(main)
         if document is None:
             raise psycopg.OperationalError("the statement was cut short by a lock or its time-out")
-        sample = self._with_shards(
-            read(document, first(publication)), document["publications"], first(row_filter)
-        )
-        self._may_list_wal = document["server"]["may_list_wal"]
+        sample = read(document, first(publication), first(wal), first(oldest))
+        sample = self._with_shards(sample, document["publications"], first(row_filter))
+        self._may_list_wal = document["may_list_wal"]
         self._readable = self._trusted and sample.outbox is not None and sample.outbox.readable
         sample = replace(sample, gap_table=self._gaps(conn, first(found), first(gaps)))
         relay, self._look_again = self._relay.read(trusted=self._trusted, readable=self._readable)
-        return _completed(replace(sample, relay=relay), first(wal), first(oldest))
+        return replace(sample, relay=relay)
 
     def _with_shards(self, sample: PostgresSample, comments: Any, row_filter: str | None) -> PostgresSample:
         """Return a copy of `sample` with information about shards added.
@@ -243,14 +249,6 @@ class PostgresSource:
         return composed.SQL(sql.get("gap_read_open")).format(gap=gap_table.name_of(self._table))
 
 
-def _completed(sample: PostgresSample, wal: Any, oldest: Any) -> PostgresSample:
-    if wal is not None:
-        sample = replace(sample, server=replace(sample.server, wal_dir_bytes=int(wal)))
-    if oldest is not None and sample.outbox is not None:
-        sample = replace(sample, outbox=replace(sample.outbox, oldest_seconds=max(0.0, float(oldest))))
-    return sample
-
-
 @cache
 def sample_statement() -> bytes:
     """Return the statement `watch_sample`, with those of the catalog in it."""
@@ -259,14 +257,19 @@ def sample_statement() -> bytes:
     return composed.SQL(sql.get("watch_sample")).format(**parts).as_bytes(None)
 
 
-def read(document: Mapping[str, Any], publication: Mapping[str, Any] | None) -> PostgresSample:
+def read(
+    document: Mapping[str, Any],
+    publication: Mapping[str, Any] | None,
+    wal_dir_bytes: int | None,
+    oldest: float | None,
+) -> PostgresSample:
     """Build a `PostgresSample` from the JSON results of the sampling queries."""
-    outbox = document["outbox"]
+    outbox, settings = document["outbox"], _settings(document["settings"])
     return PostgresSample(
-        server=_server(document["server"], _settings(document["settings"])),
+        server=ServerSample(**document["server"], wal_dir_bytes=wal_dir_bytes, settings=settings),
         slots=tuple(catalog.slot_of(raw) for raw in document["slots"]),
         transactions=tuple(OpenTransaction(**raw) for raw in document["transactions"]),
-        outbox=_outbox(outbox) if outbox else None,
+        outbox=OutboxSample(**outbox, oldest_seconds=age(oldest)) if outbox else None,
         publication=Publication(**publication) if publication else None,
         tickers=document["tickers"],
     )
@@ -294,40 +297,7 @@ def _settings(raw: Mapping[str, tuple[str, str | None]]) -> ServerSettings:
     )
 
 
-def _server(raw: Mapping[str, Any], settings: ServerSettings) -> ServerSample:
-    return ServerSample(
-        version=raw["version"],
-        system_identifier=raw["system_identifier"],
-        timeline=raw["timeline"],
-        started_at=float(raw["started_at"]),
-        clock=float(raw["clock"]),
-        in_recovery=raw["in_recovery"],
-        wal_position=int(raw["wal_position"] or 0),
-        redo_position=int(raw["redo_position"]),
-        checkpoint_at=float(raw["checkpoint_at"]),
-        wal_dir_bytes=None,
-        archive_failing=raw["archive_failing"],
-        settings=settings,
-        monitor=raw["monitor"],
-    )
-
-
-def _outbox(raw: Mapping[str, Any]) -> OutboxSample:
-    return OutboxSample(
-        inserted=int(raw["inserted"] or 0),
-        deleted=int(raw["deleted"] or 0),
-        live=int(raw["live"] or 0),
-        dead=int(raw["dead"] or 0),
-        estimated_rows=int(raw["rows"] or 0),
-        bytes=int(raw["pages"] or 0) * PAGE_BYTES,
-        autovacuum_seconds=raw["autovacuum_seconds"],
-        stats_reset_at=raw["stats_reset_at"],
-        readable=raw["readable"],
-        unlogged=raw["unlogged"],
-    )
-
-
-class TablesSource:
+class TablesSource(_Session):
     """Samples the server, and counts the changes in the tables that a connector's `config` captures.
 
     Not thread-safe. The connection is opened lazily and reopened if it is lost.
@@ -335,7 +305,6 @@ class TablesSource:
 
     def __init__(self, connect: Callable[[], psycopg.Connection[Any]], config: Mapping[str, str]) -> None:
         self._connect, self._config = connect, config
-        self._conn: psycopg.Connection[Any] | None = None
         self._tables: list[int] = []
         self._listed_at = -inf
 
@@ -347,13 +316,7 @@ class TablesSource:
             return self._look(self._conn)
         except psycopg.Error as error:
             self.close()
-            problem = " ".join(str(error).split()) or type(error).__name__
-            raise Unreachable(f"PostgreSQL did not answer the status query: {problem}") from error
-
-    def close(self) -> None:
-        if self._conn is not None:
-            self._conn.close()
-        self._conn = None
+            raise Unreachable(_unanswered(error)) from error
 
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
         if time.monotonic() - self._listed_at >= TABLES_SECONDS:
@@ -364,15 +327,12 @@ class TablesSource:
         values = {**no_outbox, "settings": list(SETTINGS), "ticker": "", "base_publication": None}
         document = first(conn.execute(sample_statement(), values, prepare=True))
         publication = conn.execute(publication_statement("read_publication", major), values, prepare=True)
-        sample = read(document, first(publication))
-        if document["server"]["may_list_wal"]:
-            wal = int(first(conn.execute(sql.get("watch_wal_size"), prepare=True)))
-            sample = replace(sample, server=replace(sample.server, wal_dir_bytes=wal))
+        wal = conn.execute(sql.get("watch_wal_size"), prepare=True) if document["may_list_wal"] else None
         changed = first(conn.execute(sql.get("watch_changed_rows"), {"tables": self._tables}, prepare=True))
-        return replace(sample, changed_rows=changed)
+        return replace(read(document, first(publication), first(wal), None), changed_rows=changed)
 
 
-class WebhooksSource:
+class WebhooksSource(_Session):
     """Reads the status of the webhook endpoints from PostgreSQL."""
 
     def __init__(self, definition: Definition) -> None:
@@ -380,7 +340,6 @@ class WebhooksSource:
         self._dsn = watched.dsn or definition.postgres.admin
         self._database = None if watched.dsn else definition.postgres.database
         self._view = composed.Identifier(*f"{watched.inbox}_webhook_status".split(".", 1))
-        self._conn: psycopg.Connection[TupleRow] | None = None
 
     def look(self) -> WebhooksSample:
         """Read the state of every webhook endpoint. Raises OutboxError on failure."""
@@ -406,8 +365,3 @@ class WebhooksSource:
         info = conn.info
         conninfo = make_conninfo(host=info.host, port=info.port, dbname=info.dbname)
         return WebhooksSample(self._watched.inbox, conninfo, tuple(EndpointSample(*row) for row in rows))
-
-    def close(self) -> None:
-        if self._conn is not None:
-            self._conn.close()
-            self._conn = None

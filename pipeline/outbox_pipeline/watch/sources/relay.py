@@ -17,6 +17,8 @@ from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.relay_names import RelayNames, stripe_of
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, RelaySample, StoredPublisher
 
+_OLDEST = "watch_relay_oldest"
+
 
 class RelaySource:
     """Reads the relay's state from PostgreSQL, once in each monitoring round.
@@ -37,8 +39,7 @@ class RelaySource:
             "lock": names.lock,
         }
         self._known: tuple[str, ...] = ()  # statements whose tables exist and may be read
-        self._sent: tuple[str, ...] = ()
-        self._indexed, self._stripes = False, 0
+        self._stripes = 0
         self._objects: psycopg.Cursor[Any] | None = None
         self._contents: dict[str, psycopg.Cursor[Any]] = {}
 
@@ -63,12 +64,12 @@ class RelaySource:
         have a row-security policy or may really be a view. Reading it would then run its owner's code with
         the current role's privileges.
         """
-        self._sent = self._known if trusted else ()
-        if not readable:
-            self._sent = tuple(name for name in self._sent if name != "oldest")
-        self._contents = {name: psycopg.Cursor(conn) for name in self._sent}
+        self._contents = {name: psycopg.Cursor(conn) for name in self._wanted(trusted, readable)}
         for name, cursor in self._contents.items():
             cursor.execute(*self._statement(name, shape), prepare=True)
+
+    def _wanted(self, trusted: bool, readable: bool) -> list[str]:
+        return [name for name in self._known if trusted and (readable or name != _OLDEST)]
 
     def _statement(self, name: str, shape: OutboxShape) -> tuple[composed.Composed, Mapping[str, int] | None]:
         names = self._names
@@ -77,18 +78,11 @@ class RelaySource:
             "settings": names.qualified(names.settings),
             "dead_letter": names.qualified(names.dead_letter),
         }
-        match name:
-            case "publisher":
-                return composed.SQL(sql.get("watch_publisher")).format(**places), None
-            case "state":
-                return composed.SQL(sql.get("watch_relay_state")).format(**places), None
-            case "dead_letters":
-                counts = composed.SQL(sql.get("watch_dead_letters")).format(unroutable=UNROUTABLE, **places)
-                return counts, {"limit": DEAD_LETTERS_COUNTED}
-        oldest = shape.statement(
-            "watch_relay_oldest", rows=shape.rows(), stripe_of=stripe_of(self._stripes), **places
-        )
-        return oldest, {"stripes": self._stripes}
+        if name == _OLDEST:
+            oldest = shape.statement(name, rows=shape.rows(), stripe_of=stripe_of(self._stripes), **places)
+            return oldest, {"stripes": self._stripes}
+        values = {"limit": DEAD_LETTERS_COUNTED} if name == "watch_dead_letters" else None
+        return sql.compose(name, unroutable=UNROUTABLE, **places), values
 
     def read(self, *, trusted: bool, readable: bool) -> tuple[RelaySample | None, bool]:
         """Build a sample of the relay's state from the results of the queries sent earlier.
@@ -99,52 +93,42 @@ class RelaySource:
         objects = first(self._objects)
         if objects is None:
             return None, False
-        answers = {name: first(cursor) for name, cursor in self._contents.items()}
-        state = answers.get("state") or {}
-        rights = objects["readable"]
-        self._indexed, self._stripes = bool(objects["stripe_of"]), state.get("stripes") or 0
-        self._known = self._may_send(rights)
-        wanted = set(self._known) if trusted else set()
-        if not readable:
-            wanted.discard("oldest")
-        return self._sample(objects, answers, rights), wanted != set(self._sent)
-
-    def _may_send(self, rights: Mapping[str, bool]) -> tuple[str, ...]:
-        names = self._names
-        found = ["publisher"] if rights.get(names.publisher) else []
-        if rights.get(names.dead_letter):  # `recover` creates this table without a relay
-            found.append("dead_letters")
-        if rights.get(names.settings) and rights.get(names.dead_letter):
-            found.append("state")
-            if self._indexed and self._stripes:
-                found.append("oldest")
-        return tuple(found)
-
-    def _sample(
-        self, objects: Mapping[str, Any], answers: Mapping[str, Any], rights: Mapping[str, bool]
-    ) -> RelaySample:
-        stored, state = answers.get("publisher"), answers.get("state") or {}
-        ages, counts = answers.get("oldest") or {}, answers.get("dead_letters") or {}
-        return RelaySample(
-            stored=StoredPublisher(stored["publisher"], stored["why"], stored["at"]) if stored else None,
+        answers = {name: first(cursor) or {} for name, cursor in self._contents.items()}
+        stored, ages = answers.get("watch_publisher"), answers.get(_OLDEST, {})
+        counts, rights = answers.get("watch_dead_letters", {}), objects["readable"]
+        sample = RelaySample(
+            stored=StoredPublisher(**stored) if stored else None,
             set_up=self._names.settings in rights,
             unreadable=tuple(sorted(name for name, may in rights.items() if not may)),
-            pipeline=state.get("pipeline"),
-            stripes=state.get("stripes"),
             workers=objects["workers"],
             held=frozenset(objects["held"]),
             switching=objects["switching"],
-            switch_begun=bool(state.get("switch_begun")),
+            oldest_seconds=age(ages.get("oldest")),
+            oldest_free_seconds=age(ages.get("oldest_free")),
             dead_letters=counts.get("dead_letters"),
             dead_letter_ids=tuple(counts.get("ids", ())),
             unroutable=counts.get("unroutable"),
             blocking=counts.get("blocking"),
-            oldest_seconds=_age(ages.get("oldest")),
-            oldest_free_seconds=_age(ages.get("oldest_free")),
+            **answers.get("watch_relay_state", {}),
         )
+        self._stripes = sample.stripes or 0
+        self._known = self._may_send(rights, indexed=bool(objects["stripe_of"]))
+        return sample, self._wanted(trusted, readable) != list(self._contents)
+
+    def _may_send(self, rights: Mapping[str, bool], *, indexed: bool) -> tuple[str, ...]:
+        names = self._names
+        found = ["watch_publisher"] if rights.get(names.publisher) else []
+        if rights.get(names.dead_letter):  # `recover` creates this table without a relay
+            found.append("watch_dead_letters")
+        if rights.get(names.settings) and rights.get(names.dead_letter):
+            found.append("watch_relay_state")
+            if indexed and self._stripes:
+                found.append(_OLDEST)
+        return tuple(found)
 
 
-def _age(seconds: float | None) -> float | None:
+def age(seconds: float | None) -> float | None:
+    """Return an age that a statement has measured; a time in the future has the age 0."""
     return None if seconds is None else max(0.0, float(seconds))
 
 
