@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, LiteralString
 
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewTopic
 
 from fixtures.relay import Relayed
-from outbox_connectors.definition import Definition
-from outbox_pipeline.reconciliation import Outcome, Reconciler, Standing
+from outbox_connectors.definition import Definition, OutboxColumns, TableName
+from outbox_pipeline.reconciliation import Outcome, Reconciler, Standing, compare
+from outbox_pipeline.servers import auxiliary_tables
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -97,3 +98,24 @@ class HandPublished:
         admin = administrator(self.definition.kafka.client)
         for future in admin.delete_records([TopicPartition(self.topic(aggregate_type), 0, offset)]).values():
             future.result(PATIENCE_SECONDS)
+
+
+def adopted(by_hand: HandPublished, id_type: LiteralString) -> Definition:
+    by_hand.run(
+        f'CREATE TABLE "Events" ("Id" {id_type}, kind text, "100% key" int, at timestamptz DEFAULT now())'
+    )
+    columns = OutboxColumns(id="Id", aggregate_type="kind", aggregate_id="100% key", occurred_at="at")
+    outbox = replace(by_hand.definition.outbox, table=TableName("public", "Events"), columns=columns)
+    with by_hand.relayed.connect() as conn:
+        conn.execute(auxiliary_tables.ddl(outbox.table, "checkpoint")[0])
+    return replace(by_hand.definition, captured=outbox)
+
+
+def write(by_hand: HandPublished, count: int) -> list[tuple[str, str, str]]:
+    insert = """INSERT INTO "Events" VALUES (DEFAULT, 'order', 7) RETURNING kind, '7', "Id"::text"""
+    return [by_hand.run(insert)[0] for _ in range(count)]
+
+
+def missing(definition: Definition, outcome: Outcome = Outcome.MISSING) -> list[str]:
+    with compare(definition, final=True) as found:
+        return [str(row.id) for batch in found.rows(outcome) for row in batch]

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final, LiteralString
 
 from psycopg import sql
@@ -23,7 +24,8 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
 from outbox_pipeline.operations.spool import page_ranges
 from outbox_pipeline.provision import auxiliary, preflight, tables
-from outbox_pipeline.reconciliation import Reconciler, compare
+from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
+from outbox_pipeline.reconciliation.standing import UNRESOLVED
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection, catalog, outbox_shape, publisher, shard_layout
 from outbox_pipeline.servers.outbox_shape import EVERY_ROW, OutboxShape
@@ -110,7 +112,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     done = run.done
     if done.rows and not dry_run:
         with Reconciler(definition) as reconciler:
-            reconciler.recount()
+            reconciler.note_pruned(done.rows)
     if done.unproven and not (done.rows or done.partitions or done.stopped):
         raise Refused(
             f"{done.unproven:,} rows are older than outbox.keep, and none of them is known to be delivered",
@@ -156,8 +158,9 @@ def _deletable(run: _Run) -> Iterator[sql.Composable]:
         preflight.event_topics(definition)
     tick = None if run.dry_run else delivery.ticker(conn, definition)
     with Reconciler(definition, store=not run.dry_run) as reconciler:
-        delivery.catch_up(reconciler, SETTLE_SECONDS, run.pipeline.say, tick)
-        condition = reconciler.deletable()
+        catch_up = partial(delivery.catch_up, reconciler, SETTLE_SECONDS, run.pipeline.say, tick)
+        catch_up()
+        condition = reconciler.deletable(catch_up)
     if condition is not None:
         yield condition
         return
@@ -168,6 +171,8 @@ def _deletable(run: _Run) -> Iterator[sql.Composable]:
         with compare(definition, before=run.before) as found:
             for rows in found.rows(*delivery.DELETABLE):
                 conn.execute(run.shape.statement("prune_add_found"), {"ids": [row.id for row in rows]})
+            for rows in found.rows(Outcome.IN_FLIGHT, *UNRESOLVED):  # two rows may have one id
+                conn.execute(run.shape.statement("prune_remove_found"), {"ids": [row.id for row in rows]})
         yield sql.SQL(_FOUND).format(id=run.shape.places()["id"])
     finally:
         if not conn.broken:

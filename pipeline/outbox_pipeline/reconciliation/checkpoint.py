@@ -10,7 +10,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Final
 
+from outbox_pipeline.reconciliation import stamps
 from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.stamps import Stamp
 from outbox_pipeline.reconciliation.standing import (
     CATCHING_UP,
     OPEN_TRANSACTION,
@@ -27,6 +29,7 @@ MARKS: Final = 24
 HOLE_POSITIONS: Final = 20_000
 TALLY_SECONDS: Final = 60.0
 UNKEPT_SECONDS: Final = 600.0
+OLDER_RECORD: Final = "the record with their id may be older than they are: a reused id, or a wrong clock"
 _RECOVERED: Final = "-1/"  # how pg_locks names a prepared transaction after a restart
 
 
@@ -116,8 +119,8 @@ class Checkpoint:
     # each row in flight that has filled one, its position and an LSN after its commit.
     holes: PositionSet = field(default_factory=PositionSet)
     late: list[list[int]] = field(default_factory=list)
-    admitted: int = 0
-    removed: int | None = 0  # how many of the admitted rows were gone at the last count
+    stamps: list[Stamp] = field(default_factory=list)  # by position
+    restarted_at: float = 0.0  # when the sequence was last seen to have given out its values again
     unvouched: int = 0  # there may be rows up to this position that were never compared
     unkept_at: float | None = None  # when rows were last seen to be deleted before they could be compared
 
@@ -143,7 +146,7 @@ class Checkpoint:
             group.unlisted += len(group.positions & again) if group.outcome is Outcome.MISSING else 0
         self.forget(again)
         self.position, self.marks, self.holes = min(self.position, last), [], self.holes.up_to(last)
-        self.surplus = None
+        self.surplus, self.stamps = None, stamps.up_to(self.stamps, last)
 
     def start_over(self, numbering: Sequence[int], *, ids_repeat: bool) -> None:
         """Compare all rows again, because they were numbered anew.
@@ -159,7 +162,7 @@ class Checkpoint:
         self.groups = [group for group in self.groups if group.unlisted]
         self.position, self.delivered, self.in_flight = 0, 0, PositionSet()
         self.holes, self.late = PositionSet(), []
-        self.surplus, self.admitted, self.removed, self.unvouched = None, 0, 0, 0
+        self.surplus, self.stamps, self.unvouched = None, [], 0
         self.marks, self.proven_at, self.tally, self.witness = [], None, Tally(), None
         for topic in self.topics.values():
             topic.trimmed = [0] * len(topic.trimmed)
@@ -172,7 +175,8 @@ class Checkpoint:
         lives = (
             (name, one.id, one.earlier_life) for name, one in self.topics.items() if any(one.earlier_life)
         )
-        return Checkpoint(topics={name: TopicProgress(of, list(at), [0] * len(at)) for name, of, at in lives})
+        topics = {name: TopicProgress(of, list(at), [0] * len(at)) for name, of, at in lives}
+        return Checkpoint(topics=topics, restarted_at=self.restarted_at)
 
     def follow_publisher(self, *, relayed: bool) -> None:
         """Note who publishes. A relay that takes over publishes every row that is left in the outbox."""
@@ -191,7 +195,7 @@ class Checkpoint:
     def void(self, name: str, topic_id: str, rows: PositionSet, at: float) -> None:
         """Withdraw the proof for a topic that has lost records. `rows` are its rows that still exist."""
         before = self.topics[name]
-        proven = rows.up_to(self.position) - self.in_flight - self.positions(*Outcome)
+        proven = self.proven(rows)
         self.delivered = max(0, self.delivered - len(proven))
         self.topics[name] = TopicProgress(routed=before.routed)
         for mark in self.marks:
@@ -267,7 +271,6 @@ class Checkpoint:
         new = PositionSet.union(rows.values())
         self.tally.positions += position - self.position
         self.tally.rows += len(new)
-        self.admitted += len(new)
         self.in_flight, self.position = self.in_flight | new, position
 
     def keep_holes(self, after: int, rows: Mapping[str, PositionSet]) -> None:
@@ -282,6 +285,32 @@ class Checkpoint:
         self.late = [one for one in self.late if one[0] in self.in_flight] + [[one, lsn] for one in new]
         self.holes -= new
         self.admit(rows, self.position)
+
+    def stamp(self, rows: Mapping[str, PositionSet], first: int, xid: int) -> None:
+        """Note that `rows`, from position `first` on, were admitted. `xid` must have been read after them."""
+        self.stamps = stamps.added(
+            self.stamps, first, Stamp(self.position, xid, sum(map(len, rows.values())))
+        )
+
+    def note_rewritten(self, rows: PositionSet, *, timed: bool, at: float) -> None:
+        """Take rewritten rows for a restart of the sequence, if their times can clear them of that doubt."""
+        if timed and self.proven(rows):
+            self.restarted_at = at
+
+    def withdraw(self, rows: Mapping[str, PositionSet]) -> None:
+        """Put rows that may not be the compared ones in flight, and read their topics once more."""
+        for name, some in rows.items():
+            proven = self.proven(some)
+            if again := proven | (some & self.positions(Outcome.SUPERSEDED)):
+                self.forget(again)
+                self.in_flight |= again
+                self.delivered, self.marks = max(0, self.delivered - len(proven)), []
+                topic = self.topics.setdefault(name, TopicProgress())
+                topic.offsets = topic.earlier_life + [0] * (len(topic.offsets) - len(topic.earlier_life))
+
+    def proven(self, rows: PositionSet) -> PositionSet:
+        """Return those of these existing rows that are delivered."""
+        return rows.up_to(self.position) - self.in_flight - self.positions(*Outcome)
 
     @property
     def sought(self) -> PositionSet:
@@ -365,7 +394,7 @@ class Checkpoint:
             if only is None and group.unlisted:
                 count += group.unlisted
                 if group.outcome is Outcome.UNKNOWN:
-                    self.unvouched, self.removed = 0, None
+                    self.unvouched = 0
                 group.outcome, group.reason, group.since = Outcome.WRITTEN_OFF, reason, at
             self.record(Outcome.WRITTEN_OFF, group.topic, reason, rows, at)
         return count
@@ -377,14 +406,19 @@ class Checkpoint:
             return None
         return max(self.decided, topic.trimmed[partition])
 
-    def learn_from(self, stored: Checkpoint) -> None:
-        """Correct a fresh comparison by what an older checkpoint saw before Kafka removed records."""
+    def learn_from(self, stored: Checkpoint, rewritten: PositionSet) -> None:
+        """Correct a fresh comparison by what an older checkpoint saw before Kafka removed records.
+
+        `rewritten` are the rows that its stamps do not cover.
+        """
         same = {name for name, one in self.topics.items() if stored.topics.get(name, one).id == one.id}
         vague = (Outcome.EXPIRED, Outcome.SUPERSEDED)
         removed = PositionSet.union(
-            one.positions for one in self.groups if one.outcome in vague and one.topic in same
+            one.positions
+            for one in self.groups
+            if (one.outcome in vague or one.reason == OLDER_RECORD) and one.topic in same
         )
-        proven = removed.up_to(stored.position) - stored.in_flight - stored.positions(*Outcome)
+        proven = stored.proven(removed) - rewritten
         proven -= proven.up_to(stored.unvouched)
         self.forget(proven)
         self.delivered += len(proven)
@@ -404,25 +438,14 @@ class Checkpoint:
         if self.relayed or not self.position:
             self.surplus = None
             return
-        self._doubt_passed_rows(inserted - last - self.surplus, at)
-        self.surplus = inserted - last
-
-    def note_count(self, removed: int, dead_letters: int, deleted: int, at: float) -> None:
-        """Note that the tables hold `removed` fewer rows than were admitted. That number can only grow."""
-        if self.removed is not None and removed < self.removed and not self.relayed:
-            if not self.unvouched:
-                self._doubt_passed_rows(self.removed - removed, at)
-            self.removed = None
-        if self.removed is not None and removed - dead_letters > self.removed:  # these rows had been compared
-            self.tally = Tally(at, deleted + removed - self.removed)  # the statistics may not show them yet
-            self.unkept_at = None if (self.unkept_at or 0) > at - TALLY_SECONDS else self.unkept_at
-        at_least = removed - dead_letters  # they may come back
-        self.removed = at_least if self.removed is None or self.relayed else max(self.removed, at_least)
-
-    def _doubt_passed_rows(self, count: int, at: float) -> None:
         reason = "inserted with positions that had been passed; outboxctl audit compares them"
-        self.groups.append(Group(Outcome.UNKNOWN, "", reason, at, unlisted=count))
-        self.unvouched = self.position
+        self.groups.append(Group(Outcome.UNKNOWN, "", reason, at, unlisted=inserted - last - self.surplus))
+        self.surplus, self.unvouched = inserted - last, self.position
+
+    def note_pruned(self, count: int, deleted: int, at: float) -> None:
+        """Keep `count` rows that had been compared from being taken for unkept rows."""
+        self.tally = Tally(at, deleted + count)  # the statistics may not show them yet
+        self.unkept_at = None if (self.unkept_at or 0) > at - TALLY_SECONDS else self.unkept_at
 
     def note_deletions(self, deleted: int, at: float) -> None:
         """Look for rows that were deleted before they could be compared. `deleted` is PostgreSQL's count."""
@@ -511,6 +534,7 @@ class Checkpoint:
         ]
         found.topics = {name: TopicProgress(**one) for name, one in document["topics"].items()}
         found.marks = [Mark(**one) for one in document["marks"]]
+        found.stamps = [Stamp(**one) for one in document.get("stamps", ())]
         found.witness = document["witness"] and Witness(**document["witness"])
         found.tally = Tally(**document["tally"])
         return found

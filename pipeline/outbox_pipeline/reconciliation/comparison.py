@@ -128,6 +128,11 @@ class _Run:
         self._lsn = rows.log_end()
         by_topic = rows.by_topic(-EVERYTHING, EVERYTHING)
         self._all = PositionSet.union(by_topic.values())
+        self._rewritten = rows.rewritten(stored.stamps, stored.position) if stored else PositionSet()
+        if stored:
+            stored.note_rewritten(
+                self._rewritten, timed="occurred_at" in rows.shape.columns, at=rows.state.at
+            )
         self._stored, self._checkpoint = stored, (stored or Checkpoint()).for_comparison()
         for name in other_topics:
             self._checkpoint.topics.setdefault(name, TopicProgress())
@@ -156,12 +161,26 @@ class _Run:
                 vouched = [EVERYTHING] * definition.postgres.shards if final else this.vouched(lock_holder)
                 mark = Mark(rows.state.at, vouched, this.ends(), checkpoint.position, [], self._lsn)
                 checkpoint.marks = [mark]
+                self._read_as_stored(this, mark)
                 this.read(mark)
                 this.judge(mark)
                 deadline = min(deadline, time.monotonic() + wait)
                 if not checkpoint.in_flight or time.monotonic() >= deadline:
                     break
         checkpoint.prove()
+
+    def _read_as_stored(self, this: Round, mark: Mark) -> None:
+        """Read the records that the stored checkpoint has read. They are not those of its missing rows."""
+        checkpoint, stored = self._checkpoint, self._stored or Checkpoint()
+        if lost := stored.positions(Outcome.MISSING) & checkpoint.in_flight:
+            ends = {
+                name: list(map(min, mark.ends[name], one.offsets))
+                for name, one in stored.topics.items()
+                if name in mark.ends and one.id == checkpoint.topics[name].id
+            }
+            checkpoint.in_flight -= lost
+            this.read(replace(mark, ends=ends))
+            checkpoint.in_flight |= lost
 
     def _observe(self, batch: RecordIds, with_row: list[int]) -> None:
         self._matched += len(with_row)
@@ -171,7 +190,7 @@ class _Run:
         checkpoint, rows, stored = self._checkpoint, self._rows, self._stored
         duplicated = max(0, self._matched - checkpoint.delivered)
         if stored:
-            checkpoint.learn_from(stored)
+            checkpoint.learn_from(stored, self._rewritten)
         standing = checkpoint.standing(rows.state.at)
         standing = replace(standing, missing_ids=rows.first_ids(checkpoint.positions(Outcome.MISSING)))
         emptied = rows.state.deleted and not self._all and not rows.is_relayed()

@@ -21,10 +21,12 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused
 from outbox_pipeline import sql as statements
+from outbox_pipeline.reconciliation import stamps
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, Mark
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
+from outbox_pipeline.reconciliation.stamps import Stamp
 from outbox_pipeline.reconciliation.standing import PUBLISHER, UNRESOLVED, OutboxRow, Outcome, Standing
 from outbox_pipeline.servers import Connection, auxiliary_tables, postgres, trust
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
@@ -124,6 +126,9 @@ class Reconciler:
 
         with self._loaded() as rows:
             began = rows.state.at
+            if not self._obstacle and self._may_reuse_ids(rows):
+                self._recheck(rows)
+                self._checkpoint.witness, self._checkpoint.restarted_at = None, began
             for _ in () if self._obstacle else pauses(deadline, tick, awaits_slot):
                 self._round(rows, deadline)
                 checkpoint, target = self._checkpoint, self._checkpoint.target
@@ -172,40 +177,63 @@ class Reconciler:
         with self._loaded():
             return Outcome.UNKNOWN if self._obstacle else self._checkpoint.outcome_of(position)
 
-    def deletable(self) -> sql.Composable | None:
+    def deletable(self, catch_up: Callable[[], object] = lambda: None) -> sql.Composable | None:
         """Return the SQL condition for rows that are delivered, superseded or written off.
 
-        Returns None if the checkpoint cannot vouch for every row, since rows may have appeared behind it.
+        Reads all rows. Those that were written after their positions had been compared are in flight again,
+        and `catch_up` is then called to take steps. Returns None if the checkpoint cannot vouch for all rows.
         """
-        self.recount()
         with self._loaded() as rows:
-            if (
-                self._obstacle
-                or not rows.state.always
-                or self._checkpoint.unvouched
-                or rows.share_positions()
-            ):
+            if self._obstacle:
                 return None
-            last, kept = (
-                sql.Literal(self._checkpoint.position),
-                sql.Literal(self._checkpoint.sought.multirange()),
-            )
-            return rows.shape.statement("reconcile_deletable", last=last, kept=kept)
-
-    def recount(self) -> None:
-        """Count the rows behind the checkpoint, which must never become more. Call it after deleting rows."""
+            last, withdrawn = self._checkpoint.position, self._recheck(rows)
+        if withdrawn:
+            catch_up()
         with self._loaded() as rows:
-            if self._obstacle or not rows.state.always:
-                return
-            admitted = self._checkpoint.admitted
-            removed, dead_letters = admitted - rows.count(self._checkpoint.position), len(rows.dead_letters())
-            before = self._checkpoint.removed
+            checkpoint = self._checkpoint
+            if self._obstacle or withdrawn is None or not rows.state.always or checkpoint.unvouched:
+                return None
+            return rows.stamped(
+                "reconcile_deletable",
+                checkpoint.stamps,
+                last=sql.Literal(min(last, checkpoint.position)),
+                kept=sql.Literal(checkpoint.sought.multirange()),
+                history=sql.Literal("{" + ",".join(map(str, rows.state.history_leaves)) + "}"),
+            )
+
+    def _recheck(self, rows: Rows) -> bool | None:
+        """Withdraw the proof of rewritten rows. Returns whether there were any; None: it is not known."""
+        last, transactions = self._checkpoint.position, rows.transactions()
+        shared = rows.share_positions()
+        found = PositionSet() if shared else rows.rewritten(self._checkpoint.stamps, last)
+        by_topic = rows.by_topic(found.first, found.last, found) if found else {}
+        while True:
+            checkpoint = self._checkpoint
+            if shared:  # once one of two such rows is gone, nothing shows whose record was found
+                checkpoint.stamps = [Stamp(checkpoint.position, 0, 0)]
+            else:
+                checkpoint.note_rewritten(found, timed="occurred_at" in rows.shape.columns, at=rows.state.at)
+                checkpoint.withdraw(by_topic)
+                checkpoint.stamps = stamps.checked(checkpoint.stamps, last, *transactions)
+            if self._save(rows):
+                return None if shared else bool(found)
+            self._load(rows)
+
+    def _may_reuse_ids(self, rows: Rows) -> bool:
+        """Return whether serial ids may have been given out again behind the checkpoint."""
+        witness = self._checkpoint.witness
+        if witness is None or rows.shape.id_kind is IdKind.UUID:
+            return False
+        if witness.at < self._checkpoint.restarted_at:  # another row can have the witness's fingerprint
+            return True
+        return rows.fingerprint(witness.position) not in ("", witness.fingerprint)
+
+    def note_pruned(self, count: int) -> None:
+        """Store that `count` rows were deleted after they had been compared."""
         while True:
             with self._loaded() as rows:
-                if self._checkpoint.admitted < admitted or self._checkpoint.removed != before:
-                    return  # another process has started over, or has counted
-                self._checkpoint.note_count(removed, dead_letters, rows.state.deleted, rows.state.at)
-                if self._save(rows):
+                self._checkpoint.note_pruned(count, rows.state.deleted, rows.state.at)
+                if self._obstacle or self._save(rows):
                     return
 
     def write_off(
@@ -267,7 +295,7 @@ class Reconciler:
             why = f"rows have positions that sequence {state.sequence} has not reached"
             return why, f"let only the sequence number the rows (setval); until then {_AUDIT}"
         if doubted:
-            witness = checkpoint.witness
+            witness, checkpoint.restarted_at = checkpoint.witness, state.at
             if witness and witness.fingerprint and witness.fingerprint == rows.fingerprint(witness.position):
                 checkpoint.rewind(last)
             else:

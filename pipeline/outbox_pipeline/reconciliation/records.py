@@ -77,6 +77,7 @@ class RecordIds:
     ids: list[bytes] = field(default_factory=list)
     keys: list[bytes] = field(default_factory=list)
     digests: list[bytes] = field(default_factory=list)  # see `RecordForm`; empty for a record without value
+    times: list[int] = field(default_factory=list)  # the timestamps, in epoch milliseconds
     messages: list[Message] = field(default_factory=list)  # only if they were asked for
     next_offset: int = 0
     begins_without_id: bool = False  # the record at offset 0 has none
@@ -252,6 +253,7 @@ class _Reading:
                 give_up_headers(message)
         keys: list[Any] = [message.key() or b"" for message in kept]
         batch.keys += keys if form.key is Encoding.PLAIN else map(unwrapped, keys)
+        batch.times += [message.timestamp()[1] for message in kept]
         if form.payloads:
             values: list[Any] = [message.value() for message in kept]
             batch.digests += (sha256(value).digest() if value else b"" for value in values)

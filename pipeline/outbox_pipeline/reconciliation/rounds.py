@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import Final
 
 from confluent_kafka import KafkaException
@@ -17,12 +18,21 @@ from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding, Kafka
 from outbox_connectors.errors import AccessDenied, Unreachable
-from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress, Witness
+from outbox_pipeline.reconciliation.checkpoint import (
+    EVERYTHING,
+    OLDER_RECORD,
+    Checkpoint,
+    Mark,
+    TopicProgress,
+    Witness,
+)
+from outbox_pipeline.reconciliation.pairing import Matches, one_row_each, without_older
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import Batches, KafkaClients, OnRecords, RecordForm, RecordIds
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
 from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
 from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.expired_records import CLOCK_SKEW
 from outbox_pipeline.servers.kafka import ClientPool, PerCluster
 from outbox_pipeline.servers.offset_reader import GONE, Partition
 from outbox_pipeline.servers.outbox_shape import HeaderNames, IdKind, OutboxShape
@@ -33,6 +43,7 @@ TICK_SECONDS: Final = 1.0
 WITNESS_SECONDS: Final = 60.0
 # Transactions overlap, so a row may be committed this long before a row with a lower position.
 OVERLAP_MILLISECONDS: Final = 1000
+ZONE_SECONDS: Final = 14 * 3600.0  # by which a local time can be ahead of UTC
 POOLS: Final[PerCluster[ClientPool[KafkaClients]]] = PerCluster(ClientPool)
 
 
@@ -42,6 +53,7 @@ class Routing:
 
     form: RecordForm
     doubt: str
+    skew: float | None = None  # seconds by which a row may seem newer than its record; None: ids are UUIDs
 
     @classmethod
     def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
@@ -58,7 +70,12 @@ class Routing:
         payloads = shape.id_kind is IdKind.NUMBER and verbatim and "payload" in shape.columns
         converted = "key.converter" in definition.connect.config and definition.ownership.our_connector
         keys = Encoding.OTHER if converted else record.key
-        return cls(RecordForm(HeaderNames.of(config, shape), keys, payloads), doubt)
+        zoned = shape.type_of("occurred_at") == "timestamp with time zone"
+        skew = CLOCK_SKEW.total_seconds() + (0 if zoned else ZONE_SECONDS)
+        if record.timestamp not in ("", shape.columns.get("occurred_at")):
+            skew = inf  # the records have the time of another column
+        form = RecordForm(HeaderNames.of(config, shape), keys, payloads)
+        return cls(form, doubt, None if shape.id_kind is IdKind.UUID else skew)
 
 
 def lender(definition: Definition) -> Callable[[], AbstractContextManager[KafkaClients | None]]:
@@ -158,14 +175,18 @@ class Round:
         checkpoint = self.checkpoint
         if holes := checkpoint.holes:
             filled = self.rows.by_topic(holes.first, holes.last, holes)
-            checkpoint.admit_late(filled, self.rows.log_end())
+            if filled:
+                lsn, first = self.rows.log_end(), min(rows.first for rows in filled.values())
+                checkpoint.stamp(filled, first, self.rows.transactions()[1])
+                checkpoint.admit_late(filled, lsn)
         while checkpoint.position < target.position:
             last = min(checkpoint.position + WINDOW, target.position)
             found = self.rows.by_topic(checkpoint.position + 1, last)
             if not found and last < target.position:
                 last = min((self.rows.first_after(last) or EVERYTHING) - 1, target.position)
-            after = checkpoint.position
+            after, xid = checkpoint.position, self.rows.transactions()[1]
             checkpoint.admit(found, last)
+            checkpoint.stamp(found, after + 1, xid)
             if not self.rows.state.always:
                 checkpoint.keep_holes(after, found)
             at = self.rows.state.at
@@ -188,11 +209,7 @@ class Round:
         if self.kafka and ranges and self._needs_records():
             trimmed = self._skip_trimmed(self.kafka, ranges, target)
             unread = {at: offsets for at, offsets in ranges.items() if offsets}
-            first = not self.definition.ownership.our_table and any(
-                offsets.start == 0 for offsets in unread.values()
-            )
-            keep = self.keeps_messages or bool(trimmed) or first
-            reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=keep)
+            reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=self.keeps_messages)
             with closing(reading), closing(_ahead(reading) if self.on_batch else reading) as ahead:
                 for batches in ahead:
                     self._match(batches, trimmed)
@@ -236,34 +253,41 @@ class Round:
             whole.ids += batch.ids
             whole.keys += batch.keys
             whole.digests += batch.digests
-            whole.messages += batch.messages if self.keeps_messages else ()
+            whole.times += batch.times
+            whole.messages += batch.messages
         for name, batch in by_topic.items():
             sought = self.checkpoint.sought
             if not batch.ids or not (sought or self.on_batch):
                 continue
             span = (-EVERYTHING, EVERYTHING) if self.on_batch else (sought.first, sought.last)
-            numbers, places = self._rows_of(name, batch, len(batch.ids), span)
-            if found := self.checkpoint.find(PositionSet.of(numbers)):
+            matches, doubted = self._rows_of(name, batch, len(batch.ids), span)
+            matches, at_time = one_row_each(matches, batch.times, sought), self.rows.state.at
+            doubted &= self.checkpoint.in_flight
+            self.checkpoint.record(Outcome.UNKNOWN, name, OLDER_RECORD, doubted, at_time)
+            if found := self.checkpoint.find(PositionSet.of(matches.numbers)):
                 self._found[name] = min(found.first, self._found.get(name, EVERYTHING))
-                self.checkpoint.show_routed(name, self.routing.doubt, self.rows.state.at)
+                self.checkpoint.show_routed(name, self.routing.doubt, at_time)
             if self.on_batch:
-                self.on_batch(batch, places)
+                self.on_batch(batch, matches.places)
         for at, batch in batches.items():
             self.checkpoint.advance(*at, batch.next_offset)
 
     def _rows_of(
         self, name: str, batch: RecordIds, count: int, span: tuple[int, int]
-    ) -> tuple[list[int], list[int]]:
+    ) -> tuple[Matches, PositionSet]:
+        """Return the rows of the first `count` records, and the rows that a record is too old for."""
         keyed = self.rows.compares_keys and self.routing.form.key is not Encoding.OTHER
-        return self.rows.match(
+        matches = self.rows.match(
             name, batch.ids[:count], batch.keys[:count] if keyed else [], batch.digests[:count], span
         )
+        if self.routing.skew is None:
+            return matches, PositionSet()
+        return without_older(matches, batch.times, self.routing.skew, self.checkpoint.restarted_at)
 
     def _narrow_trimmed(self, at: Partition, batch: RecordIds) -> None:
         """Rows that were written after those of the oldest remaining records cannot have expired."""
-        until = batch.messages[0].timestamp()[1] + OVERLAP_MILLISECONDS
-        count = sum(message.timestamp()[1] <= until for message in batch.messages)
-        numbers, _ = self._rows_of(at[0], batch, count, (-EVERYTHING, self.checkpoint.position))
+        count = sum(one <= batch.times[0] + OVERLAP_MILLISECONDS for one in batch.times)
+        numbers = self._rows_of(at[0], batch, count, (-EVERYTHING, self.checkpoint.position))[0].numbers
         if numbers and self.rows.state.sequence:
             trimmed = self.checkpoint.topics[at[0]].trimmed
             trimmed[at[1]] = min(trimmed[at[1]], max(numbers))
@@ -289,7 +313,7 @@ class Round:
                 checkpoint.find(gone)  # the relay deletes a row once the broker has confirmed it
             else:
                 checkpoint.record(Outcome.UNKNOWN, "", "deleted before their records were found", gone, at)
-            if self.deadline < float("inf") and (
+            if self.deadline < inf and (
                 before == len(checkpoint.in_flight) or time.monotonic() > self.deadline
             ):
                 break

@@ -18,7 +18,9 @@ from psycopg.rows import class_row
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING
+from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.stamps import Stamp, overfull
 from outbox_pipeline.reconciliation.standing import OutboxRow
 from outbox_pipeline.servers import Connection, auxiliary_tables, outbox_shape
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
@@ -49,6 +51,7 @@ class ServerState:
     readable: Sequence[str]
     writable: Sequence[str]
     leaves: Sequence[int]
+    history_leaves: Sequence[int]
     ids_indexed: bool
     deleted: int
     inserted: int
@@ -167,6 +170,11 @@ class Rows:
         """Read a WAL position after the commit of every visible row."""
         return int(self._one("reconcile_read_log_end", {})[0])
 
+    def transactions(self) -> tuple[int, int]:
+        """Read the id of the oldest open transaction, and an id above those of all visible rows."""
+        oldest, following = self._one("reconcile_read_transactions", {})
+        return oldest, following
+
     def first_after(self, number: int) -> int | None:
         found: int | None = self._one("reconcile_read_next", {"after": number})[0]
         return found
@@ -208,8 +216,23 @@ class Rows:
             found[group.topic] |= group.numbers
         return found
 
-    def count(self, last: int) -> int:
-        return int(self._one("reconcile_count", {"last": last})[0])
+    def stamped(self, name: LiteralString, stamps: Sequence[Stamp], **places: sql.Composable) -> sql.Composed:
+        """Compose a statement with `{stamp}`, the index of a row's stamp, and the condition `{covered}`."""
+        bounds, xids = [one.position + 1 for one in stamps], [one.xid for one in stamps]
+        stamp = self.shape.statement("reconcile_stamp", bounds=sql.Literal(bounds))
+        covered = statements.compose("reconcile_covered", stamp=stamp, xids=xids)
+        return self.shape.statement(name, stamp=stamp, covered=covered, **places)
+
+    def rewritten(self, stamps: Sequence[Stamp], last: int) -> PositionSet:
+        """Read the outbox's rows up to `last` that may not be those that were admitted at their positions."""
+        counts, found = [0] * (len(stamps) + 1), []
+        with self.conn.cursor(binary=True) as cursor:
+            query = self.stamped("reconcile_read_rewritten", stamps)
+            for stamp, covered, others in cursor.stream(query, {"last": last}):
+                counts[stamp] += covered
+                found.append(PositionSet.of(others or ()))
+        found += (group.numbers for span in overfull(stamps, counts) for group in self.groups(*span))
+        return PositionSet.union(found)
 
     def share_positions(self) -> bool:
         """Return whether two rows have the same position, which only `setval` or a writer can bring about."""
@@ -228,11 +251,11 @@ class Rows:
         keys: Sequence[bytes],
         digests: Sequence[bytes],
         span: tuple[int, int],
-    ) -> tuple[list[int], list[int]]:
+    ) -> Matches:
         """Find the rows of a topic's records, among the numbers from the first to the last of `span`.
 
         `ids` are valid values of the id column, as UTF-8. `keys` and `digests` (SHA-256 of the payloads) are
-        compared unless they are empty. Returns the rows' numbers, and for each the index of its record.
+        compared unless they are empty.
         """
         values = {
             "ids": self.id_array(ids),
@@ -244,12 +267,12 @@ class Rows:
             "last": span[1],
         }
         if self.state.ids_indexed:
-            numbers, places = self._one("reconcile_match_by_index", values)
+            found = self._one("reconcile_match_by_index", values)
         else:
             with self.conn.transaction():
                 self.conn.execute(statements.get("reconcile_set_hash_join"))
-                numbers, places = self._one("reconcile_match_by_scan", values)
-        return numbers or [], places or []
+                found = self._one("reconcile_match_by_scan", values)
+        return Matches(*(one or [] for one in found))
 
     def id_array(self, ids: Sequence[bytes]) -> str | list[str]:
         if self.shape.id_kind is not IdKind.TEXT:

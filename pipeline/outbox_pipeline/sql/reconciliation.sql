@@ -52,20 +52,24 @@ ON CONFLICT (consumer_group, topic, partition) DO UPDATE
 SET committed = excluded.committed, accounted = excluded.accounted, records = excluded.records, until = excluded.until
 WHERE known.accounted = %(old_accounted)s AND known.records = %(old_records)s
 
--- name: reconcile_count
--- Count the rows up to a number.
-SELECT count(*) FROM ({rows}) AS o WHERE number <= %(last)s::bigint
+-- name: reconcile_covered
+-- Select the rows that were written before their stamp. xmin has 32 bits, so ages are compared; a row over 2^32 transactions old may fail.
+coalesce(
+    (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint) - ({xids}::bigint[])[{stamp} + 1]
+        BETWEEN 0 AND (((SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint) - xmin::text::bigint) & 4294967295) - 1,
+    false
+)
 
 -- name: reconcile_deletable
--- Select the rows that the checkpoint has passed, except those that it still looks for.
-({position} <= {last} AND NOT {position}::bigint <@ {kept}::int8multirange)
+-- Select the rows that the checkpoint has passed, except those that it still looks for. The relay writes the history's rows anew.
+({position} <= {last} AND NOT {position}::bigint <@ {kept}::int8multirange AND (tableoid = ANY ({history}::oid[]) OR {covered}))
 
 -- name: reconcile_match_by_index
 -- Find the rows of a topic's records by id, key and digest (in hex), with one index lookup for each. OFFSET 0 fixes that plan.
-SELECT array_agg(o.number), array_agg(r.place - 1)
+SELECT array_agg(o.number), array_agg(r.place - 1), array_agg(date_part('epoch', o.occurred_at))
 FROM unnest(%(ids)s::{id_type}[], string_to_array(%(keys)s::text, ','), string_to_array(%(digests)s::text, ','))
     WITH ORDINALITY AS r (id, key, digest, place)
-CROSS JOIN LATERAL (SELECT number, kind, key, content FROM ({rows}) AS o WHERE o.id = r.id OFFSET 0) AS o
+CROSS JOIN LATERAL (SELECT number, kind, key, content, occurred_at FROM ({rows}) AS o WHERE o.id = r.id OFFSET 0) AS o
 WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint
     AND replace(%(template)s::text, '{{aggregate_type}}', coalesce(o.kind, '')) = %(topic)s::text
     AND (r.key IS NULL OR r.key = encode(convert_to(coalesce(o.key, ''), 'UTF8'), 'hex'))
@@ -73,7 +77,7 @@ WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint
 
 -- name: reconcile_match_by_scan
 -- Find the rows of a topic's records by id, key and digest (in hex), in a table without an index on the id.
-SELECT array_agg(o.number), array_agg(r.place - 1)
+SELECT array_agg(o.number), array_agg(r.place - 1), array_agg(date_part('epoch', o.occurred_at))
 FROM unnest(%(ids)s::{id_type}[], string_to_array(%(keys)s::text, ','), string_to_array(%(digests)s::text, ','))
     WITH ORDINALITY AS r (id, key, digest, place)
 JOIN ({rows}) AS o ON o.id = r.id
@@ -164,6 +168,13 @@ SELECT r.place - 1, o.position
 FROM unnest(%(ids)s::{id_type}[]) WITH ORDINALITY AS r (id, place)
 JOIN (SELECT {id} AS id, {position} AS position FROM {table}) AS o ON o.id = r.id
 
+-- name: reconcile_read_rewritten
+-- Count the rows up to a position that each stamp covers, and read the others, at most 65,536 in each result row.
+SELECT stamp, count(*) FILTER (WHERE covered), array_agg(number) FILTER (WHERE NOT covered)
+FROM (SELECT {position}::bigint AS number, {stamp} AS stamp, {covered} AS covered FROM {table} OFFSET 0) AS o
+WHERE number <= %(last)s::bigint
+GROUP BY stamp, number >> 16
+
 -- name: reconcile_read_rows
 -- Read the id, position, aggregate type and key of some rows, in the order in which they were written.
 SELECT id, position, kind, key
@@ -233,6 +244,7 @@ SELECT
             AND current_setting('transaction_read_only') = 'off'
     ) AS writable,
     ARRAY(SELECT oid::bigint FROM leaves ORDER BY 1) AS leaves,
+    ARRAY(SELECT oid::bigint FROM leaves WHERE suffix = 'history') AS history_leaves,
     NOT EXISTS (
         SELECT
         FROM leaves AS l
@@ -261,6 +273,10 @@ SELECT
         FROM numbered
     ) AS numbering
 
+-- name: reconcile_read_transactions
+-- Read the id of the oldest open transaction, and an id above those of all visible rows.
+SELECT pg_snapshot_xmin(s)::text::bigint, pg_snapshot_xmax(s)::text::bigint FROM pg_current_snapshot() AS s
+
 -- name: reconcile_rows
 -- Present the outbox or its history under the names that the other statements of the reconciliation use.
 SELECT
@@ -285,3 +301,7 @@ SELECT
     set_config('synchronous_commit', 'local', false),
     set_config('jit', 'off', false),
     set_config('row_security', 'off', false)
+
+-- name: reconcile_stamp
+-- Find the index, from 0, of the stamp that a row's position belongs to.
+width_bucket({position}::bigint, {bounds}::bigint[])

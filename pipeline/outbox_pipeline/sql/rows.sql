@@ -93,6 +93,10 @@ JOIN pg_class AS c ON c.oid = i.inhrelid
 WHERE i.inhparent = to_regclass(%(table)s)
 ORDER BY 1
 
+-- name: prune_remove_found
+-- Remove ids from this session's table of found ids.
+DELETE FROM pg_temp.outboxctl_found WHERE outboxctl_id = ANY (%(ids)s::{id_type}[])
+
 -- name: replay_begin
 -- Log the start of a replay.
 INSERT INTO {replay_log} (reason, selection) VALUES (%(reason)s, %(selection)s) RETURNING id

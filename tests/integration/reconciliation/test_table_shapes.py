@@ -9,37 +9,14 @@ import pytest
 from confluent_kafka import OFFSET_END
 
 from fixtures.relay import NewRelayed, Relayed
-from outbox_connectors.definition import Definition, OutboxColumns, TableName
 from outbox_connectors.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
-from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
-from outbox_pipeline.servers import auxiliary_tables
-from support.hand_published import HandPublished
+from outbox_pipeline.reconciliation import Outcome, Reconciler
+from support.hand_published import HandPublished, adopted, missing, write
 from support.waiting import PATIENCE_SECONDS
 
 pytestmark = pytest.mark.slow
-
-
-def adopted(by_hand: HandPublished, id_type: LiteralString) -> Definition:
-    by_hand.run(
-        f'CREATE TABLE "Events" ("Id" {id_type}, kind text, "100% key" int, at timestamptz DEFAULT now())'
-    )
-    columns = OutboxColumns(id="Id", aggregate_type="kind", aggregate_id="100% key", occurred_at="at")
-    outbox = replace(by_hand.definition.outbox, table=TableName("public", "Events"), columns=columns)
-    with by_hand.relayed.connect() as conn:
-        conn.execute(auxiliary_tables.ddl(outbox.table, "checkpoint")[0])
-    return replace(by_hand.definition, captured=outbox)
-
-
-def write(by_hand: HandPublished, count: int) -> list[tuple[str, str, str]]:
-    insert = """INSERT INTO "Events" VALUES (DEFAULT, 'order', 7) RETURNING kind, '7', "Id"::text"""
-    return [by_hand.run(insert)[0] for _ in range(count)]
-
-
-def missing(definition: Definition, outcome: Outcome = Outcome.MISSING) -> list[str]:
-    with compare(definition, final=True) as found:
-        return [str(row.id) for batch in found.rows(outcome) for row in batch]
 
 
 @pytest.mark.parametrize(
@@ -142,7 +119,7 @@ def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_re
     with pytest.raises(Refused, match="none of them is known to be delivered"):
         pruned()
     with Reconciler(by_hand.definition) as reconciler:
-        assert (reconciler.standing().unknown, reconciler.write_off("a test row")) == (1, 1)
+        assert (by_hand.decided(reconciler).expired, reconciler.write_off("a test row")) == (1, 1)
     assert pruned() == 1
 
 

@@ -28,6 +28,7 @@ from outbox_pipeline.provision import tables
 from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
+from outbox_pipeline.reconciliation.stamps import Stamp
 from outbox_pipeline.relay import Mode, relay_objects
 from outbox_pipeline.relay.worker_session import identifiers
 from outbox_pipeline.servers import auxiliary_tables, catalog, outbox_shape, row_format
@@ -209,7 +210,7 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
         event_id = b"0" * 32 if found.id_kind is IdKind.UUID else b"1"
         for indexed in (True, False):
             rows = Rows(conn, definition, found, replace(state, ids_indexed=indexed))
-            assert rows.match("topic", [event_id], [b""], [b"digest"], (1, 9)) == ([], [])
+            assert rows.match("topic", [event_id], [b""], [b"digest"], (1, 9)).numbers == []
         with conn.transaction():
             assert not any(
                 (rows.by_topic(1, 9), list(rows.listed(one)), rows.first_after(0), rows.dead_letters())
@@ -218,6 +219,7 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
                 (*rows.compacted("topic", one, one, (1, 9), 1), rows.numbers_of([event_id.decode()]))
             )
             assert rows.log_end() > 0
+            assert not rows.rewritten([Stamp(5, rows.transactions()[1], 5)], 9)
     with Reconciler(definition) as reconciler:
         assert bool(reconciler.standing().unavailable) == (state.sequence is None)
 

@@ -187,7 +187,7 @@ def test_unkept_rows_are_told_from_rollbacks(rows: int, offsets: int, deleted: i
 def test_pruned_rows_are_not_unkept_rows() -> None:
     checkpoint = Checkpoint(tally=Tally(since=1, positions=10))
     checkpoint.note_deletions(5, 2)
-    checkpoint.note_count(5, 0, 5, 3)
+    checkpoint.note_pruned(5, 5, 3)
     checkpoint.note_deletions(5, 4)
     assert checkpoint.unkept_at is None
 

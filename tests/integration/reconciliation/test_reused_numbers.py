@@ -1,0 +1,160 @@
+"""An id or a position that is used again does not inherit the proof of its earlier row."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import LiteralString
+
+import pytest
+from confluent_kafka import OFFSET_END
+
+from fixtures.relay import NewRelayed, Relayed
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Refused
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.operations import prune
+from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
+from support.hand_published import HandPublished, adopted, missing, write
+
+pytestmark = pytest.mark.slow
+
+IDENTITY: LiteralString = "bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY"
+SERIALS = pytest.mark.parametrize("id_type", ["bigserial PRIMARY KEY", IDENTITY], ids=["serial", "identity"])
+TRUNCATE: LiteralString = 'TRUNCATE "Events" RESTART IDENTITY'
+SETVAL: LiteralString = """DELETE FROM "Events"; SELECT setval('"Events_Id_seq"', 1, false)"""
+
+
+def pruned(by_hand: HandPublished, definition: Definition) -> int:
+    """Prune as if every row were old."""
+    by_hand.confirm()
+    with by_hand.relayed.site.admin() as conn:
+        try:
+            return prune.prune(Pipeline(conn, definition), prune.read_clock(conn) + timedelta(days=40)).rows
+        except Refused as error:
+            if "none of them is known to be delivered" not in error.problem:
+                raise
+            return 0
+
+
+@SERIALS
+@pytest.mark.parametrize("restart", [TRUNCATE, SETVAL], ids=["truncate", "setval"])
+def test_records_from_before_a_restart_of_the_sequence_prove_nothing(
+    relayed: Relayed, id_type: LiteralString, restart: LiteralString
+) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, id_type)
+    by_hand.produce(write(by_hand, 2))
+    with Reconciler(definition) as reconciler:
+        by_hand.decided(reconciler)
+        by_hand.produce(write(by_hand, 2))  # which no step reads before the restart
+        by_hand.run(restart)
+        by_hand.produce(write(by_hand, 6)[4:])
+        by_hand.decided(reconciler)
+        unproven = reconciler.rows(Outcome.MISSING, Outcome.UNKNOWN)
+        assert [row.id for some in unproven for row in some] == [1, 2, 3, 4]
+    assert pruned(by_hand, definition) == 2
+    assert by_hand.run('SELECT "Id" FROM "Events" ORDER BY 1') == [(1,), (2,), (3,), (4,)]
+
+
+@pytest.mark.parametrize(
+    ("column", "ahead", "unknown"),
+    [("timestamptz", "10 s", []), ("timestamptz", "1 h", ["1", "2"]), ("timestamp", "9 h", [])],
+    ids=["a clock that is ahead", "an earlier life", "a local time"],
+)
+def test_without_a_checkpoint_a_record_must_not_be_older_than_its_row(
+    relayed: Relayed, column: LiteralString, ahead: str, unknown: list[str]
+) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, "bigserial PRIMARY KEY")
+    by_hand.run(f'ALTER TABLE "Events" ALTER at TYPE {column}')
+    by_hand.produce(write(by_hand, 3))
+    by_hand.run('UPDATE "Events" SET at = at + %s::interval WHERE "Id" < 3', ahead)
+    assert missing(definition, Outcome.UNKNOWN) == unknown
+    assert pruned(by_hand, definition) == 3 - len(unknown)
+
+
+def test_without_times_only_records_after_a_restart_count(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, IDENTITY)
+    assert definition.outbox.columns is not None
+    columns = replace(definition.outbox.columns, occurred_at="")
+    definition = replace(definition, captured=replace(definition.outbox, columns=columns))
+    by_hand.produce(write(by_hand, 1))
+    with Reconciler(definition) as reconciler:
+        by_hand.decided(reconciler)
+        by_hand.produce(write(by_hand, 1))
+        by_hand.run(TRUNCATE)
+        rows = write(by_hand, 2)
+        standing = by_hand.decided(reconciler)
+        assert (standing.delivered, standing.unknown) == (0, 2)
+        by_hand.produce(rows)
+        assert by_hand.decided(reconciler).delivered == 2
+
+
+def insert_late(by_hand: HandPublished, position: int) -> str:
+    [(late,)] = by_hand.run(
+        "INSERT INTO outbox OVERRIDING SYSTEM VALUE"
+        " VALUES (gen_random_uuid(), 'order', 'k1', 'Late', 1, '{}', now(), %s) RETURNING id::text",
+        position,
+    )
+    return str(late)
+
+
+@pytest.mark.parametrize("trimmed", [False, True], ids=["records kept", "records expired"])
+@pytest.mark.parametrize("deleted", [[2], [2, 3], [3, 4]], ids=["replaced", "and another", "a twin"])
+def test_deletes_do_not_hide_a_row_behind_the_checkpoint(
+    new_relayed: NewRelayed, deleted: list[int], trimmed: bool
+) -> None:
+    kafka = {"defaults": {"partitions": 1}, "aggregates": {"order": {}}}
+    by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}, kafka=kafka))
+    by_hand.run(  # in the default partition, rows are deleted one by one
+        "INSERT INTO outbox SELECT gen_random_uuid(), 'order', 'k1', 'Old', 1, '{}', '2001-01-01'"
+        " FROM generate_series(1, 5)"
+    )
+    by_hand.publish()
+    by_hand.decided()
+    by_hand.run("DELETE FROM outbox WHERE position = ANY (%s)", deleted)
+    late = insert_late(by_hand, 2)
+    by_hand.run("UPDATE outbox SET occurred_at = '2001-01-01' WHERE id = %s", late)
+    if trimmed:
+        by_hand.trim("order", OFFSET_END)
+    with compare(by_hand.definition, final=True) as found:
+        assert late not in [str(row.id) for some in found.rows(Outcome.DELIVERED) for row in some]
+    for _ in range(2):
+        pruned(by_hand, by_hand.definition)
+    left = [one for (one,) in by_hand.run("SELECT id::text FROM outbox")]
+    assert late in left
+    assert left == [late] or (trimmed and 2 not in deleted)  # with twins, no position proves anything
+
+
+@pytest.mark.parametrize("sent", [(0,), (1,), (0, 1)], ids=["first", "second", "both"])
+@pytest.mark.parametrize("watched", [True, False], ids=["step by step", "at once"])
+def test_each_row_of_an_id_needs_a_record_of_its_own(
+    new_relayed: NewRelayed, sent: tuple[int, ...], watched: bool
+) -> None:
+    by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}))
+    twice = "0198c0de-0000-7000-8000-000000000001"
+    for number in range(2):
+        by_hand.run("INSERT INTO outbox VALUES (%s, 'order', 'k1', 'Twice', 1, '{}', now())", twice)
+        by_hand.produce([("order", "k1", twice)] if number in sent else [])
+        if watched:
+            by_hand.decided()
+    lost = [number + 1 for number in range(2) if number not in sent]
+    assert by_hand.decided().missing == len(lost)
+    with Reconciler(by_hand.definition) as reconciler, compare(by_hand.definition, final=True) as found:
+        for one in (reconciler, found):
+            assert [row.position for some in one.rows(Outcome.MISSING) for row in some] == lost
+        assert found.duplicated == 0
+    if sent == (0,):  # the record of a row that is gone
+        by_hand.run("DELETE FROM outbox WHERE position = 1")
+        assert missing(by_hand.definition) == [twice]
+
+
+def test_a_row_is_not_pruned_for_the_record_of_another_row_with_its_id(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, "text DEFAULT 'twice'")
+    by_hand.produce(write(by_hand, 1))
+    by_hand.run("""INSERT INTO "Events" VALUES (DEFAULT, 'order', 8)""")
+    pruned(by_hand, definition)
+    assert (8,) in by_hand.run('SELECT "100% key" FROM "Events"')
