@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Final, LiteralString
 
 from psycopg import sql
-from psycopg.rows import class_row
+from psycopg.rows import dict_row
 
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_pipeline import sql as statements
@@ -22,7 +22,7 @@ from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.stamps import Stamp, overfull
 from outbox_pipeline.reconciliation.standing import OutboxRow
-from outbox_pipeline.servers import Connection, auxiliary_tables, outbox_shape
+from outbox_pipeline.servers import Connection, auxiliary_tables, catalog, outbox_shape
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.relay_names import relay_names
 
@@ -44,8 +44,9 @@ class ServerState:
     at: float
     server: str
     role: str
+    database: str
     standby: bool
-    slots: Mapping[str, int | None]  # the confirmed LSN; None if the slot is lost
+    slots: Mapping[str, catalog.Slot]
     changed_by: int | None  # the process that holds the pipeline's lock
     present: Sequence[str]  # the suffixes of the tables that exist; "" is the outbox
     readable: Sequence[str]
@@ -73,7 +74,7 @@ class RowGroup:
 
 
 def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> ServerState:
-    """Read the server's state. One query, on catalogs."""
+    """Read the server's state. Two queries, on catalogs."""
     outbox = definition.outbox.table
     suffixes = ("history", "publisher", "road", "relay", "dead_letter", "checkpoint")
     names = [outbox, *(auxiliary_tables.name(outbox, suffix) for suffix in suffixes)]
@@ -85,16 +86,19 @@ def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> 
         "position": shape.columns.get("position", ""),
         "key": f"outbox-pipeline {definition.pipeline}",
     }
-    with conn.cursor(row_factory=class_row(ServerState)) as cursor:
+    # Before the lock: a command that has moved a slot then still holds the lock, or has published its rows.
+    slots = catalog.read_slots(conn)
+    with conn.cursor(row_factory=dict_row) as cursor:
         found = cursor.execute(statements.get("reconcile_read_state"), values).fetchone()
     assert found is not None  # a SELECT of aggregates
-    return found
+    return ServerState(**found, slots=slots)
 
 
 def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, int]:
     """Return the LSN up to which each of the pipeline's slots will send nothing more. Pure."""
-    named = ((CaptureShard.named(name, definition.postgres.slot), lsn) for name, lsn in state.slots.items())
-    return {shard: EVERYTHING if lsn is None else lsn for shard, lsn in named if shard}
+    here = (slot for slot in state.slots.values() if slot.database == state.database)
+    named = ((CaptureShard.named(slot.name, definition.postgres.slot), slot) for slot in here)
+    return {shard: EVERYTHING if slot.lost else slot.confirmed_lsn or 0 for shard, slot in named if shard}
 
 
 def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:

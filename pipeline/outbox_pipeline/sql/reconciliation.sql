@@ -187,7 +187,7 @@ ORDER BY position, occurred_at, number
 SELECT coalesce(pg_sequence_last_value(%(sequence)s::regclass), 0)
 
 -- name: reconcile_read_state
--- Read the slots, the tables beside the outbox with this role's privileges, and the sequence that numbers the rows. Catalogs only.
+-- Read the tables beside the outbox with this role's privileges, and the sequence that numbers the rows. Catalogs only.
 WITH tables AS (
     SELECT wanted.suffix, c.oid, c.relfilenode, has_schema_privilege(n.oid, 'USAGE') AS reachable
     FROM unnest(%(suffixes)s::text[], %(names)s::text[]) AS wanted (suffix, name)
@@ -220,14 +220,8 @@ SELECT
     extract(epoch FROM statement_timestamp())::float8 AS at,
     extract(epoch FROM pg_postmaster_start_time())::text AS server,
     current_user::text AS role,
+    current_database()::text AS database,
     pg_is_in_recovery() AS standby,
-    (
-        SELECT coalesce(jsonb_object_agg(
-            slot_name, CASE WHEN wal_status IS DISTINCT FROM 'lost' THEN coalesce(confirmed_flush_lsn - '0/0', 0) END
-        ), '{}')
-        FROM pg_replication_slots
-        WHERE database = current_database()
-    ) AS slots,
     (
         SELECT min(pid)
         FROM pg_locks
