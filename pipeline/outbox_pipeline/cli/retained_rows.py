@@ -10,7 +10,7 @@ from outbox_connectors.errors import ExitCode, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.operations import prune, replay
+from outbox_pipeline.operations import prune, replace_expired, replay
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 
@@ -53,8 +53,8 @@ def replay_(
     Select the events by id, time, aggregate type or aggregate; an event must match every option that you
     give. --until is ignored if a topic is compacted, where older events alone would undo newer ones.
 
-    --for-group ends the verdict records_expired. If fewer events are retained than have expired, the verdict
-    stays and the command exits 5.
+    --for-group publishes only events that Kafka no longer has, and ends the verdict records_expired. If they
+    are fewer than have expired in a partition, the verdict stays and the command exits 5.
 
     The user, selection, time and reason are recorded in the table OUTBOX_replay, where OUTBOX is the name of
     the outbox table.
@@ -65,19 +65,29 @@ def replay_(
         raise UsageError("--for-group cannot select single events", remedy="run what status prints")
     with invocation.pipeline() as pipeline:
         selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
-        expired = replay.expired_in(pipeline, for_group, selection) if for_group else {}
-        if for_group and not expired:
-            output.warning(f"no expired records of group {for_group} are known for this selection")
-        count, gone = replay.replace_expired(
-            pipeline, selection, expired, reason, accept_loss=accept_loss, rate=rate, dry_run=dry_run
-        )
+        if for_group:
+            known = replace_expired.losses(pipeline, selection)
+            if not any(group == for_group for group, _, _ in known):
+                output.warning(f"no expired records of group {for_group} are known for this selection")
+            count, gone = replace_expired.replace_expired(
+                pipeline,
+                for_group,
+                selection,
+                known,
+                reason,
+                accept_loss=accept_loss,
+                rate=rate,
+                dry_run=dry_run,
+            )
+        else:
+            count, gone = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run), 0
     document = {"events": count, "published": not dry_run, "selection": str(selection), "not_retained": gone}
     events = "1 event" if count == 1 else f"{count:,} events"
     lines = [f"{events} {'would be ' if dry_run else ''}published again"]
     if accept_loss or not gone:
         return CommandResult(document, lines)
     problem = (
-        f"at least {gone:,} of the expired events are not in the outbox, or not selected: restore their "
+        f"up to {gone:,} of the expired events are not in the outbox, or not selected: restore their "
         "rows and run the command again, or add --accept-loss"
     )
     return CommandResult(document, lines, ExitCode.CRITICAL, [output.error_line(problem)])

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, Producer
+from psycopg import sql
 from psycopg.rows import args_row
 
 from outbox_connectors.connector.router_records import NoRecord
@@ -34,7 +35,6 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.refusals import row_check
 from outbox_pipeline.servers import (
     Connection,
-    expired_records,
     outbox_shape,
     publisher,
     row_format,
@@ -43,7 +43,6 @@ from outbox_pipeline.servers import (
     wide_publications,
 )
 from outbox_pipeline.servers.destination import Fault
-from outbox_pipeline.servers.expired_records import ExpiryCount, GroupPartition
 from outbox_pipeline.servers.kafka import administrator, new_client
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.publisher import Publisher
@@ -65,7 +64,7 @@ class Selection:
     aggregate_type: str | None = None
     aggregate_id: str | None = None
     until: datetime | None = None
-    everything: bool = False  # it is meant if no condition is set
+    as_it_is: bool = False  # it is meant even if it selects every event, or none
 
     def __str__(self) -> str:
         parts = [
@@ -100,9 +99,9 @@ def replay(
     the connector's record format differs from the definition's, and Unreachable if a server does not respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
-    if selection.ids is not None and not selection.ids:
+    if selection.ids is not None and not (selection.ids or selection.as_it_is):
         raise UsageError("no events are selected: the list of ids is empty", remedy="give at least one id")
-    if not str(selection) and not selection.everything:
+    if not str(selection) and not selection.as_it_is:
         raise UsageError("no events are selected", remedy="give --id, --since, --until or --aggregate")
     if not reason.strip():
         raise UsageError("a replay needs a reason", remedy="give --reason")
@@ -112,9 +111,9 @@ def replay(
     if selection.since or selection.until:
         rows.shape.require(f"outboxctl replay --{'since' if selection.since else 'until'}", "occurred_at")
     types = _preflight(conn, definition, names, selection)
-    if selection.until and (compacted := _compacted(definition, types)):
+    if selection.until and (keyed := compacted(definition, map(definition.kafka.topic_of, types))):
         pipeline.say(
-            f"topic {compacted[0]} is compacted: later events are published too, so that no key goes back"
+            f"topic {keyed[0]} is compacted: later events are published too, so that no key goes back"
         )
         selection = replace(selection, until=None)
         _preflight(conn, definition, names, selection)
@@ -135,42 +134,14 @@ def replay(
     return sent
 
 
-def expired_in(pipeline: Pipeline, group: str, selection: Selection) -> dict[GroupPartition, ExpiryCount]:
-    """Return the records that expired before `group` read them, as far as `selection` covers them."""
+def read_places(pipeline: Pipeline, ids: Sequence[EventId]) -> Iterator[tuple[Any, ...]]:
+    """Yield aggregate type, key, time and `relayed_at` of the events that `replay` finds by these ids."""
     conn, definition = pipeline.conn, pipeline.definition
-    return {
-        key: entry
-        for key, entry in expired_records.read(conn, definition).items()
-        if key[0] == group
-        and entry.records
-        and selection.aggregate_type in (None, expired_records.aggregate_type(definition, key[1]))
-        and (selection.until is None or (entry.until is not None and entry.until <= selection.until))
-    }
-
-
-def replace_expired(
-    pipeline: Pipeline,
-    selection: Selection,
-    expired: dict[GroupPartition, ExpiryCount],
-    reason: str,
-    *,
-    accept_loss: bool,
-    rate: float,
-    dry_run: bool,
-) -> tuple[int, int]:
-    """Replay `selection`. Return how many events were published, and how many of `expired` are gone at least.
-
-    The expired records are forgotten only if none is gone, or with `accept_loss`.
-    """
-    conn, definition = pipeline.conn, pipeline.definition
-    count = replay(pipeline, replace(selection, everything=bool(expired)), reason, rate=rate, dry_run=dry_run)
-    fewest = sum(entry.records for entry in expired.values())
-    if expired and relay_objects.read(conn, relay_names(definition)).settings:
-        fewest //= 2  # a relay follows each batch with a marker
-    gone = max(0, fewest - count)
-    if not dry_run and (accept_loss or not gone):
-        expired_records.clear(conn, definition, expired)
-    return count, gone
+    names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
+    for table in _tables_with_published_events(conn, definition, names):
+        relayed_at = sql.Identifier("relayed_at") if table == names.history else sql.NULL
+        query = shape.statement("replay_find_places", table=names.qualified(table), relayed_at=relayed_at)
+        yield from conn.execute(query, {"ids": list(ids)})
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
@@ -196,8 +167,9 @@ def _preflight(conn: Connection, definition: Definition, names: RelayNames, sele
     return set().union(*types)
 
 
-def _compacted(definition: Definition, types: Iterable[str]) -> list[str]:
-    found = topics.inspect(definition.kafka, map(definition.kafka.topic_of, types))
+def compacted(definition: Definition, names: Iterable[str]) -> list[str]:
+    """Return those of these topics that exist and are compacted. Raises Unreachable."""
+    found = topics.inspect(definition.kafka, names)
     return [name for name, one in found.items() if one and "compact" in one.config.get("cleanup.policy", "")]
 
 
@@ -210,7 +182,8 @@ def _tables_with_published_events(conn: Connection, definition: Definition, name
 
 
 def _values(selection: Selection) -> dict[str, Any]:
-    return asdict(replace(selection, ids=None)) | {"ids": list(selection.ids) if selection.ids else None}
+    ids = None if selection.ids is None else list(selection.ids)
+    return asdict(replace(selection, ids=None)) | {"ids": ids}
 
 
 def _rows(conn: Connection, rows: RowFormat, names: RelayNames, selection: Selection) -> Iterator[list[Row]]:

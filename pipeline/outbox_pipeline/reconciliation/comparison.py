@@ -33,6 +33,7 @@ class Comparison:
     _rows: Rows
     _all: PositionSet
     _checkpoint: Checkpoint
+    _unfound: PositionSet
     standing: Standing
     duplicated: int  # records beyond the first of their row
 
@@ -49,6 +50,14 @@ class Comparison:
         if Outcome.DELIVERED in outcomes:
             wanted |= self._all - checkpoint.in_flight - checkpoint.positions(*Outcome)
         return self._rows.listed(wanted)
+
+    def without_record(self, *, lost: bool = True) -> Iterator[list[OutboxRow]]:
+        """Yield the rows whose records are not on Kafka now, even if they were delivered.
+
+        Without `lost`, those are left out whose records never arrived, or have not arrived yet.
+        """
+        never = self._checkpoint.positions(Outcome.MISSING) | self._checkpoint.in_flight
+        return self._rows.listed(self._unfound if lost else self._unfound - never)
 
 
 @contextmanager
@@ -189,6 +198,7 @@ class _Run:
     def result(self) -> Comparison:
         checkpoint, rows, stored = self._checkpoint, self._rows, self._stored
         duplicated = max(0, self._matched - checkpoint.delivered)
+        unfound = checkpoint.in_flight | checkpoint.positions(*Outcome)
         if stored:
             checkpoint.learn_from(stored, self._rewritten)
         standing = checkpoint.standing(rows.state.at)
@@ -196,4 +206,4 @@ class _Run:
         emptied = rows.state.deleted and not self._all and not rows.is_relayed()
         if stored.unkept_at if stored and stored.position else emptied:
             standing = replace(standing, unavailable=UNKEPT[0], remedy=UNKEPT[1])
-        return Comparison(rows, self._all, checkpoint, standing, duplicated)
+        return Comparison(rows, self._all, checkpoint, unfound, standing, duplicated)

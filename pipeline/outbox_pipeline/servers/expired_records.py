@@ -96,10 +96,11 @@ def read(conn: Connection, definition: Definition) -> dict[GroupPartition, Expir
     return {(group, topic, partition): ExpiryCount(*entry) for group, topic, partition, *entry in rows}
 
 
-def clear(conn: Connection, definition: Definition, entries: Mapping[GroupPartition, ExpiryCount]) -> None:
-    """Stop reporting these entries, except those to which records were added since they were read."""
-    for key, entry in entries.items():
-        _store(conn, definition, key, entry, replace(entry, records=0, until=None))
+def reduce(
+    conn: Connection, definition: Definition, key: GroupPartition, entry: ExpiryCount, left: int
+) -> None:
+    """Report only `left` records of an entry from now on, unless records were added since it was read."""
+    _store(conn, definition, key, entry, replace(entry, records=left, until=entry.until if left else None))
 
 
 def aggregate_type(definition: Definition, topic: str) -> str | None:

@@ -116,6 +116,12 @@ CREATE TABLE IF NOT EXISTS {replay_log} (
 -- Log the number of events that a replay has published.
 UPDATE {replay_log} SET events = %(events)s WHERE id = %(id)s
 
+-- name: replay_find_places
+-- Read what tells the topic, the partition and the relay's batch of the rows with these ids.
+SELECT {aggregate_type}, {aggregate_id}, {occurred_at}, {relayed_at}::timestamptz
+FROM {table}
+WHERE {id} = ANY (%(ids)s::{id_type}[])
+
 -- name: replay_read_rows
 -- Read the rows of a selection in the order of their positions, or of their times; reads the whole table unless ids are given.
 SELECT

@@ -131,3 +131,27 @@ def test_until_never_sets_a_compacted_topic_back(
     watched.relayed.carry(Mode.ARCHIVE)
     done = watched.run("--json", "replay", "--until", between.isoformat(), "--reason", "test")
     assert done.document()["events"] == events
+
+
+@pytest.mark.slow
+def test_only_events_that_kafka_no_longer_has_are_replayed_and_counted(watched: Watched) -> None:
+    watched.status(lag=0)
+    watched.publish(20)
+    expire(watched.kafka, watched.topic)
+    expired = set(watched.relayed.written)
+    watched.publish(30)
+    assert "records_expired" in watched.status(lag=30)
+    with watched.relayed.connect() as conn:
+        conn.execute("CREATE TABLE backup AS SELECT * FROM outbox_history WHERE position <= 8")
+        conn.execute("DELETE FROM outbox_history WHERE position <= 8")
+        step = ("--json", "replay", "--for-group", watched.group, "--reason", "late")
+        short = watched.run(*step)
+        assert (short.code, short.document()["events"]) == (5, 15)
+        assert "records_expired" in watched.status(lag=45)
+        conn.execute("INSERT INTO outbox_history SELECT * FROM backup")
+    rest = watched.run(*step)
+    assert (rest.code, rest.document()["events"]) == (0, 8)
+    assert "records_expired" not in watched.status(lag=53)
+    assert watched.run(*step).document()["events"] == 0
+    ids = [arrival(one).header("id") for one in watched.relayed.read()]
+    assert sorted(map(str, ids[30:])) == sorted(expired)
