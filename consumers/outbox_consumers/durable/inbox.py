@@ -19,6 +19,7 @@ from outbox_connectors.shared.clients.drivers import (
     run_async,
     transaction_of,
 )
+from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.job_application import JobApplication
 from outbox_consumers.durable.jobs import Count, Job, JobWriter, missing, states
@@ -340,7 +341,7 @@ class DurableInbox(JobApplication):
         whose jobs were unblocked.
         """
         count = cursor_of(conn).execute(
-            job_tables.compose("durable_repair_queues", self._table), {"consumer": self.name}, prepare=False
+            sql.of(self._table)["durable_repair_queues"], {"consumer": self.name}, prepare=False
         )
         self._writer.notify(conn)
         return count.rowcount

@@ -18,6 +18,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from outbox_connectors.shared.service.signals import Stopping
 from outbox_connectors.shared.text.masking import Secret
+from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.durable.lease import LeaseRenewal
@@ -25,7 +26,6 @@ from outbox_consumers.durable.registered_worker import RegisteredWorker, WorkerS
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.orm import Orm, handler_session
 from outbox_consumers.handlers.session import Database
-from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.retention import window_of
 from outbox_consumers.loop.embedded import Embedded, Host, Part, StopRequest
@@ -223,9 +223,7 @@ class JobApplication(ABC):
         """Expire the lease of a dead process, so that other workers can take its jobs immediately."""
         with closing(WorkerSession(self._database)) as session:
             values = {"consumer": self._database.consumer, "name": name}
-            cursor_of(session.connection()).execute(
-                job_tables.compose("durable_expire_lease", self._table), values
-            )
+            cursor_of(session.connection()).execute(sql.of(self._table)["durable_expire_lease"], values)
             session.commit()
 
 

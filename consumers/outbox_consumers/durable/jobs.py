@@ -24,6 +24,7 @@ from outbox_connectors.shared.clients.drivers import (
     sqlstate_of,
     transaction_of,
 )
+from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import NO_FAILURES, event_of, row
@@ -129,8 +130,7 @@ class JobWriter:
         self._consumer = consumer
         self._table = table
         self._channel = job_tables.channel(table, consumer)
-        self._enqueue = job_tables.compose("durable_enqueue", table)
-        self._notify = job_tables.compose("durable_notify", table)
+        self._sql = sql.of(table)
 
     def enqueue(self, conn: object, events: Sequence[Event]) -> None:
         transaction = transaction_of(conn, "enqueue()", allow_autocommit=True)
@@ -144,18 +144,18 @@ class JobWriter:
         Raises InboxUnusable if the job table is missing.
         """
         try:
-            yield self._enqueue, columns(transaction, self._consumer, events, jobs)
+            yield self._sql["durable_enqueue"], columns(transaction, self._consumer, events, jobs)
         except Exception as error:
             if sqlstate_of(error) == errors.UndefinedTable.sqlstate:
                 raise missing(self._table) from None
             raise
         if self._notifies:
-            yield self._notify, {"channel": self._channel}
+            yield self._sql["durable_notify"], {"channel": self._channel}
 
     def notify(self, conn: psycopg.Connection[Any]) -> None:
         """Notify the workers when the transaction commits, unless the inbox was created with notify=False."""
         if self._notifies:
-            cursor_of(conn).execute(self._notify, {"channel": self._channel})
+            cursor_of(conn).execute(self._sql["durable_notify"], {"channel": self._channel})
 
 
 def missing(table: str, name: str = "job") -> InboxUnusable:
@@ -220,7 +220,7 @@ def states(
     """Count jobs by consumer and state. Reads the whole table. Raises InboxUnusable if it is missing."""
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     try:
-        cursor.execute(job_tables.compose("durable_status", table), {"consumer": consumer})
+        cursor.execute(sql.of(table)["durable_status"], {"consumer": consumer})
     except errors.UndefinedTable:
         raise missing(table) from None
     found: dict[str, dict[str, Count]] = {}
@@ -232,4 +232,4 @@ def states(
 def workers(conn: psycopg.Connection[Any], table: str) -> dict[str, int]:
     """Count, for each consumer, the workers that hold a lease."""
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
-    return dict(cursor.execute(job_tables.compose("durable_count_workers", table)).fetchall())
+    return dict(cursor.execute(sql.of(table)["durable_count_workers"]).fetchall())

@@ -143,9 +143,7 @@ class LeaseRenewal:
         self._queue = queue
         self._counters = counters
         self._clock = clock
-        self._heartbeat = job_tables.compose("durable_heartbeat", table)
-        self._remove_expired = job_tables.compose("durable_remove_expired_workers", table)
-        self._requeue = job_tables.compose("durable_requeue", table)
+        self._sql = sql.of(table)
         self._channel = job_tables.channel(table, self._consumer)
         self._thread = threading.Thread(target=self._run, name="outbox lease", daemon=True)
         self._stopped = threading.Event()
@@ -232,7 +230,7 @@ class LeaseRenewal:
         worker, begun = self._worker, self._clock()
         if worker is not None:
             values = {"worker": worker, "lease": self._lease.seconds}
-            alive = conn.execute(self._heartbeat, values).rowcount == 1
+            alive = conn.execute(self._sql["durable_heartbeat"], values).rowcount == 1
             if worker == self._worker:
                 if alive:
                     self._expires_at = begun + self._lease.seconds
@@ -241,8 +239,9 @@ class LeaseRenewal:
                     self.set_worker(None)
 
     def _rescue_jobs(self, conn: psycopg.Connection[Any]) -> None:
-        dead = conn.execute(self._remove_expired, {"consumer": self._consumer}).fetchall()
-        rescued = conn.execute(self._requeue, {"consumer": self._consumer}, prepare=False).rowcount
+        values = {"consumer": self._consumer}
+        dead = conn.execute(self._sql["durable_remove_expired_workers"], values).fetchall()
+        rescued = conn.execute(self._sql["durable_requeue"], values, prepare=False).rowcount
         for name, ended in dead:
             log.warning(
                 "the lease of worker %s has expired%s", name, ", its session was terminated" if ended else ""

@@ -26,7 +26,6 @@ from psycopg.rows import dict_row
 
 from outbox_consumers.durable.jobs import LeasedJob, leased_job
 from outbox_consumers.failures.dead_letter import storable
-from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import OwnStatements, Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues
 from outbox_consumers.records.record_layout import RecordLayout
@@ -47,27 +46,17 @@ class JobQueue(KeyQueues):
         super().__init__(consumer, table)
         self._layout = layout
         self._keep = keep
-        self._take = job_tables.compose("durable_take", table)
-        self._finish = job_tables.compose("durable_finish_keeping" if keep else "durable_finish", table)
-        self._finish_one = job_tables.compose(
-            "durable_finish_one_keeping" if keep else "durable_finish_one", table
-        )
-        self._advance_one = job_tables.compose("durable_advance_one", table)
-        self._discard_plans = job_tables.compose("durable_discard_plans", table)
+        self._finish = self._sql["durable_finish_keeping" if keep else "durable_finish"]
+        self._finish_one = self._sql["durable_finish_one_keeping" if keep else "durable_finish_one"]
         self._plans_until = 0.0
-        self._give_back = job_tables.compose("durable_give_back", table)
-        self._fail = job_tables.compose("durable_fail", table)
-        self._mark_dead = job_tables.compose("durable_mark_dead", table)
-        self._purge = job_tables.compose("durable_purge", table)
 
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
         """Lease and return up to `limit` jobs, highest priority first. An unregistered worker gets none."""
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
-        values = {"consumer": self._consumer, "worker": worker, "limit": limit}
-        cursor.execute(self._take, values, prepare=False)
+        self._run(cursor, "durable_take", worker=worker, limit=limit)
         jobs = [leased_job(found, self._layout) for found in cursor.fetchall()]
         if jobs and conn.prepare_threshold is not None and time.monotonic() >= self._plans_until:
-            cursor.execute(self._discard_plans, prepare=False)
+            cursor.execute(self._sql["durable_discard_plans"], prepare=False)
             self._plans_until = time.monotonic() + PLAN_SECONDS
         return sorted(jobs, key=lambda job: (-job.priority, job.position))
 
@@ -84,7 +73,8 @@ class JobQueue(KeyQueues):
             return len(ended)
         ended = transaction.execute(self._finish_one, _fence(worker, jobs[0]), prepare=True)
         if ended and (queue := ended[0][0]) is not None:
-            transaction.execute(self._advance_one, {"consumer": self._consumer, "queue": queue}, prepare=True)
+            values = {"consumer": self._consumer, "queue": queue}
+            transaction.execute(self._sql["durable_advance_one"], values, prepare=True)
         return len(ended)
 
     def fail(
@@ -98,7 +88,7 @@ class JobQueue(KeyQueues):
     ) -> bool:
         """Schedule a retry in `delay` seconds. Return False if this worker no longer holds the job."""
         values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn), "delay": delay}
-        return cursor_of(conn).execute(self._fail, values).rowcount == 1
+        return cursor_of(conn).execute(self._sql["durable_fail"], values).rowcount == 1
 
     def mark_dead(
         self, conn: psycopg.Connection[Any], worker: int, job: LeasedJob, attempts: int, error: str
@@ -108,7 +98,7 @@ class JobQueue(KeyQueues):
         Returns False if this worker no longer holds the job.
         """
         values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn)}
-        ended = cursor_of(conn).execute(self._mark_dead, values).fetchall()
+        ended = cursor_of(conn).execute(self._sql["durable_mark_dead"], values).fetchall()
         self.advance(OwnStatements(conn), [queue for (queue,) in ended])
         return len(ended) == 1
 
@@ -119,14 +109,12 @@ class JobQueue(KeyQueues):
 
         Returns the number released. Jobs that this worker no longer holds are skipped.
         """
-        values = _fences(worker, jobs) | {"delay": delay}
-        return cursor_of(conn).execute(self._give_back, values, prepare=False).rowcount
+        return self._run(cursor_of(conn), "durable_give_back", delay=delay, **_fences(worker, jobs)).rowcount
 
     def purge(self, conn: psycopg.Connection[Any]) -> int:
         if not self._keep:
             return 0
-        values = {"consumer": self._consumer, "keep": self._keep, "limit": PURGE_AT_ONCE}
-        return cursor_of(conn).execute(self._purge, values, prepare=False).rowcount
+        return self._run(cursor_of(conn), "durable_purge", keep=self._keep, limit=PURGE_AT_ONCE).rowcount
 
 
 def _fences(worker: int, jobs: Sequence[LeasedJob]) -> dict[str, object]:

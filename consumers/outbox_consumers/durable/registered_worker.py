@@ -13,6 +13,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import errors
 
+from outbox_consumers import sql
 from outbox_consumers.durable.jobs import WorkCounters, missing
 from outbox_consumers.durable.lease import JobsInProgress, Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
@@ -21,7 +22,6 @@ from outbox_consumers.handlers.orm import Orm, handler_session
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
 from outbox_consumers.handlers.runner import PrivateLoop
 from outbox_consumers.handlers.session import ConsumerSession, Database, Status, connect
-from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Host
 from outbox_consumers.records.record_layout import RecordLayout
@@ -87,8 +87,7 @@ class RegisteredWorker(ABC):
         self._queue = JobQueue(database.consumer, database.table, settings.keep, settings.layout)
         self._jobs = JobsInProgress()
         self.renewal = LeaseRenewal(database, settings.lease, self._jobs, self._queue, counters, now)
-        self._register_statement = job_tables.compose("durable_register", database.table)
-        self._unregister_statement = job_tables.compose("durable_unregister", database.table)
+        self._sql = sql.of(database.table)
         self._worker_id = self._former_id = 0  # the former id is kept until it has been unregistered
         self._registered_conn: psycopg.Connection[Any] | None = None
         self._outages = 0
@@ -142,8 +141,8 @@ class RegisteredWorker(ABC):
         cursor = cursor_of(conn)
         try:
             if self._former_id:
-                cursor.execute(self._unregister_statement, {"worker": self._former_id})
-            found = cursor.execute(self._register_statement, values).fetchone()
+                cursor.execute(self._sql["durable_unregister"], {"worker": self._former_id})
+            found = cursor.execute(self._sql["durable_register"], values).fetchone()
         except errors.UndefinedTable:
             raise missing(self._settings.database.table) from None
         self._session.commit()
@@ -158,7 +157,7 @@ class RegisteredWorker(ABC):
             if self._worker_id:
                 self.renewal.set_worker(None)
                 cursor_of(self._session.connection()).execute(
-                    self._unregister_statement, {"worker": self._worker_id}
+                    self._sql["durable_unregister"], {"worker": self._worker_id}
                 )
                 self._session.commit()
         except DATABASE_ERRORS as error:

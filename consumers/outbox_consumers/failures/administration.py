@@ -25,7 +25,6 @@ from outbox_consumers.failures.dead_letter import (
     ListCursor,
     event_of,
 )
-from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.records.record_layout import RecordLayout
 
@@ -53,7 +52,7 @@ def states_of(
     Each entry has `consumer`, `state` (applied, queued, parked or dead letter), `at`, `attempts` and `error`.
     """
     values = {"ids": [UUID(bytes=one) for one in ids], "consumer": consumer, "suffix": sql.PARKED_SUFFIX}
-    statement = sql.compose("trace_event", **sql.tables(table))
+    statement = sql.of(table)["trace_event"]
     return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
 
@@ -141,7 +140,7 @@ def redrive_jobs(conn: psycopg.Connection[Any], positions: Sequence[int], table:
     Does not commit.
     """
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
-    return cursor_of(conn).execute(job_tables.compose("durable_redrive", table), values).rowcount
+    return cursor_of(conn).execute(sql.of(table)["durable_redrive"], values).rowcount
 
 
 def discard_jobs(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
@@ -150,4 +149,4 @@ def discard_jobs(conn: psycopg.Connection[Any], positions: Sequence[int], table:
     Their event ids stay in the inbox, so a redelivered event does not become a job again.
     """
     values = {"positions": list(positions)}
-    return cursor_of(conn).execute(job_tables.compose("durable_discard", table), values).rowcount
+    return cursor_of(conn).execute(sql.of(table)["durable_discard"], values).rowcount

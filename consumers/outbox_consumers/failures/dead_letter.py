@@ -136,10 +136,8 @@ class DeadLetters:
         self._counters = counters
         self._consumer = consumer
         self._copies = copies
-        self._add, self._add_again = (
-            sql.compose("add_dead_letter", dead_letter=sql.dead_letter(table), position=position)
-            for position in (DEFAULT, Placeholder("position"))
-        )
+        self._add = sql.compose("add_dead_letter", table, position=DEFAULT)
+        self._add_again = sql.compose("add_dead_letter", table, position=Placeholder("position"))
 
     def add(
         self,
@@ -336,7 +334,7 @@ def find(
         "after": after[kind],
         "after_time": EPOCH + timedelta(microseconds=wanted.after.job_microseconds),
     }
-    statement = sql.compose("list_failed", **sql.tables(table))
+    statement = sql.of(table)["list_failed"]
     values |= {"kind": kind, "whole": whole, "suffix": sql.PARKED_SUFFIX}
     return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
@@ -349,7 +347,7 @@ def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str,
 
     The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
     """
-    statement = sql.compose("redrive_dead_letters", dead_letter=sql.dead_letter(table), job=sql.job(table))
+    statement = sql.of(table)["redrive_dead_letters"]
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
     return conn.execute(statement, values | {"shift": REDRIVE_SHIFT, "suffix": sql.PARKED_SUFFIX}).rowcount
 
@@ -359,5 +357,5 @@ def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str)
 
     The event ids stay in the inbox, so the events still count as handled. Does not commit.
     """
-    statement = sql.compose("discard_dead_letters", dead_letter=sql.dead_letter(table))
+    statement = sql.of(table)["discard_dead_letters"]
     return conn.execute(statement, {"positions": list(positions)}).rowcount

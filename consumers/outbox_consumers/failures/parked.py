@@ -20,6 +20,7 @@ from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.shared.clients.drivers import Rows
+from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import (
     NO_FAILURES,
@@ -32,24 +33,13 @@ from outbox_consumers.failures.dead_letter import (
 )
 from outbox_consumers.handlers.routes import REJECT_STALE
 from outbox_consumers.identity import IdentityRules
-from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import Inbox, Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues, queue_of
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
 from outbox_consumers.records.record_layout import RecordLayout
-from outbox_consumers.sql import PARKED_SUFFIX
 
 TAKEN_SECONDS: Final = 2.0  # until an event is due again if its attempt leaves no result
 POOLED_TAKEN_SECONDS: Final = 10.0  # the same if the attempt may have to wait for a connection
-_STATEMENTS: Final = (
-    "parked_add",
-    "parked_any",
-    "parked_find_queues",
-    "parked_take",
-    "parked_remove",
-    "parked_postpone",
-    "parked_give_back",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,11 +74,11 @@ class Parked:
     ) -> None:
         self._taken_seconds = POOLED_TAKEN_SECONDS if pooled else TAKEN_SECONDS
         self._claims = Inbox(consumer, table)
-        self._name = consumer + PARKED_SUFFIX
+        self._name = consumer + sql.PARKED_SUFFIX
         self._naming = naming
         self._layout = layout
         self._queues = KeyQueues(self._name, table)
-        self._statements = {name: job_tables.compose(name, table) for name in _STATEMENTS}
+        self._sql = sql.of(table)
 
     def split(
         self, transaction: Statements, events: Sequence[Event]
@@ -126,7 +116,7 @@ class Parked:
             "delay": delay,
         }
         values["headers"] = json.dumps(cast(Jsonb, values["headers"]).obj)  # as text, for every driver
-        transaction.execute(self._statements["parked_add"], values, prepare=True)
+        transaction.execute(self._sql["parked_add"], values, prepare=True)
 
     def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
         """Return the oldest event that is due and first in its queue, or None if there is none.
@@ -138,7 +128,7 @@ class Parked:
         self._queues.activate_due(conn)
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         values = {"consumer": self._name, "delay": self._taken_seconds}
-        found = cursor.execute(self._statements["parked_take"], values, prepare=False).fetchone()
+        found = cursor.execute(self._sql["parked_take"], values, prepare=False).fetchone()
         if found is None:
             return None
         event = event_of(found, self._layout)
@@ -189,7 +179,7 @@ class Parked:
 
     def _run(self, transaction: Statements, name: str, **values: object) -> Rows:
         # Not prepared: a plan made for an empty table would be kept when the table has grown.
-        return transaction.execute(self._statements[name], {"consumer": self._name, **values})
+        return transaction.execute(self._sql[name], {"consumer": self._name, **values})
 
 
 def _fence(parked: ParkedEvent) -> dict[str, int]:
@@ -202,7 +192,7 @@ def _fence(parked: ParkedEvent) -> dict[str, int]:
 def retry(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str) -> None:
     """End the delay of the parked events in `found`. They keep their order per key. Does not commit."""
     values = {"positions": [one["position"] for one in found]}
-    cursor_of(conn).execute(job_tables.compose("parked_retry", table), values)
+    cursor_of(conn).execute(sql.of(table)["parked_retry"], values)
 
 
 def discard(
@@ -213,8 +203,8 @@ def discard(
     Later events of their keys follow. Their ids stay in the inbox, so the events count as handled.
     """
     cursor, values = cursor_of(conn), {"positions": [one["position"] for one in found]}
-    gone = cursor.execute(job_tables.compose("parked_discard", table), values).fetchall()
+    gone = cursor.execute(sql.of(table)["parked_discard"], values).fetchall()
     queues = {"consumers": [one[1] for one in gone], "queues": [one[2] for one in gone]}
-    cursor.execute(job_tables.compose("parked_sort_again", table), queues)
+    cursor.execute(sql.of(table)["parked_sort_again"], queues)
     positions = {one[0] for one in gone}
     return [one for one in found if one["position"] in positions]

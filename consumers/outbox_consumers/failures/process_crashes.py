@@ -50,7 +50,7 @@ class ProcessCrashes:
         self._member = member
         self._batch_size = batch_size
         self._uncleared: set[UUID] = set()  # events whose attempts this process has counted
-        self._statements = {name: sql.compose(name, **sql.tables(table)) for name in _STATEMENTS}
+        self._sql = sql.of(table)
 
     def join(self, conn: psycopg.Connection[Any]) -> None:
         """Register this process as running, so that other processes can detect if it crashes.
@@ -90,7 +90,7 @@ class ProcessCrashes:
         """
         ids = PackedIds.of([event.packed_id for event in events])
         cursor = cursor_of(conn).execute(
-            self._statements["seen_events"], {"consumer": self._consumer, "ids": ids}, binary=True
+            self._sql["seen_events"], {"consumer": self._consumer, "ids": ids}, binary=True
         )
         seen = {row[0] for row in cursor}
         return [event for event in events if event.packed_id not in seen]
@@ -111,16 +111,4 @@ class ProcessCrashes:
         self.suspects = max(0, self.suspects - len(events))
 
     def _run(self, conn: psycopg.Connection[Any], name: str, **values: object) -> psycopg.Cursor[Any]:
-        return cursor_of(conn).execute(self._statements[name], {"consumer": self._consumer, **values})
-
-
-_STATEMENTS: Final = (
-    "join_members",
-    "remove_crashed_members",
-    "leave_members",
-    "seen_events",
-    "find_attempt",
-    "count_attempt",
-    "clear_attempts",
-    "clear_finished_attempts",
-)
+        return cursor_of(conn).execute(self._sql[name], {"consumer": self._consumer, **values})

@@ -259,8 +259,8 @@ def conninfo_of(dsn: Secret) -> dict[str, Any]:
 
 def _check(conn: psycopg.Connection[Any], database: Database) -> None:
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
-    tables = [part.as_string(None) for part in sql.tables(database.table).values()]
-    names = {"inbox": tables[0], "tables": tables, "journal": sql.journal(database.table).as_string(None)}
+    tables = {kind: name.as_string(None) for kind, name in sql.tables(database.table).items()}
+    names = {"inbox": tables["inbox"], "tables": [*tables.values()], "journal": tables["journal"]}
     found = cursor.execute(sql.get("check_server"), names).fetchone()
     assert found is not None
     if found["standby"] or found["read_only"]:

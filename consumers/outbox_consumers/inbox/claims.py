@@ -217,7 +217,7 @@ def _new_ids(consumer: str, wanted: Mapping[bytes, object], table: str, stale: O
     rows = (yield _statement("claim", consumer, table, list(wanted))) if wanted else []
     fresh = {row[0] for row in rows}
     if stale != "process" and (old := _old(fresh)):
-        found = yield sql.compose("read_window", journal=sql.journal(table)), {"consumer": consumer}
+        found = yield sql.of(table)["read_window"], {"consumer": consumer}
         if lost := [one for one in old if found and _forgotten(one, wanted[one], found[0][0])]:
             yield _statement("give_back", consumer, table, list(fresh) if stale == "stop" else lost)
             if stale == "stop":
@@ -232,7 +232,7 @@ def giving_back(consumer: str, table: str, ids: Iterable[UUID]) -> tuple[bytes, 
 
 
 def _statement(name: str, consumer: str, table: str, ids: Sequence[bytes]) -> tuple[bytes, dict[str, object]]:
-    return sql.compose(name, inbox=sql.table(table)), {"consumer": consumer, "ids": PackedIds.of(ids)}
+    return sql.of(table)[name], {"consumer": consumer, "ids": PackedIds.of(ids)}
 
 
 def _old(ids: Iterable[bytes]) -> list[bytes]:
@@ -330,14 +330,10 @@ class Inbox:
         table: str,
         keep_stale: Callable[[Event], bool] = lambda event: True,
     ) -> None:
-        inbox = sql.table(table)
         self.careful = True
         self._keep_stale = keep_stale
-        self._read_window = sql.compose("read_window", journal=sql.journal(table))
+        self._sql = sql.of(table)
         self._consumer = consumer
-        self._claim_new = sql.compose("claim_new", inbox=inbox)
-        self._claim = sql.compose("claim", inbox=inbox)
-        self._give_back = sql.compose("give_back", inbox=inbox)
 
     def claim(self, transaction: ClaimingTransaction, events: Sequence[Event]) -> Sequence[Event]:
         """Claim a batch of events and return the ones that are not duplicates.
@@ -355,14 +351,14 @@ class Inbox:
     def stale(self, transaction: Statements, events: Sequence[Event]) -> list[Event]:
         if not _old([event.packed_id for event in events]):
             return []
-        found = transaction.execute(self._read_window, {"consumer": self._consumer}, prepare=True)
+        found = transaction.execute(self._sql["read_window"], {"consumer": self._consumer}, prepare=True)
         window = (found[0][0] if found else None) or b""
         return [event for event in events if _forgotten(event.packed_id, event, window)]
 
     def _insert(self, transaction: ClaimingTransaction, events: Sequence[Event]) -> Sequence[Event]:
         if not self.careful and transaction.restartable:
             try:
-                transaction.execute(self._claim_new, self._values(events), prepare=True)
+                transaction.execute(self._sql["claim_new"], self._values(events), prepare=True)
                 return events
             except Exception as error:
                 if sqlstate_of(error) != errors.UniqueViolation.sqlstate:
@@ -374,12 +370,12 @@ class Inbox:
         return fresh
 
     def insert_missing(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
-        rows = transaction.execute(self._claim, self._values(events), prepare=True)
+        rows = transaction.execute(self._sql["claim"], self._values(events), prepare=True)
         return events if len(rows) == len(events) else first_occurrences(events, {row[0] for row in rows})
 
     def give_back(self, transaction: Statements, events: Sequence[Event]) -> None:
         """Delete the ids of claimed but unhandled events from the inbox, so they can be claimed again."""
-        transaction.execute(self._give_back, self._values(events), prepare=True)
+        transaction.execute(self._sql["give_back"], self._values(events), prepare=True)
 
     def _values(self, events: Sequence[Event]) -> dict[str, object]:
         ids = PackedIds.of([event.packed_id for event in events])

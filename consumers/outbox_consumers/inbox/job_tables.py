@@ -7,21 +7,10 @@ from collections.abc import Sequence
 from typing import Any
 
 import psycopg
-from psycopg import sql as composing
 
 from outbox_consumers import sql
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.inbox.schema import Step, missing_tables
-
-
-def worker(inbox: str) -> composing.Identifier:
-    """Return the quoted name of an inbox's table of workers."""
-    return sql.table(f"{inbox}_worker")
-
-
-def compose(name: str, inbox: str) -> bytes:
-    """Return a statement of the job queue with its table names filled in."""
-    return sql.compose(name, job=sql.job(inbox), worker=worker(inbox))
 
 
 def channel(inbox: str, consumer: str) -> str:
@@ -36,10 +25,10 @@ def channel(inbox: str, consumer: str) -> str:
 def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, ...]:
     """Return the idempotent steps that a durable inbox needs after `schema.steps`: the table of workers."""
     grants = (
-        (role, sql.compose("durable_grant", worker=worker(table), role=sql.role(role))) for role in roles
+        (role, sql.compose("durable_grant", table, role=sql.role(role))) for role in roles
     )  # the identity columns need no grant of their own (PostgreSQL docs, CREATE TABLE)
     return (
-        Step("table", f"{table}_worker", compose("durable_create_worker", table).decode()),
+        Step("table", f"{table}_worker", sql.compose("durable_create_worker", table).decode()),
         *(Step("rights", f"of {role} on {table}_worker", grant.decode()) for role, grant in grants),
     )
 

@@ -27,8 +27,8 @@ from typing import Any, Final
 
 import psycopg
 
+from outbox_consumers import sql
 from outbox_consumers.event import Event
-from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import Statements, cursor_of
 
 SORT_AT_ONCE: Final = 2000
@@ -98,15 +98,7 @@ class KeyQueues:
     def __init__(self, consumer: str, table: str) -> None:
         self._consumer = consumer
         self._lock_name = f"{table}/{consumer}"
-        self._lock_sorting = job_tables.compose("durable_lock_sorting", table)
-        self._activate = job_tables.compose("durable_make_due_ready", table)
-        self._read_new = job_tables.compose("durable_read_new", table)
-        self._find_heads = job_tables.compose("durable_find_heads", table)
-        self._lock_heads = job_tables.compose("durable_lock_heads", table)
-        self._touch_heads = job_tables.compose("durable_touch_heads", table)
-        self._set_waiting = job_tables.compose("durable_set_waiting", table)
-        self._make_heads = job_tables.compose("durable_make_heads", table)
-        self._advance = job_tables.compose("durable_advance", table)
+        self._sql = sql.of(table)
 
     def sort_new(self, conn: psycopg.Connection[Any]) -> int:
         """Place new jobs in their per-key queues and return the number of jobs examined.
@@ -114,30 +106,30 @@ class KeyQueues:
         Returns 0 if another worker is already doing this.
         """
         cursor = cursor_of(conn)
-        if cursor.execute(self._lock_sorting, {"queue": self._lock_name}).fetchone() != (True,):
+        cursor.execute(self._sql["durable_lock_sorting"], {"queue": self._lock_name})
+        if cursor.fetchone() != (True,):
             return 0
-        values = {"consumer": self._consumer, "limit": SORT_AT_ONCE}
-        new = cursor.execute(self._read_new, values, prepare=False).fetchall()
+        new = self._run(cursor, "durable_read_new", limit=SORT_AT_ONCE).fetchall()
         if not new:
             return 0
         queues = list(dict.fromkeys(queue for _, queue in new))
-        found = cursor.execute(
-            self._find_heads, {"consumer": self._consumer, "queues": queues}, prepare=False
-        ).fetchall()
+        found = self._run(cursor, "durable_find_heads", queues=queues).fetchall()
         heads = {queue: head for queue, (head,) in zip(queues, found, strict=True) if head is not None}
         locked: dict[int, bool] = {}
         if heads:
-            cursor.execute(self._lock_heads, {"positions": list(heads.values())}, prepare=False)
-            locked = dict(cursor.fetchall())
+            locked = dict(self._run(cursor, "durable_lock_heads", positions=list(heads.values())).fetchall())
         decided = place_jobs(new, heads, locked)
-        self._execute(conn, self._touch_heads, [head for head, leased in locked.items() if leased])
-        self._execute(conn, self._set_waiting, decided.behind)
-        self._execute(conn, self._make_heads, decided.heads)
+        for name, positions in (
+            ("durable_touch_heads", [head for head, leased in locked.items() if leased]),
+            ("durable_set_waiting", decided.behind),
+            ("durable_make_heads", decided.heads),
+        ):
+            if positions:
+                self._run(cursor, name, positions=positions)
         return len(new)
 
     def activate_due(self, conn: psycopg.Connection[Any]) -> None:
-        values = {"consumer": self._consumer, "limit": ACTIVATE_AT_ONCE}
-        cursor_of(conn).execute(self._activate, values, prepare=False)
+        self._run(cursor_of(conn), "durable_make_due_ready", limit=ACTIVATE_AT_ONCE)
 
     def advance(self, transaction: Statements, queues: Sequence[bytes | None]) -> None:
         """Let the next job in each of these queues run.
@@ -147,8 +139,7 @@ class KeyQueues:
         named = [queue for queue in queues if queue is not None]
         if named:
             values = {"consumer": self._consumer, "queues": named}
-            transaction.execute(self._advance, values)
+            transaction.execute(self._sql["durable_advance"], values)
 
-    def _execute(self, conn: psycopg.Connection[Any], statement: bytes, positions: Sequence[int]) -> None:
-        if positions:
-            cursor_of(conn).execute(statement, {"positions": list(positions)}, prepare=False)
+    def _run(self, cursor: psycopg.Cursor[Any], name: str, **values: object) -> psycopg.Cursor[Any]:
+        return cursor.execute(self._sql[name], {"consumer": self._consumer, **values}, prepare=False)

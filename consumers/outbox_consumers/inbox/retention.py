@@ -140,7 +140,7 @@ def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ..
 
 def window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None = None) -> bytes:
     """Return the UUIDv7 below which ids of `consumer` (or of any) have expired; empty if none has."""
-    statement = sql.compose("read_window", journal=sql.journal(table))
+    statement = sql.of(table)["read_window"]
     row = psycopg.Cursor(conn, row_factory=tuple_row).execute(statement, {"consumer": consumer}).fetchone()
     return bytes(row[0]) if row and row[0] else b""
 
@@ -148,19 +148,19 @@ def window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None
 def consumers(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
     """Count the inbox rows of each consumer. Scans the whole table."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
-    return cursor.execute(sql.compose("count_inbox", inbox=sql.table(table))).fetchall()
+    return cursor.execute(sql.of(table)["count_inbox"]).fetchall()
 
 
 def create_day(table: str, day: date) -> bytes:
     """Return the statement that creates the partition of a day, whatever the default partition holds."""
     first, behind = _ids_of(day)
-    inbox, partition = sql.table(table), sql.table(f"{table}_p{day:%Y%m%d}")
+    partition = sql.table(f"{table}_p{day:%Y%m%d}")
     return sql.compose(
         "create_inbox_day",
+        table,
         partition=partition,
         partition_name=composing.Literal(partition.as_string(None)),
-        inbox=inbox,
-        inbox_name=composing.Literal(inbox.as_string(None)),
+        inbox_name=composing.Literal(sql.table(table).as_string(None)),
         first=composing.Literal(str(first)),
         behind=composing.Literal(str(behind)),
     )
@@ -181,7 +181,7 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
     locked = [sql.table(table)]
     for day in todo.create:
         table_locks.run(conn, locked, partial(conn.execute, create_day(table, day)))
-    renew = sql.compose("renew_claims", **sql.tables(table))
+    renew = sql.of(table)["renew_claims"]
     for consumer in todo.consumers:
         table_locks.run(conn, locked, partial(conn.execute, renew, {"consumer": consumer}))
     for partition in todo.drop:
@@ -201,7 +201,7 @@ def _identifier(table: str, partition: Partition) -> composing.Identifier:
 def _kept(
     conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan, limit: int | None
 ) -> dict[str, Any]:
-    statement = sql.compose("read_kept_claims", partition=_identifier(table, partition))
+    statement = sql.compose("read_kept_claims", table, partition=_identifier(table, partition))
     values = {"consumers": list(todo.consumers), "before": todo.before, "limit": limit}
     (row,) = psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values)
     return row
@@ -210,10 +210,10 @@ def _kept(
 def _drop(conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan) -> None:
     """Drop a day, and move its rows that have not expired to the default partition."""
     assert partition.day is not None
-    conn.execute(sql.compose("lock_inbox", inbox=sql.table(table)))  # first, or a new claim could be missed
+    conn.execute(sql.of(table)["lock_inbox"])  # first, or a new claim could be missed
     kept = _kept(conn, table, partition, todo, None)
-    conn.execute(sql.compose("drop_inbox_day", partition=_identifier(table, partition)))
-    conn.execute(sql.compose("restore_claims", inbox=sql.table(table)), kept)
+    conn.execute(sql.compose("drop_inbox_day", table, partition=_identifier(table, partition)))
+    conn.execute(sql.of(table)["restore_claims"], kept)
     for consumer in todo.consumers:
         _record_dropped(conn, table, consumer, _ids_of(partition.day)[1], partition.name)
 
@@ -226,13 +226,13 @@ def _record_dropped(
     Claims read this limit so that they do not mistake a redelivered old event for a new one.
     """
     note = {"action": "dropped", "before": limit, "detail": detail, "consumer": consumer}
-    conn.execute(sql.compose("add_journal", journal=sql.journal(table)), note)
+    conn.execute(sql.of(table)["add_journal"], note)
 
 
 def _prune(
     conn: psycopg.Connection[Any], table: str, partition: Partition, consumer: str, before: datetime
 ) -> int:
-    statement = sql.compose("prune_inbox", partition=_identifier(table, partition))
+    statement = sql.compose("prune_inbox", table, partition=_identifier(table, partition))
     values = {"consumer": consumer, "before": before, "first": first_id(before)}
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     ((deleted, newest),) = cursor.execute(statement, values)
@@ -266,11 +266,11 @@ def forget(
         "first": first_id(since) if since else UUID(int=0),
         "behind": first_id(until) if until else UUID(int=2**128 - 1),
     }
-    forgotten = conn.execute(sql.compose("forget_ids", **sql.tables(table)), values, prepare=False).rowcount
+    forgotten = conn.execute(sql.of(table)["forget_ids"], values, prepare=False).rowcount
     what = f"{len(ids)} ids" if ids else f"from {since or 'the beginning'} to {until or 'now'}"
     detail = f"{forgotten} events of {consumer} ({what}): {reason}"
     note = {"action": "forgotten", "before": None, "detail": detail, "consumer": consumer}
-    conn.execute(sql.compose("add_journal", journal=sql.journal(table)), note)
+    conn.execute(sql.of(table)["add_journal"], note)
     return forgotten
 
 
@@ -279,7 +279,7 @@ def last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, 
 
     The newest entry comes first.
     """
-    query = sql.compose("read_forgotten", journal=sql.journal(table))
+    query = sql.of(table)["read_forgotten"]
     return psycopg.Cursor(conn, row_factory=dict_row).execute(query).fetchall()
 
 

@@ -44,7 +44,7 @@ def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: b
             statements += _replace_policy(
                 create, name, _policy_of(role), role=sql.role(role), consumers=names
             )
-        statements.append(sql.compose("enable_row_security", table=sql.table(name)))
+        statements.append(sql.compose("enable_row_security", table, table=sql.table(name)))
         found.append(Step("policies", f"on {name}", b";\n".join(map(bytes.rstrip, statements)).decode()))
     return tuple(found)
 
@@ -81,7 +81,7 @@ def check_consumer(conn: psycopg.Connection[Any], table: str, consumer: str) -> 
 
 def _replace_policy(create: str, table: str, policy: str, **parts: Composable) -> Iterator[bytes]:
     for statement in ("drop_policy", create):
-        yield sql.compose(statement, table=sql.table(table), policy=Identifier(policy), **parts)
+        yield sql.compose(statement, table, table=sql.table(table), policy=Identifier(policy), **parts)
 
 
 def _policy_of(role: str) -> str:

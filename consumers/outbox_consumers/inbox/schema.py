@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
@@ -11,12 +11,11 @@ from typing import Any, Final
 
 import psycopg
 from psycopg import errors
-from psycopg.rows import tuple_row
 from psycopg.sql import Composable, Identifier
 
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable
-from outbox_consumers.inbox.claims import DEFAULT_TABLE
+from outbox_consumers.inbox.claims import DEFAULT_TABLE, cursor_of
 from outbox_consumers.inbox.retention import AHEAD, create_day
 
 RELATIONS = ("table", "partition", "index", "view")  # steps of other kinds are applied anew each time
@@ -52,19 +51,22 @@ def steps(
     """
     today = today or datetime.now(UTC).date()
     days = [today + timedelta(days=n) for n in range(-1, AHEAD.days + 1)]
-    parts = sql.tables(table)
     return (
-        Step("table", table, _filled("create_inbox", parts)),
-        Step("partition", f"{table}_default", _default(table)),
+        Step("table", table, _filled("create_inbox", table)),
+        Step(
+            "partition",
+            f"{table}_default",
+            _filled("create_inbox_default", table, partition=sql.table(f"{table}_default")),
+        ),
         *(Step("partition", f"{table}_p{day:%Y%m%d}", create_day(table, day).decode()) for day in days),
-        Step("table", f"{table}_dead_letter", _filled("create_dead_letter", parts)),
+        Step("table", f"{table}_dead_letter", _filled("create_dead_letter", table)),
         *_job_steps(table),
-        Step("table", f"{table}_journal", _filled("create_journal", parts)),
-        Step("table", f"{table}_member", _filled("create_member", parts)),
-        Step("table", f"{table}_attempt", _filled("create_attempt", parts)),
-        Step("table", f"{table}_group", _filled("create_group", parts)),
+        Step("table", f"{table}_journal", _filled("create_journal", table)),
+        Step("table", f"{table}_member", _filled("create_member", table)),
+        Step("table", f"{table}_attempt", _filled("create_attempt", table)),
+        Step("table", f"{table}_group", _filled("create_group", table)),
         *(
-            Step("rights", f"of {role} on {table}", _filled("grant_inbox", parts | {"role": sql.role(role)}))
+            Step("rights", f"of {role} on {table}", _filled("grant_inbox", table, role=sql.role(role)))
             for role in roles
         ),
         *(Step("rights", f"of {role} on {table}_journal", _journal_rights(table, role)) for role in roles),
@@ -77,10 +79,9 @@ def without_days(todo: Iterable[Step]) -> tuple[Step, ...]:
 
 
 def _job_steps(table: str) -> Iterator[Step]:
-    job = sql.job(table)
-    yield Step("table", f"{table}_job", _filled("durable_create_job", {"job": job}))
+    yield Step("table", f"{table}_job", _filled("durable_create_job", table))
     for statement, name in zip(INDEXES.values(), index_names(table), strict=True):
-        yield Step("index", name, _filled(statement, {"job": job, "index": Identifier(name)}))
+        yield Step("index", name, _filled(statement, table, index=Identifier(name)))
 
 
 def index_names(table: str) -> tuple[str, ...]:
@@ -100,26 +101,21 @@ def index_name(table: str, suffix: str) -> str:
     return f"{base}_{suffix}"
 
 
-def _filled(name: str, parts: Mapping[str, Composable]) -> str:
-    return sql.compose(name, **parts).decode()
+def _filled(name: str, table: str, /, **parts: Composable) -> str:
+    return sql.compose(name, table, **parts).decode()
 
 
 def _journal_rights(table: str, role: str) -> str:
-    parts = {"journal": sql.journal(table), "role": sql.role(role)}
-    return f"{_filled('revoke_journal_changes', parts).rstrip()};\n{_filled('grant_journal', parts)}"
-
-
-def _default(table: str) -> str:
-    partition = sql.table(f"{table}_default")
-    return sql.compose("create_inbox_default", partition=partition, inbox=sql.table(table)).decode()
+    revoke, grant = (
+        _filled(one, table, role=sql.role(role)) for one in ("revoke_journal_changes", "grant_journal")
+    )
+    return f"{revoke.rstrip()};\n{grant}"
 
 
 def missing_tables(conn: psycopg.Connection[Any], tables: Iterable[str]) -> tuple[str, ...]:
     """Return the names in `tables` that do not exist in the database."""
-    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     names = {sql.table(name).as_string(None): name for name in tables}
-    found = cursor.execute(sql.get("find_tables"), {"tables": list(names)})
-    there = {name for (name,) in found}
+    there = {name for (name,) in cursor_of(conn).execute(sql.get("find_tables"), {"tables": list(names)})}
     return tuple(name for quoted, name in names.items() if quoted not in there)
 
 
@@ -132,9 +128,7 @@ def relation(table: str, step: Step) -> Identifier:
 def existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) -> set[Step]:
     """Return the steps whose table, partition, index or view exists already."""
     names = {relation(table, step).as_string(None): step for step in todo if step.kind in RELATIONS}
-    found = psycopg.Cursor(conn, row_factory=tuple_row).execute(
-        sql.get("find_tables"), {"tables": list(names)}
-    )
+    found = cursor_of(conn).execute(sql.get("find_tables"), {"tables": list(names)})
     return {names[name] for (name,) in found}
 
 
@@ -148,14 +142,14 @@ def build_indexes(
     """
     if missing_tables(conn, [f"{table}_job"]):
         return
-    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
+    cursor = cursor_of(conn)
     for step in (step for step in todo if step.kind == "index"):
         index = Identifier(*table.split(".", 1)[:-1], step.name)
         valid = cursor.execute(sql.get("read_index_validity"), {"index": index.as_string(None)}).fetchone()
         if valid == (True,):
             continue
         if valid:
-            conn.execute(sql.compose("drop_invalid_index", index=index))
+            conn.execute(sql.compose("drop_invalid_index", table, index=index))
         say(f"index {step.name}: building it, which may wait for open transactions")
         concurrent = step.statement.replace("INDEX IF NOT", "INDEX CONCURRENTLY IF NOT", 1)
         with suppress(errors.UndefinedTable):  # `apply` creates the table and its index together

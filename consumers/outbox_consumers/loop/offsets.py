@@ -139,7 +139,7 @@ class Offsets:
         self._starts = self._query("add_group_starts", starts=Jsonb(starts))
 
     def _query(self, name: str, **values: object) -> Any:
-        statement = sql.compose(name, **sql.tables(self.database.table))
+        statement = sql.of(self.database.table)[name]
         row = cursor_of(self.session.connection()).execute(statement, self._key | values).fetchone()
         return row[0] if row else None
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final, LiteralString
 
 from psycopg import sql
@@ -16,9 +18,27 @@ def get(name: str, server_major: int = 0) -> LiteralString:
     return statements.read(__name__, name, server_major)
 
 
-def compose(name: str, **parts: sql.Composable) -> bytes:
-    """Return the statement `name` with its `{placeholders}` filled in, as bytes that can be reused."""
-    return sql.SQL(get(name)).format(**parts).as_bytes(None)
+def compose(name: str, inbox: str, /, **parts: sql.Composable) -> bytes:
+    """Return the statement `name` with the tables of `inbox` and the other `{placeholders}` filled in."""
+    return (
+        sql.SQL(get(name))
+        .format(**tables(inbox) | {"worker": table(f"{inbox}_worker")} | parts)
+        .as_bytes(None)
+    )
+
+
+class _Composed(dict[str, bytes]):
+    def __init__(self, inbox: str) -> None:
+        self._inbox = inbox
+
+    def __missing__(self, name: str) -> bytes:
+        return self.setdefault(name, compose(name, self._inbox))
+
+
+@lru_cache(maxsize=256)
+def of(inbox: str) -> Mapping[str, bytes]:
+    """Return the statements on the tables of an inbox, by name. Each is composed when it is first used."""
+    return _Composed(inbox)
 
 
 def table(name: str) -> sql.Identifier:
@@ -31,29 +51,7 @@ def role(name: str) -> sql.Identifier:
     return sql.Identifier(name)
 
 
-def dead_letter(inbox: str) -> sql.Identifier:
-    """Quote the name of an inbox's table of dead letters."""
-    return table(f"{inbox}_dead_letter")
-
-
-def job(inbox: str) -> sql.Identifier:
-    """Quote the name of an inbox's table of jobs and parked events."""
-    return table(f"{inbox}_job")
-
-
-def journal(inbox: str) -> sql.Identifier:
-    """Return the quoted name of an inbox's journal table."""
-    return table(f"{inbox}_journal")
-
-
 def tables(inbox: str) -> dict[str, sql.Identifier]:
     """Return the quoted names of an inbox's tables, keyed by their SQL placeholder names."""
-    return {
-        "inbox": table(inbox),
-        "dead_letter": dead_letter(inbox),
-        "job": job(inbox),
-        "journal": journal(inbox),
-        "member": table(f"{inbox}_member"),
-        "attempt": table(f"{inbox}_attempt"),
-        "group": table(f"{inbox}_group"),
-    }
+    kinds = ("dead_letter", "job", "journal", "member", "attempt", "group")
+    return {"inbox": table(inbox)} | {kind: table(f"{inbox}_{kind}") for kind in kinds}

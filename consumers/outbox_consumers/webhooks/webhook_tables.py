@@ -18,7 +18,6 @@ from psycopg.sql import Composable, Identifier, Literal
 
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxDenied, InboxUnusable, UsageError
-from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.inbox.schema import Step, index_name
 
@@ -33,26 +32,20 @@ def names(table: str) -> dict[str, str]:
 
 def placeholders(table: str) -> dict[str, Composable]:
     """Return the identifiers and literals to substitute into the webhook SQL templates."""
-    own = {kind: sql.table(name) for kind, name in names(table).items()}
-    return {
-        **own,
-        "job": sql.job(table),
-        "worker": job_tables.worker(table),
-        "consumer": Literal(CONSUMER),
-    }
+    return {kind: sql.table(name) for kind, name in names(table).items()} | {"consumer": Literal(CONSUMER)}
 
 
 @cache
 def compose(name: str, table: str) -> bytes:
     """Load the SQL statement called `name` and fill in the names of the webhook tables."""
-    return sql.compose(name, **placeholders(table))
+    return sql.compose(name, table, **placeholders(table))
 
 
 def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, ...]:
     """Return the idempotent DDL steps that add webhook support to a durable inbox."""
 
     def step(kind: str, name: str, statement: str, **parts: Composable) -> Step:
-        return Step(kind, name, sql.compose(statement, **placeholders(table), **parts).decode())
+        return Step(kind, name, sql.compose(statement, table, **placeholders(table), **parts).decode())
 
     endpoint, attempt, status = names(table).values()
     by_endpoint, ready = (index_name(table, end) for end in ("webhook_by_endpoint", "job_webhook"))

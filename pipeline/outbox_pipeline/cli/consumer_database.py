@@ -16,7 +16,6 @@ from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import RecordLayout, application, sql
 from outbox_consumers.failures.dead_letter import describe
-from outbox_consumers.inbox import job_tables as jobs
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.records.subscription import Subscription
 from outbox_consumers.webhooks import webhook_tables
@@ -49,7 +48,7 @@ def connect(dsn: str, command: str, table: str) -> Connection:
     """
     conn = postgres.connect(Secret(dsn), application_name=f"outboxctl {command}", pooler=True)
     try:
-        names = [*sql.tables(table).values(), jobs.worker(table)]
+        names = [*sql.tables(table).values(), sql.table(f"{table}_worker")]
         names += map(sql.table, webhook_tables.names(table).values())
         trust.refuse_first(trust.find_untrusted(conn, [name.as_string(None) for name in names]))
     except BaseException:

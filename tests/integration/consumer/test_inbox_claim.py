@@ -231,7 +231,6 @@ def test_every_statement_is_understood_by_every_server(new_database: NewDatabase
 def refusal(conn: psycopg.Connection, name: str) -> str:
     """Let the server parse and analyse a statement, and give what it has against it."""
     parts = {
-        **sql.tables("inbox"),
         "partition": sql.table("inbox_default"),
         "partition_name": composing.Literal("inbox_default"),
         "inbox_name": composing.Literal("inbox"),
@@ -245,7 +244,7 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "position": composing.DEFAULT,
         **dict.fromkeys(("parked", "parked_name", "job_name", "suffix"), composing.Literal("x")),
     }
-    text = sql.compose(name, **parts).decode()
+    text = sql.compose(name, "inbox", **parts).decode()
     numbers: dict[str, int] = {}
     numbered = re.sub(r"%\((\w+)\)s", lambda m: f"${numbers.setdefault(m[1], len(numbers) + 1)}", text)
     result = conn.pgconn.prepare(b"", numbered.encode())

@@ -8,8 +8,8 @@ from typing import Any
 import psycopg
 import pytest
 
+from outbox_consumers import sql
 from outbox_consumers.durable.queue import PLAN_SECONDS, JobQueue
-from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import OwnStatements
 from support.durable_workers import JobDatabase
 from support.run_length import sized
@@ -108,7 +108,7 @@ def work(conn: psycopg.Connection[Any], queue: JobQueue, worker: int) -> None:
 
 def pages_read(conn: psycopg.Connection[Any], name: str, worker: int) -> int:
     """Count the pages that a statement reads, from memory or disk, and roll it back."""
-    statement = b"EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) " + job_tables.compose(name, "inbox")
+    statement = b"EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) " + sql.of("inbox")[name]
     values = {"consumer": "billing", "worker": worker, "limit": BATCH}
     with conn.transaction(force_rollback=True):
         [([plan],)] = conn.execute(statement, values, prepare=False)
@@ -119,8 +119,8 @@ def assert_index(conn: psycopg.Connection[Any], worker: int) -> None:
     """Assert that jobs are found through their partial index, not by reading the table."""
     values = {"consumer": "billing", "worker": worker, "limit": BATCH}
     with conn.transaction(force_rollback=True):
-        statement = b"EXPLAIN (ANALYZE, COSTS OFF, TIMING OFF, SUMMARY OFF) " + job_tables.compose(
-            "durable_take", "inbox"
+        statement = (
+            b"EXPLAIN (ANALYZE, COSTS OFF, TIMING OFF, SUMMARY OFF) " + sql.of("inbox")["durable_take"]
         )
         plan = "\n".join(line for (line,) in conn.execute(statement, values, prepare=False))
     assert "using inbox_job_ready on inbox_job" in plan, plan

@@ -53,6 +53,8 @@ def test_jobs_are_handled_on_every_server(site: Site, tmp_path: Path) -> None:
 def refusal(conn: psycopg.Connection, name: str) -> str:
     """Prepare a statement, and return the error of the server, empty without one."""
     parts = {
+        **sql.tables("inbox"),
+        "worker": sql.table("inbox_worker"),
         **webhook_tables.placeholders("inbox"),
         "index": composing.Identifier("x"),
         "role": composing.Identifier("x"),

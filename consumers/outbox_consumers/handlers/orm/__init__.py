@@ -101,10 +101,10 @@ def _check(session: Session, own: ConsumerSession) -> None:
     """Advisory locks belong to one database of one server, so a held lock proves that both are the same."""
     lock = {"lock": random.getrandbits(63)}
     with own.transaction() as ours:
-        ours.execute(sql.compose("lock_for_check"), lock)
+        ours.execute(sql.get("lock_for_check").encode(), lock)
         try:
             with session.transaction(shared=True) as theirs:
-                ((elsewhere, name, isolation),) = theirs.execute(sql.compose("check_sessions"), lock)
+                ((elsewhere, name, isolation),) = theirs.execute(sql.get("check_sessions").encode(), lock)
         except NoConnection as error:
             raise Unreachable(error.problem, remedy="check the ORM's connection settings") from error
     if elsewhere:
