@@ -28,8 +28,8 @@ from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event, type_and_data
-from outbox_consumers.failures import administration
-from outbox_consumers.failures.administration import DeadJob
+from outbox_consumers.failures import dead_letter
+from outbox_consumers.failures.administration import DeadJob, dead_job
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import check_handler, dsn_of, orm_of
@@ -313,16 +313,14 @@ class DurableInbox(JobApplication):
     ) -> list[DeadJob]:
         """List dead jobs in the order in which they died."""
         wanted = DeadLetterFilter(consumer=self.name, event_type=event_type, limit=limit)
-        return [
-            administration.dead_job(found, self._layout) for found in find(conn, wanted, self._table, JOB)
-        ]
+        return [dead_job(found, self._layout) for found in find(conn, wanted, self._table, JOB)]
 
     def redrive(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
         """Put dead jobs back in the queue with their attempt counts reset, and return the number of jobs.
 
         Runs in the caller's transaction.
         """
-        count = administration.redrive_jobs(conn, [job.position for job in jobs], self._table)
+        count = dead_letter.redrive(conn, [job.position for job in jobs], self._table, kind=JOB)
         self._writer.notify(conn)
         return count
 
@@ -331,7 +329,7 @@ class DurableInbox(JobApplication):
 
         Their ids stay in the inbox, so a redelivery is still treated as a duplicate.
         """
-        return administration.discard_jobs(conn, [job.position for job in jobs], self._table)
+        return dead_letter.discard(conn, [job.position for job in jobs], self._table, JOB)
 
     def mend(self, conn: psycopg.Connection[Any]) -> int:
         """Repair the job queue after its rows were deleted or changed by hand.

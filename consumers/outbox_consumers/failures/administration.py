@@ -25,7 +25,6 @@ from outbox_consumers.failures.dead_letter import (
     ListCursor,
     event_of,
 )
-from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.records.record_layout import RecordLayout
 
 
@@ -86,11 +85,8 @@ def redrive(
 
     `rate` is the number of entries to release to consumers per second, or 0 for no limit.
     """
-    letters, jobs = _positions(found)
-    if letters:
-        dead_letter.redrive(conn, letters, table, rate)
-    if jobs:
-        redrive_jobs(conn, jobs, table, rate)
+    for kind, positions in _positions(found):
+        dead_letter.redrive(conn, positions, table, rate, kind)
 
 
 def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str) -> None:
@@ -98,16 +94,14 @@ def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], tabl
 
     The inbox still treats the deleted events as handled. Does not commit.
     """
-    letters, jobs = _positions(found)
-    if letters:
-        dead_letter.discard(conn, letters, table)
-    if jobs:
-        discard_jobs(conn, jobs, table)
+    for kind, positions in _positions(found):
+        dead_letter.discard(conn, positions, table, kind)
 
 
-def _positions(found: Sequence[dict[str, Any]]) -> tuple[list[int], list[int]]:
-    letters = [one["position"] for one in found if one["kind"] == EVENT]
-    return letters, [one["position"] for one in found if one["kind"] == JOB]
+def _positions(found: Sequence[dict[str, Any]]) -> Iterator[tuple[str, list[int]]]:
+    for kind in (EVENT, JOB):
+        if positions := [one["position"] for one in found if one["kind"] == kind]:
+            yield kind, positions
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,21 +126,3 @@ def dead_job(found: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
         found["last_failed_at"],
         found["error"],
     )
-
-
-def redrive_jobs(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0) -> int:
-    """Requeue dead jobs in their original order and return the number requeued.
-
-    Does not commit.
-    """
-    values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
-    return cursor_of(conn).execute(sql.of(table)["durable_redrive"], values).rowcount
-
-
-def discard_jobs(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
-    """Delete jobs that have failed permanently, and return the number deleted. Does not commit.
-
-    Their event ids stay in the inbox, so a redelivered event does not become a job again.
-    """
-    values = {"positions": list(positions)}
-    return cursor_of(conn).execute(sql.of(table)["durable_discard"], values).rowcount

@@ -25,7 +25,7 @@ from outbox_connectors.shared.clients.record_headers import Headers
 from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, about
-from outbox_consumers.inbox.claims import Statements
+from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
@@ -339,23 +339,30 @@ def find(
     return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
 
-def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float) -> int:
+def redrive(
+    conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0, kind: str = EVENT
+) -> int:
     """Queue dead letters for another attempt, and return how many were queued. Does not commit.
 
     The events are parked before the later events of their aggregates, and the consumer handles them in
-    order. `rate` limits how many events become due per second; 0 means no limit.
+    order. `rate` limits how many events become due per second; 0 means no limit. With `kind` JOB, dead jobs
+    are requeued in their original order.
 
     The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
     """
-    statement = sql.of(table)["redrive_dead_letters"]
+    statement = sql.of(table)["redrive_dead_letters" if kind == EVENT else "durable_redrive"]
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
-    return conn.execute(statement, values | {"shift": REDRIVE_SHIFT, "suffix": sql.PARKED_SUFFIX}).rowcount
+    return (
+        cursor_of(conn)
+        .execute(statement, values | {"shift": REDRIVE_SHIFT, "suffix": sql.PARKED_SUFFIX})
+        .rowcount
+    )
 
 
-def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
-    """Delete the dead letters at `positions`, and return how many were deleted.
+def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, kind: str = EVENT) -> int:
+    """Delete the dead letters or dead jobs at `positions`, and return how many were deleted.
 
     The event ids stay in the inbox, so the events still count as handled. Does not commit.
     """
-    statement = sql.of(table)["discard_dead_letters"]
-    return conn.execute(statement, {"positions": list(positions)}).rowcount
+    statement = sql.of(table)["discard_dead_letters" if kind == EVENT else "durable_discard"]
+    return cursor_of(conn).execute(statement, {"positions": list(positions)}).rowcount

@@ -80,7 +80,7 @@ def init(
         statements = [step.statement for step in schema.without_days(todo)]
         lines = [line for one in statements for line in f"{one.rstrip()};".split("\n")]
         return CommandResult({"statements": statements}, lines)
-    with _session(dsn, "init", table) as conn:
+    with consumer_database.connect(dsn, "inbox init", table) as conn:
         existing = schema.existing(conn, table, todo)
         todo += row_security.steps(
             table, roles, consumers, jobs=with_jobs or not durable.missing(conn, table)
@@ -107,7 +107,7 @@ def status(dsn: str, table: str) -> CommandResult:
 
     Also shows how far back the inbox keeps event ids. Reads the whole table.
     """
-    with _session(dsn, "status", table) as conn, _explained(conn, table):
+    with _session(dsn, "status", table) as conn:
         parts = retention.partitions(conn, table)
         who = retention.consumers(conn, table)
         window = retention.window_start(conn, table)
@@ -206,7 +206,7 @@ def maintain(reference: str, keep: str | None, also: tuple[str, ...], dry_run: b
     app = consumer_database.load_application(reference)
     window = app.window(_duration(keep) if keep else None)
     pruned = 0
-    with _session(app.dsn.value, "maintain", app.table) as conn, _explained(conn, app.table):
+    with _session(app.dsn.value, "maintain", app.table) as conn:
         todo = retention.plan(
             retention.partitions(conn, app.table), datetime.now(UTC), window, (app.name, *also)
         )
@@ -267,11 +267,7 @@ def forget(
         raise UsageError("no events are selected", remedy="give --id, or --since and --until")
     limits = {"since": moment(since), "until": moment(until, "--until")}
     invocation.confirm(f"Let {consumer} handle these events again?", "inbox forget", yes=yes or dry_run)
-    with (
-        _session(dsn, "forget", table) as conn,
-        _explained(conn, table),
-        conn.transaction(force_rollback=dry_run),
-    ):
+    with _session(dsn, "forget", table) as conn, conn.transaction(force_rollback=dry_run):
         forgotten = retention.forget(conn, table, consumer, reason, ids=ids, **limits)
     lines: list[str | Line] = [f"{forgotten} events {'would be ' if dry_run else ''}forgotten"]
     if forgotten != len(ids):
@@ -286,10 +282,6 @@ def forget(
     return CommandResult({"forgotten": forgotten, "applied": not dry_run}, lines)
 
 
-def _session(dsn: str, verb: str, table: str) -> psycopg.Connection:
-    return consumer_database.connect(dsn, f"inbox {verb}", table)
-
-
 def _duration(text: str) -> timedelta:
     try:
         return quantities.duration(text)
@@ -298,13 +290,16 @@ def _duration(text: str) -> timedelta:
 
 
 @contextmanager
-def _explained(conn: psycopg.Connection, table: str) -> Iterator[None]:
-    try:
-        yield
-    except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
-        raise inbox_missing(table, consumer_database.location(conn)) from None
-    except psycopg.errors.InsufficientPrivilege as error:
-        raise AccessDenied(str(error).splitlines()[0], remedy="run it as the owner of the inbox") from None
+def _session(dsn: str, verb: str, table: str) -> Iterator[psycopg.Connection]:
+    with consumer_database.connect(dsn, f"inbox {verb}", table) as conn:
+        try:
+            yield conn
+        except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
+            raise inbox_missing(table, consumer_database.location(conn)) from None
+        except psycopg.errors.InsufficientPrivilege as error:
+            raise AccessDenied(
+                str(error).splitlines()[0], remedy="run it as the owner of the inbox"
+            ) from None
 
 
 @contextmanager
