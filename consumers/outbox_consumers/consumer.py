@@ -47,12 +47,12 @@ from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
 from outbox_consumers.loop import trial
 from outbox_consumers.loop.batches import Batches
-from outbox_consumers.loop.concurrent_loop import FINISH_SECONDS, ConcurrentLoop, Lane, Lanes
+from outbox_consumers.loop.concurrent_loop import FINISH_SECONDS, ConcurrentLoop, Lanes
 from outbox_consumers.loop.embedded import Embedded, Host, StopRequest
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
-from outbox_consumers.loop.loop import Loop, LoopParts, LoopSettings
+from outbox_consumers.loop.loop import Lane, Loop, LoopParts, LoopSettings
 from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
 from outbox_consumers.loop.topic_listing import TopicListing, retentions
 from outbox_consumers.loop.transaction import EventTransaction
@@ -429,7 +429,6 @@ class Consumer:
                 connection_settings(self._settings), self._dead_letter_topic, str(self._settings["group.id"])
             )
         letters = DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters)
-        counters = self.counters
         trace_handlers(self._routes, self.name, str(self._settings["group.id"]))
         reader = self._reader()
         settings, concurrent = self._loop_settings, self._concurrency > 1
@@ -437,9 +436,8 @@ class Consumer:
         def lane_on(session: ConsumerSession, handlers: Session) -> Lane:
             parked = Parked(name, table, self._naming, self._layout, pooled=concurrent)
             claims = Inbox(name, table, reader.keep_stale)
-            transaction = EventTransaction(session, handlers, claims, letters, parked, counters)
-            unparker = Unparker(session, handlers, letters, parked, self._routes, counters, settings.retry)
-            return Lane(transaction, unparker, session.usable)
+            transaction = EventTransaction(session, handlers, claims, letters, parked, self.counters)
+            return Lane(transaction, Unparker(transaction, self._routes, settings.retry))
 
         @contextmanager
         def open_lane(cancelled: Callable[[], bool]) -> Iterator[Lane]:
@@ -449,10 +447,7 @@ class Consumer:
                 with closing(handlers):
                     yield lane_on(pooled, handlers)
 
-        own = lane_on(session, handlers)
-        parts = LoopParts(
-            source, session, reader, own.transaction, own.unparker, crashes, settings, counters, self._state
-        )
+        parts = LoopParts(source, reader, lane_on(session, handlers), crashes, settings, self._state)
         return ConcurrentLoop(parts, Lanes(self._concurrency, open_lane)) if concurrent else Loop(parts)
 
     def test(self, events: Iterable[Event | OutboxEvent], conn: object = None) -> Result:

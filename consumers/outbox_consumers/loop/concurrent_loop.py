@@ -30,25 +30,14 @@ from outbox_consumers.failures.process_crashes import MAX_CRASHES
 from outbox_consumers.handlers.runner import CANCEL_SECONDS, HandlerCancelled
 from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.loop.group_member import POLL_SECONDS, Partition, partition_of
-from outbox_consumers.loop.loop import UNPARK_SECONDS, Loop, LoopParts, Retry
+from outbox_consumers.loop.loop import UNPARK_SECONDS, Lane, Loop, LoopParts, Retry
 from outbox_consumers.loop.schedule import Entry, Schedule
-from outbox_consumers.loop.transaction import EventTransaction
-from outbox_consumers.loop.unpark import Unparker
 
 log = logging.getLogger("outbox_consumers")
 
 FINISH_SECONDS: Final = 20.0  # for running handlers, at a stop and when their partition is revoked
 BUSY_POLL_SECONDS: Final = 0.01  # between two polls while some lanes work and others are free
 QUEUED_CALLS, QUEUED_SECONDS = 16, 0.005  # so many calls keep the lanes busy for at least so long
-
-
-@dataclass(frozen=True, slots=True)
-class Lane:
-    """What one thread handles events with. `usable()` is false if its last transaction lost the database."""
-
-    transaction: EventTransaction
-    unparker: Unparker
-    usable: Callable[[], bool]
 
 
 # Takes a function that says whether to cancel the running handler. Entered and left on the lane's thread.
@@ -117,7 +106,7 @@ class Lanes:
                     lane = lane or stack.enter_context(self._open_lane(lambda: bool(call and call.cancelled)))
                     call.result = call.function(lane)
                 except BaseException as error:
-                    call.error, call.connected = error, lane is None or lane.usable()
+                    call.error, call.connected = error, lane is None or lane.transaction.session.usable()
                 self._ended.put(call)
 
 
@@ -292,7 +281,7 @@ class ConcurrentLoop(Loop):
         unparking = len(self._lanes.calls) + len(self._ended) - len(self._entries)
         if self._alone not in self._lanes.calls and not self._stopping():
             for _ in range(min(calls, self._lanes.size // 2 - unparking)):
-                self._lanes.submit(_handle_parked)
+                self._lanes.submit(lambda lane: lane.unparker.handle_next())
 
     # -- Ending
 
@@ -376,7 +365,3 @@ class ConcurrentLoop(Loop):
             self._source.before_revoking = None
             self._lanes.close(CANCEL_SECONDS)
             super()._leave()
-
-
-def _handle_parked(lane: Lane) -> bool:
-    return lane.unparker.handle_next()

@@ -31,7 +31,6 @@ from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, d
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften, ProcessCrashes
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route
-from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, Partition, partition_of
 from outbox_consumers.loop.transaction import TRANSACTION_SECONDS, Committed, EventTransaction
@@ -176,17 +175,22 @@ def next_size(size: int, committed: Committed, settings: LoopSettings) -> int:
 
 
 @dataclass(frozen=True, slots=True)
+class Lane:
+    """What one thread handles events with."""
+
+    transaction: EventTransaction
+    unparker: Unparker
+
+
+@dataclass(frozen=True, slots=True)
 class LoopParts:
     """What a loop works with."""
 
     source: GroupMember
-    session: ConsumerSession
     reader: EventReader
-    transaction: EventTransaction
-    unparker: Unparker
+    lane: Lane  # of the loop's own thread
     crashes: ProcessCrashes
     settings: LoopSettings
-    counters: ConsumerCounters
     state: ProcessState
 
 
@@ -197,16 +201,16 @@ class Loop:
 
     def __init__(self, parts: LoopParts) -> None:
         self._source = parts.source
-        self._session = parts.session
+        self._session = parts.lane.transaction.session
         self._reader = parts.reader
-        self._transaction = parts.transaction
-        self._unparker = parts.unparker
+        self._transaction = parts.lane.transaction
+        self._unparker = parts.lane.unparker
         self._crashes = parts.crashes
         self._settings = parts.settings
-        self._counters = parts.counters
+        self._counters = parts.lane.transaction.counters
         self._state = parts.state
         self._backlog = Backlog()
-        self._outage = Outage(parts.counters)
+        self._outage = Outage(self._counters)
         self._size = parts.settings.batch_size  # records in a transaction
         self._suspects: set[tuple[Partition, int | None]] = set()  # records to be tried alone
         self._unpark_at = 0.0

@@ -54,12 +54,12 @@ class EventTransaction:
         parked: Parked,
         counters: ConsumerCounters,
     ) -> None:
-        self._session = session
-        self._handlers = handlers
+        self.session = session
+        self.handlers = handlers
         self._claims = claims
-        self._dead_letters = dead_letters
-        self._parked = parked
-        self._counters = counters
+        self.dead_letters = dead_letters
+        self.parked = parked
+        self.counters = counters
         self.suspects: Sequence[Event] = ()  # after `apply` has raised: the events that may be the cause
 
     def expect_duplicates(self) -> None:
@@ -77,8 +77,8 @@ class EventTransaction:
         the others are left for later. An error is re-raised after a rollback.
         """
         self.suspects = events
-        with self._handlers.transaction(shared=len(events) > 1) as transaction:
-            free, waiting = self._parked.split(transaction, self._claims.claim(transaction, events))
+        with self.handlers.transaction(shared=len(events) > 1) as transaction:
+            free, waiting = self.parked.split(transaction, self._claims.claim(transaction, events))
             begun = time.monotonic()
             handled = self._call_handlers(transaction, free, begun + TRANSACTION_SECONDS, stopping)
             seconds = time.monotonic() - begun
@@ -86,14 +86,15 @@ class EventTransaction:
             done = self.suspects = events if cut is None else [e for e in events if e._place < cut]
             parked = [event for event in waiting if cut is None or event._place < cut]
             for event in parked:
-                self._parked.park(transaction, event)
+                self.parked.park(transaction, event)
             if cut is not None:
                 self._claims.give_back(transaction, [*free[handled:], *waiting[len(parked) :]])
-        self._count(free[:handled])
+        self.counters.batches += 1
+        self.count(free[:handled])
         # Counted first: lanes share the counters, and a call within `+=` would let another thread in.
         newly_parked, duplicates = len(parked), len(done) - handled - len(parked)
-        self._counters.parked += newly_parked
-        self._counters.duplicates += duplicates
+        self.counters.parked += newly_parked
+        self.counters.duplicates += duplicates
         return Committed(cut, seconds, transaction.stateful)
 
     def unusual(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> set[bytes]:
@@ -102,12 +103,12 @@ class EventTransaction:
         The answer holds for an event once the earlier events of its key are in the inbox.
         """
         own = OwnStatements(conn)
-        waiting = self._parked.split(own, events)[1]
+        waiting = self.parked.split(own, events)[1]
         return {event.packed_id for event in (*waiting, *self._claims.stale(own, events))}
 
     def apply_late(self, event: Event) -> None:
         """Call the handler first and record the event last. If it is a duplicate by then, roll back."""
-        transaction = self._handlers.transaction()
+        transaction = self.handlers.transaction()
         try:
             transaction.call(event._route, [event])
             fresh = self._claims.claim(transaction, [event])
@@ -118,16 +119,16 @@ class EventTransaction:
             raise
         if fresh:
             transaction.commit()
-            self._count(fresh)
+            self.counters.batches += 1
+            self.count(fresh)
         else:
             transaction.rollback()
-            self._counters.duplicates += 1
+            self.counters.duplicates += 1
 
-    def _count(self, handled: Sequence[Event]) -> None:
-        self._counters.batches += 1
-        self._counters.latencies.note(handled, time.time())
-        self._dead_letters.note_handled(events := len(handled))
-        self._counters.processed += events
+    def count(self, handled: Sequence[Event]) -> None:
+        self.counters.latencies.note(handled, time.time())
+        self.dead_letters.note_handled(events := len(handled))
+        self.counters.processed += events
 
     def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Record an event in the inbox and store it as a dead letter, without calling its handler.
@@ -136,11 +137,11 @@ class EventTransaction:
         dead letters is exceeded. Raises NotDelivered if the event cannot be copied to the dead letter
         topic.
         """
-        with self._session.transaction() as transaction:
+        with self.session.transaction() as transaction:
             if not self._claims.claim(transaction, [event]):
                 return
-            self._dead_letters.add(transaction.cursor, event, history, error)
-        self._dead_letters.note_added(event, history, error)
+            self.dead_letters.add(transaction.cursor, event, history, error)
+        self.dead_letters.note_added(event, history, error)
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
         """Park a failed event, to be retried after `delay` seconds.
@@ -148,13 +149,13 @@ class EventTransaction:
         The event's id is added to the inbox in the same transaction. If the inbox already has the id, nothing
         is parked.
         """
-        with self._session.transaction() as transaction:
+        with self.session.transaction() as transaction:
             if not self._claims.claim(transaction, [event]):
                 return
             if event._route is REJECT_STALE:  # found only now; once parked, it would reach its handler
                 raise error
-            self._parked.park(transaction, event, history, error, delay)
-        self._counters.parked += 1
+            self.parked.park(transaction, event, history, error, delay)
+        self.counters.parked += 1
         text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
         log.error(text, event, delay, describe(error), extra=about(event, history.attempts))
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import random
-import time
 from contextlib import suppress
 
 import psycopg
@@ -15,14 +14,12 @@ import psycopg
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Disposition, Failure, FailureKind, classify, disposition
-from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
-from outbox_consumers.failures.parked import Parked, ParkedEvent
+from outbox_consumers.failures.dead_letter import FailureHistory, describe
+from outbox_consumers.failures.parked import ParkedEvent
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.handlers.session import ConsumerSession
-from outbox_consumers.handlers.transaction import Session
-from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.loop.transaction import EventTransaction
 
 log = logging.getLogger("outbox_consumers")
 
@@ -34,22 +31,12 @@ class Unparker:
     processes cannot handle it at the same time.
     """
 
-    def __init__(
-        self,
-        session: ConsumerSession,
-        handlers: Session,
-        dead_letters: DeadLetters,
-        parked: Parked,
-        routes: Routes,
-        counters: ConsumerCounters,
-        retry: RetryStrategy,
-    ) -> None:
-        self._session = session
-        self._handlers = handlers
-        self._dead_letters = dead_letters
-        self._parked = parked
+    def __init__(self, transaction: EventTransaction, routes: Routes, retry: RetryStrategy) -> None:
+        self._transaction = transaction
+        self._session = transaction.session
+        self._parked = transaction.parked
+        self._counters = transaction.counters
         self._routes = routes
-        self._counters = counters
         self._retry = retry
         self._unfinished: ParkedEvent | None = None
 
@@ -95,7 +82,7 @@ class Unparker:
             return
         event: Event | None = None
         try:
-            with self._handlers.transaction() as transaction:
+            with self._transaction.handlers.transaction() as transaction:
                 if not self._parked.remove(transaction, parked):
                     self._parked.give_back(transaction, parked)
                     return
@@ -111,10 +98,8 @@ class Unparker:
         self._counters.unparked += 1
         if event is None:
             self._counters.duplicates += 1
-            return
-        self._counters.processed += 1
-        self._counters.latencies.note((event,), time.time())
-        self._dead_letters.note_handled(1)
+        else:
+            self._transaction.count((event,))
 
     def _route(self, event: Event) -> Route:
         kind = event.raw_type
@@ -157,8 +142,10 @@ class Unparker:
             if not self._parked.remove(transaction, parked):
                 self._parked.give_back(transaction, parked)
                 return
-            self._dead_letters.add(transaction.cursor, parked.event, history, error, parked.letter)
-        self._dead_letters.note_added(parked.event, history, error)
+            self._transaction.dead_letters.add(
+                transaction.cursor, parked.event, history, error, parked.letter
+            )
+        self._transaction.dead_letters.note_added(parked.event, history, error)
 
     def _postpone(self, parked: ParkedEvent, failure: Failure, attempts: int) -> None:
         transient = failure.kind is FailureKind.TRANSIENT
