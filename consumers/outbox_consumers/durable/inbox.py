@@ -270,16 +270,16 @@ class DurableInbox(JobApplication):
 
     def _adding(self, transaction: Joined, jobs: Sequence[tuple[Job, Event]]) -> Steps[int]:
         named = [job.id for job, _ in jobs if job.id is not None]
-        fresh: set[Any] = set((yield from claiming(self.name, named, self._table, self._stale)))
-        left = set(fresh)
-        new = [(job, event) for job, event in jobs if job.id is None or _claim_first(job.id, left)]
+        fresh: set[Any] = set((yield from claiming(self.name, named, self.table, self._stale)))
+        left = dict.fromkeys(fresh, True)  # of several jobs with the same id, only the first is new
+        new = [(job, event) for job, event in jobs if job.id is None or left.pop(job.id, False)]
         try:
             if new:
                 yield from self._writer.enqueuing(transaction, [e for _, e in new], [job for job, _ in new])
         except Exception:
             if fresh:
                 with suppress(Exception):  # fails if the transaction is aborted, which releases them too
-                    yield giving_back(self.name, self._table, fresh)
+                    yield giving_back(self.name, self.table, fresh)
             raise
         return len(new)
 
@@ -288,11 +288,9 @@ class DurableInbox(JobApplication):
     def _check(self) -> None:
         if not self._routes.by_type:
             raise UsageError(f"{self!r} has no handlers", remedy='add one with @durable.handler("...")')
-        super()._check()
-
-    def _check_tables(self, conn: psycopg.Connection[Any]) -> None:
-        if job_tables.missing(conn, self._table):
-            raise missing(self._table, "worker")
+        with self._connected() as conn:
+            if job_tables.missing(conn, self.table):
+                raise missing(self.table, "worker")
 
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
         lease = Lease(self._lease, self._grace, kill)
@@ -306,21 +304,21 @@ class DurableInbox(JobApplication):
 
     def status(self, conn: psycopg.Connection[Any]) -> dict[str, Count]:
         """Count the jobs by state. Reads the whole table, so do not call it often."""
-        return states(conn, self._table, self.name).get(self.name, {})
+        return states(conn, self.table, self.name).get(self.name, {})
 
     def dead(
         self, conn: psycopg.Connection[Any], *, event_type: str | None = None, limit: int | None = None
     ) -> list[DeadJob]:
         """List dead jobs in the order in which they died."""
         wanted = DeadLetterFilter(consumer=self.name, event_type=event_type, limit=limit)
-        return [dead_job(found, self._layout) for found in find(conn, wanted, self._table, JOB)]
+        return [dead_job(found, self._layout) for found in find(conn, wanted, self.table, JOB)]
 
     def redrive(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
         """Put dead jobs back in the queue with their attempt counts reset, and return the number of jobs.
 
         Runs in the caller's transaction.
         """
-        count = dead_letter.redrive(conn, [job.position for job in jobs], self._table, kind=JOB)
+        count = dead_letter.redrive(conn, [job.position for job in jobs], self.table, kind=JOB)
         self._writer.notify(conn)
         return count
 
@@ -329,7 +327,7 @@ class DurableInbox(JobApplication):
 
         Their ids stay in the inbox, so a redelivery is still treated as a duplicate.
         """
-        return dead_letter.discard(conn, [job.position for job in jobs], self._table, JOB)
+        return dead_letter.discard(conn, [job.position for job in jobs], self.table, JOB)
 
     def mend(self, conn: psycopg.Connection[Any]) -> int:
         """Repair the job queue after its rows were deleted or changed by hand.
@@ -339,7 +337,7 @@ class DurableInbox(JobApplication):
         whose jobs were unblocked.
         """
         count = cursor_of(conn).execute(
-            sql.of(self._table)["durable_repair_queues"], {"consumer": self.name}, prepare=False
+            sql.of(self.table)["durable_repair_queues"], {"consumer": self.name}, prepare=False
         )
         self._writer.notify(conn)
         return count.rowcount
@@ -359,15 +357,3 @@ def _in_own_transaction(steps: Steps[int]) -> Steps[int]:
         raise
     yield "COMMIT", {}
     return count
-
-
-def _claim_first(id: UUID, fresh: set[UUID]) -> bool:
-    """Remove `id` from the set `fresh`, and return whether it was there.
-
-    `fresh` holds the ids that the inbox had not seen before. Removing the id ensures that, of several
-    jobs with the same id, only the first counts as new.
-    """
-    if id not in fresh:
-        return False
-    fresh.discard(id)
-    return True

@@ -7,7 +7,7 @@ import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -82,7 +82,6 @@ class JobApplication(ABC):
     def __init__(self, name: str, database: Database, grace: float) -> None:
         self.name = name
         self.counters = WorkCounters()
-        self._table = database.table
         self._grace = grace
         self._database = database
         self._now: Callable[[], float] = time.monotonic
@@ -181,7 +180,7 @@ class JobApplication(ABC):
     @property
     def table(self) -> str:
         """The name of the inbox table."""
-        return self._table
+        return self._database.table
 
     @abstractmethod
     def _new_worker(self, name: str, kill: bool) -> RegisteredWorker:
@@ -192,16 +191,17 @@ class JobApplication(ABC):
         """
 
     @abstractmethod
-    def _check_tables(self, conn: psycopg.Connection[Any]) -> None:
-        """Raise InboxUnusable if a table is missing."""
+    def _check(self) -> None:
+        """Raise if workers cannot start, such as InboxUnusable if a table is missing."""
 
     def _monitored(self) -> MonitoredWorker:
         return MonitoredWorker(self.name, self.counters, lambda: self._renewal)
 
-    def _check(self) -> None:
+    @contextmanager
+    def _connected(self) -> Iterator[psycopg.Connection[Any]]:
         with closing(WorkerSession(self._database)) as session:
             session.open()
-            self._check_tables(session.connection())
+            yield session.connection()
 
     def _embedded(self, workers: int) -> Embedded:
         _check_number(workers)
@@ -223,7 +223,7 @@ class JobApplication(ABC):
         """Expire the lease of a dead process, so that other workers can take its jobs immediately."""
         with closing(WorkerSession(self._database)) as session:
             values = {"consumer": self._database.consumer, "name": name}
-            cursor_of(session.connection()).execute(sql.of(self._table)["durable_expire_lease"], values)
+            cursor_of(session.connection()).execute(sql.of(self.table)["durable_expire_lease"], values)
             session.commit()
 
 

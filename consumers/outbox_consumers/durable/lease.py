@@ -98,9 +98,6 @@ class JobsInProgress:
         running = self._running
         return 0.0 if running is None else now - running.since
 
-    def is_slow(self, now: float, limit: float) -> bool:
-        return self.running_seconds(now) >= limit
-
     def overdue(self, now: float) -> RunningJob | None:
         running = self._running
         if running is None or running.limit is None or now - running.since < running.limit:
@@ -261,7 +258,7 @@ class LeaseRenewal:
         if worker is None:
             return
         try:
-            if self._jobs.is_slow(now, SLOW_JOB_SECONDS):
+            if self._jobs.running_seconds(now) >= SLOW_JOB_SECONDS:
                 self._release_others(conn, worker)
             running = self._jobs.overdue(now)
             if running is not None:

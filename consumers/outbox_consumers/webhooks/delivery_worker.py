@@ -13,7 +13,7 @@ import json
 import logging
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from queue import SimpleQueue
@@ -27,7 +27,6 @@ from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.durable.job_application import MonitoredWorker
 from outbox_consumers.durable.jobs import LeasedJob, WorkCounters, leased_job
 from outbox_consumers.durable.lease import LeaseRenewal
-from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.durable.registered_worker import (
     DATABASE_ERRORS,
     POLL_SECONDS,
@@ -62,8 +61,6 @@ log = logging.getLogger("outbox_consumers")
 PRUNE_SECONDS: Final = 10.0
 _OBJECTS_PER_REQUEST: Final = 100
 _LOGGED_BYTES: Final = 300  # length of the response excerpt in log messages; the delivery log has more
-
-
 PRUNE_AT_ONCE: Final = 1000
 
 
@@ -92,68 +89,6 @@ class DeliveryAttempt:
             "seconds": round(self.result.seconds, 4),
             "detail": storable(self.result.detail, conn),
         }
-
-
-class DeliveryQueue:
-    """Webhook-specific operations on the job queue. The caller is responsible for committing."""
-
-    def __init__(self, jobs: JobQueue, table: str, policy: DeliveryPolicy) -> None:
-        self._jobs = jobs
-        self._table = table
-        self._policy = policy
-
-    def take(
-        self, conn: psycopg.Connection[Any], worker: int, limits: RequestLimits, now: datetime
-    ) -> list[tuple[Endpoint, LeasedJob]]:
-        free = limits.free()
-        values = {
-            "names": list(free),
-            "free": list(free.values()),
-            "otherwise": FIRST_LIMIT,
-            "limit": limits.free_in_all(),
-        }
-        rows = execute(conn, self._table, "webhook_take", worker=worker, now=now, **values).fetchall()
-        endpoints = Endpoints(conn, self._table).find({row["topic"] for row in rows}) if rows else {}
-        return [(endpoints[row["topic"]], leased_job(row, None)) for row in rows]
-
-    def update_health(
-        self, conn: psycopg.Connection[Any], attempts: Sequence[DeliveryAttempt], now: datetime
-    ) -> list[EndpointHealth]:
-        names = list({attempt.endpoint for attempt in attempts})
-        failed = list({attempt.endpoint for attempt in attempts if not attempt.result.delivered})
-        changed = []
-        for row in execute(conn, self._table, "webhook_lock_health", names=names, failed=failed):
-            url = row.pop("url")  # a late answer from a URL that was replaced says nothing about this one
-            health = EndpointHealth(**row)
-            for attempt in attempts:
-                if attempt.endpoint == health.name and attempt.result.url == url:
-                    health = health.after(attempt.result, now, self._policy)
-            values = asdict(health) | {"last_error": storable(health.last_error, conn)}
-            execute(conn, self._table, "webhook_set_health", **values)
-            if health.state != row["state"]:
-                changed.append(health)
-        return changed
-
-    def record(self, conn: psycopg.Connection[Any], worker: int, attempts: Sequence[DeliveryAttempt]) -> int:
-        """Log the attempts, and mark each job as done, dead or due for a retry.
-
-        Returns the number of jobs updated, which excludes any job whose lease the worker has lost.
-        """
-        rows = json.dumps([attempt.log_row(conn) for attempt in attempts])
-        execute(conn, self._table, "webhook_log_attempts", attempts=rows)
-        held = self._jobs.finish(
-            OwnStatements(conn), worker, [one.job for one in attempts if one.result.delivered]
-        )
-        for one in attempts:
-            if one.outcome is AttemptOutcome.DEAD:
-                held += self._jobs.mark_dead(conn, worker, one.job, one.number, str(one.result))
-            elif one.outcome is not AttemptOutcome.DELIVERED:
-                held += self._jobs.fail(conn, worker, one.job, one.number, str(one.result), one.delay)
-        return held
-
-    def prune(self, conn: psycopg.Connection[Any], keep: float) -> bool:
-        pruned = execute(conn, self._table, "webhook_prune_attempts", keep=keep, limit=PRUNE_AT_ONCE)
-        return pruned.rowcount == PRUNE_AT_ONCE
 
 
 _BACKLOG: Final = {
@@ -248,7 +183,7 @@ class DeliveryWorker(RegisteredWorker):
         self._client = client
         self._counts = counts
         self._clock = clock
-        self._deliveries = DeliveryQueue(self._queue, settings.database.table, policy)
+        self._table = settings.database.table
         self._limits = RequestLimits(policy.max_requests)
         self._ended: SimpleQueue[tuple[str, LeasedJob, AttemptResult]] = SimpleQueue()
         self._unrecorded: list[DeliveryAttempt] = []
@@ -289,12 +224,12 @@ class DeliveryWorker(RegisteredWorker):
         changed, taken, held, new = [], [], 0, 0
         if self._unrecorded:
             # Endpoints are locked before their jobs, as in `Endpoints.resume` and `Endpoints.remove`.
-            changed = self._deliveries.update_health(conn, self._unrecorded, now)
-            held = self._deliveries.record(conn, self._worker_id, self._unrecorded)
+            changed = self._update_health(conn, now)
+            held = self._record(conn)
         if take:
             new = self._queue.sort_new(conn)
             self._queue.activate_due(conn)
-            taken = self._deliveries.take(conn, self._worker_id, self._limits, now)
+            taken = self._take(conn, now)
         self._session.commit()
         self._counters.fenced += len(self._unrecorded) - held
         self._unrecorded.clear()
@@ -305,6 +240,55 @@ class DeliveryWorker(RegisteredWorker):
         self._counters.taken += len(taken)
         self._client.start(taken, self._on_end)
         return new == SORT_AT_ONCE or len(taken) == START_AT_ONCE
+
+    def _take(self, conn: psycopg.Connection[Any], now: datetime) -> list[tuple[Endpoint, LeasedJob]]:
+        free = self._limits.free()
+        values = {
+            "names": list(free),
+            "free": list(free.values()),
+            "otherwise": FIRST_LIMIT,
+            "limit": self._limits.free_in_all(),
+        }
+        rows = execute(
+            conn, self._table, "webhook_take", worker=self._worker_id, now=now, **values
+        ).fetchall()
+        endpoints = Endpoints(conn, self._table).find({row["topic"] for row in rows}) if rows else {}
+        return [(endpoints[row["topic"]], leased_job(row, None)) for row in rows]
+
+    def _update_health(self, conn: psycopg.Connection[Any], now: datetime) -> list[EndpointHealth]:
+        attempts = self._unrecorded
+        names = list({attempt.endpoint for attempt in attempts})
+        failed = list({attempt.endpoint for attempt in attempts if not attempt.result.delivered})
+        changed = []
+        for row in execute(conn, self._table, "webhook_lock_health", names=names, failed=failed):
+            url = row.pop("url")  # a late answer from a URL that was replaced says nothing about this one
+            health = EndpointHealth(**row)
+            for attempt in attempts:
+                if attempt.endpoint == health.name and attempt.result.url == url:
+                    health = health.after(attempt.result, now, self._policy)
+            values = asdict(health) | {"last_error": storable(health.last_error, conn)}
+            execute(conn, self._table, "webhook_set_health", **values)
+            if health.state != row["state"]:
+                changed.append(health)
+        return changed
+
+    def _record(self, conn: psycopg.Connection[Any]) -> int:
+        """Log the attempts, and mark each job as done, dead or due for a retry.
+
+        Returns the number of jobs updated, which excludes any job whose lease the worker has lost.
+        """
+        worker, attempts = self._worker_id, self._unrecorded
+        rows = json.dumps([attempt.log_row(conn) for attempt in attempts])
+        execute(conn, self._table, "webhook_log_attempts", attempts=rows)
+        held = self._queue.finish(
+            OwnStatements(conn), worker, [one.job for one in attempts if one.result.delivered]
+        )
+        for one in attempts:
+            if one.outcome is AttemptOutcome.DEAD:
+                held += self._queue.mark_dead(conn, worker, one.job, one.number, str(one.result))
+            elif one.outcome is not AttemptOutcome.DELIVERED:
+                held += self._queue.fail(conn, worker, one.job, one.number, str(one.result), one.delay)
+        return held
 
     def _on_end(self, endpoint: str, job: LeasedJob, result: AttemptResult) -> None:
         self._ended.put((endpoint, job, result))
@@ -324,8 +308,9 @@ class DeliveryWorker(RegisteredWorker):
 
     def _prune(self) -> None:
         if self._now() >= self._prune_at:
-            more = self._deliveries.prune(self._session.connection(), self._settings.keep)
-            self._prune_at = self._now() + (0 if more else PRUNE_SECONDS)
+            conn, keep = self._session.connection(), self._settings.keep
+            pruned = execute(conn, self._table, "webhook_prune_attempts", keep=keep, limit=PRUNE_AT_ONCE)
+            self._prune_at = self._now() + (0 if pruned.rowcount == PRUNE_AT_ONCE else PRUNE_SECONDS)
 
 
 def _log_failure(attempt: DeliveryAttempt) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import nullcontext
 from importlib.util import find_spec
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -20,7 +20,7 @@ from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.job_application import JobApplication
 from outbox_consumers.durable.jobs import Job, JobWriter
 from outbox_consumers.durable.lease import Lease
-from outbox_consumers.durable.registered_worker import WorkerSession, WorkerSettings
+from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.routes import Route
@@ -130,7 +130,7 @@ class Webhooks(JobApplication):
         named = [] if id is None else [id]
         with (
             conn.transaction() if alone else nullcontext(),
-            claimed(conn, self.name, named, self._table) as fresh,
+            claimed(conn, self.name, named, self.table) as fresh,
         ):
             if named and not fresh:
                 return 0
@@ -144,8 +144,8 @@ class Webhooks(JobApplication):
 
         The attempt is neither stored nor retried.
         """
-        with self._endpoints() as endpoints:
-            endpoint = endpoints.get(name)
+        with self._connected() as conn:
+            endpoint = Endpoints(conn, self.table).get(name)
         event = Job(TEST_TYPE, {"endpoint": name}).event()
         with self._client() as client:
             return client.send(endpoint, str(event.id), body_of(event))
@@ -161,10 +161,8 @@ class Webhooks(JobApplication):
 
     def _check(self) -> None:
         self._client()
-        super()._check()
-
-    def _check_tables(self, conn: psycopg.Connection[Any]) -> None:
-        Endpoints(conn, self._table).find(())
+        with self._connected() as conn:
+            Endpoints(conn, self.table).find(())
 
     def _new_worker(self, name: str, kill: bool) -> DeliveryWorker:
         policy = self._policy
@@ -175,14 +173,8 @@ class Webhooks(JobApplication):
         return MonitoredDeliveries(self.name, self._counts, lambda: self._renewal, self._status)
 
     def _status(self) -> list[dict[str, Any]]:
-        with self._endpoints() as endpoints:
-            return endpoints.status()
-
-    @contextmanager
-    def _endpoints(self) -> Iterator[Endpoints]:
-        with closing(WorkerSession(self._database)) as session:
-            session.open()
-            yield Endpoints(session.connection(), self._table)
+        with self._connected() as conn:
+            return Endpoints(conn, self.table).status()
 
 
 JOBS_AT_ONCE: Final = 500

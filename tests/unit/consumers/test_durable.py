@@ -133,8 +133,7 @@ def test_jobs_given_back_are_not_run() -> None:
     job = jobs.take_next()
     assert job is not None
     jobs.begin(RunningJob(job, 10.0, 5.0, 3))
-    assert not jobs.is_slow(10.5, 1.0)
-    assert jobs.is_slow(11.0, 1.0)
+    assert (jobs.running_seconds(10.5), jobs.running_seconds(11.0)) == (0.5, 1.0)
     assert [j.position for j in jobs.take_waiting()] == [1, 2]
     assert jobs.take_next() is None
 
