@@ -109,18 +109,11 @@ class Routes:
     def __init__(
         self, unknown: Unknown = "skip", stale: Stale = "dead_letter", untyped: Untyped = "stop"
     ) -> None:
-        if unknown not in get_args(Unknown):
-            raise UsageError(
-                f"unknown={unknown!r} is not a valid policy", remedy="use skip, dead_letter or fail"
-            )
-        if stale not in get_args(Stale):
-            raise UsageError(
-                f"stale={stale!r} is not a valid policy", remedy="use dead_letter, process or skip"
-            )
-        if untyped not in get_args(Untyped):
-            raise UsageError(
-                f"untyped={untyped!r} is not a valid policy", remedy="use stop, skip or dead_letter"
-            )
+        policies = (("unknown", unknown, Unknown), ("stale", stale, Stale), ("untyped", untyped, Untyped))
+        for name, value, kind in policies:
+            if value not in (choices := get_args(kind)):
+                remedy = f"use {', '.join(choices[:-1])} or {choices[-1]}"
+                raise UsageError(f"{name}={value!r} is not a valid policy", remedy=remedy)
         self.by_type: dict[object, Route] = {}  # by the header's bytes
         self._upcasts: dict[str, dict[int, Upcast]] = defaultdict(dict)  # by type and version
         self.fallback = {"skip": None, "dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}[unknown]

@@ -96,14 +96,12 @@ class GroupMember:
         counters: ConsumerCounters,
         offsets: Offsets,
         commit_timeout: float = 45.0,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         # Called inside `fetch`, while offsets can still be stored for the partitions that are being revoked.
         self.before_revoking: Callable[[Collection[Partition]], None] | None = None
         self._without_timer = settings.get("group.protocol") == "consumer"
-        self._watch = CommitWatch(commit_timeout if self._without_timer else math.inf, clock)
+        self._watch = CommitWatch(commit_timeout if self._without_timer else math.inf, time.monotonic)
         self._paused_by_stall = False
-        self._clock = clock
         self._request_at = 0.0
         self._topics = list(topics)
         self._where = f"Kafka at {settings.get('bootstrap.servers')}"
@@ -178,7 +176,7 @@ class GroupMember:
         """
         if self._fatal is not None:
             raise self._fatal
-        if self._clock() >= self._rejoin_at:
+        if time.monotonic() >= self._rejoin_at:
             self._rejoin()
         client = self._required()
         self._pause_while_commits_stall(client)
@@ -196,14 +194,14 @@ class GroupMember:
         last = dict(zip(places, messages, strict=True))
         self._unstored |= last
         self._fetching = False
-        if self._clock() >= self._check_at:
+        if time.monotonic() >= self._check_at:
             self._check(client)
         if last.keys() <= self._next.keys():
             return messages
         return [message for message in messages if partition_of(message) in self._next]
 
     def _check(self, client: Consumer) -> None:
-        self._check_at = self._clock() + CHECK_SECONDS
+        self._check_at = time.monotonic() + CHECK_SECONDS
         try:
             self._store_positions(client)
             topics = self._listing.described({topic for topic, _ in self._next}, CHECK_SECONDS * 2)
@@ -217,7 +215,7 @@ class GroupMember:
                 self._suspects.pop(partition, None)
         except KafkaException as error:
             log.info("cannot check topics and offsets now: %s", error.args[0].str())
-            self._check_at = self._clock() + RETRY_SECONDS
+            self._check_at = time.monotonic() + RETRY_SECONDS
 
     def _store_positions(self, client: Consumer) -> None:
         """Store offsets past transaction markers and aborted records, which the client never returns."""
@@ -229,7 +227,7 @@ class GroupMember:
     def _give_up(self, partitions: list[Partition], delay: float = 0.0) -> None:
         if partitions:
             self._forget(partitions)
-            self._rejoin_at = min(self._rejoin_at, self._clock() + delay)
+            self._rejoin_at = min(self._rejoin_at, time.monotonic() + delay)
 
     def _forget(self, partitions: list[Partition]) -> None:
         self._changed.extend(partitions)
@@ -420,9 +418,9 @@ class GroupMember:
 
         The broker rejects the commit if another consumer has replaced this one.
         """
-        if self._clock() < self._request_at:
+        if time.monotonic() < self._request_at:
             return
-        self._request_at = self._clock() + COMMIT_REQUEST_SECONDS
+        self._request_at = time.monotonic() + COMMIT_REQUEST_SECONDS
         try:
             client.commit(asynchronous=True)
         except KafkaException as error:

@@ -11,7 +11,6 @@ from typing import Any, Protocol
 
 from prometheus_client.core import Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
-from prometheus_client.registry import Collector, CollectorRegistry
 
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.shared.service.http_port import JSON, PLAIN, HttpPort, Reply
@@ -29,26 +28,16 @@ class Monitored(Protocol):
         ...
 
 
-class _Metrics(Collector):
-    def __init__(self, shown: Monitored) -> None:
-        self._shown = shown
-
-    def collect(self) -> Iterator[Metric]:
-        return self._shown.collect()
-
-
 @contextmanager
 def serving(shown: Monitored, host: str, port: int) -> Iterator[int]:
     """Serve /health and /metrics for the duration of a `with` block, and yield the bound port.
 
     If `port` is 0, the operating system picks a free port. Raises Unreachable if the port is in use.
     """
-    registry = CollectorRegistry()
-    registry.register(_Metrics(shown))
 
     def reply(path: str) -> Reply:
         if path == "/metrics":
-            return Reply(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(registry))
+            return Reply(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(shown))
         if path not in ("/", "/health", "/healthz"):
             return Reply(HTTPStatus.NOT_FOUND, PLAIN, b"try /health or /metrics\n")
         health = shown.health()

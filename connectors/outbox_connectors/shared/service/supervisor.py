@@ -98,7 +98,6 @@ class Supervisor:
         grace: float,
         first_pause: float,
         longest_pause: float,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._members = [_Member(place) for place in places]
         self._work = work
@@ -106,7 +105,6 @@ class Supervisor:
         self._blocked = blocked
         self._grace = grace
         self._pauses = (first_pause, longest_pause)
-        self._clock = clock
 
     def run(self, stopping: Callable[[], bool], wakeup: Wakeup | None = None) -> None:
         """Supervise the child processes until all of them are done or `stopping()` returns True.
@@ -125,7 +123,7 @@ class Supervisor:
             self._stop_all()
 
     def _start_due(self) -> None:
-        now = self._clock()
+        now = time.monotonic()
         for member in self._members:
             if member.process is None and not member.done and now >= member.restart_at:
                 self._start(member, now)
@@ -147,10 +145,9 @@ class Supervisor:
         for member in self._members:
             awaited += [member.process.sentinel] if member.process else []
             awaited += [member.channel] if member.channel else []
-        if wakeup is not None and wakeup.readable in wait(awaited, seconds):
+        ready = wait(awaited, seconds)
+        if wakeup is not None and wakeup.readable in ready:
             wakeup.wait(0)
-        elif wakeup is None:
-            wait(awaited, seconds)
         for member in self._members:
             self._receive(member)
             if member.process is not None and member.process.exitcode is not None:
@@ -174,7 +171,7 @@ class Supervisor:
         if member.channel is not None:
             member.channel.close()
         member.process, member.channel = None, None
-        now = self._clock()
+        now = time.monotonic()
         member.short_runs = 0 if now - member.started > LONG_RUN_SECONDS else member.short_runs + 1
         pause = backoff.delay(member.short_runs or 1, *self._pauses)
         member.restart_at = now + pause
@@ -186,9 +183,9 @@ class Supervisor:
             if member.process is not None:
                 with suppress(OSError):  # it has ended
                     self._work.ask_to_stop(member.process, member.channel)
-        deadline = self._clock() + self._grace
+        deadline = time.monotonic() + self._grace
         while alive := [member for member in self._members if member.process is not None]:
-            left = deadline - self._clock()
+            left = deadline - time.monotonic()
             if left <= 0:
                 self._kill(alive)
             with suppress(OutboxError):  # the first one is being raised already
