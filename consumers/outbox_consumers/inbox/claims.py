@@ -155,10 +155,10 @@ async def claim_async(
 
 @contextmanager
 def claimed(
-    conn: psycopg.Connection[Any], consumer: str, ids: Sequence[UUID], table: str, stale: OnStale = "stop"
+    conn: psycopg.Connection[Any], consumer: str, ids: Sequence[UUID], table: str
 ) -> Iterator[set[UUID]]:
     """Claim ids and yield the new ones. If the block raises, the transaction keeps none of these claims."""
-    fresh = claim(conn, consumer, ids, stale=stale, table=table)
+    fresh = claim(conn, consumer, ids, table=table)
     try:
         yield set(fresh)
     except BaseException:

@@ -96,9 +96,9 @@ def sqlstate_of(error: BaseException) -> str | None:
     return None
 
 
-def closed(what: str = "connection") -> UsageError:
+def closed() -> UsageError:
     """Return the error for a connection that the application has closed."""
-    return UsageError(f"the {what} is closed", remedy="call it inside the block that changes your data")
+    return UsageError("the connection is closed", remedy="call it inside the block that changes your data")
 
 
 def not_postgresql(database: str) -> UsageError:
