@@ -25,8 +25,7 @@ def text(pipeline: str, *, database: str, destination: str = "kafka") -> str:
     The topic names in the file start with the pipeline's name. A long name is shortened there, to fit Kafka's
     length limit. Raises UsageError if `pipeline` or `database` is not a valid name.
     """
-    name = "starting_file_rabbitmq.yaml" if destination == "rabbitmq" else "starting_file.yaml"
-    template = files(__package__).joinpath(name).read_text("utf-8")
+    template = files(__package__).joinpath(f"starting_file_{destination}.yaml").read_text("utf-8")
     _check_names(pipeline, database)
     template = template.replace("pipeline: <pipeline>", f"pipeline: {scalar(pipeline)}")
     template = template.replace("<topic_scope>", pipeline[: MAX_TOPIC_AROUND_TYPE - len(".event.")])
