@@ -13,7 +13,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed
-from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm, RecordIds
+from outbox_pipeline.reconciliation.records import RecordForm, RecordIds, Topics
 from outbox_pipeline.reconciliation.rounds import Routing, lender
 from outbox_pipeline.reconciliation.rows import Rows, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow
@@ -26,8 +26,6 @@ Positions = Callable[[Sequence[bytes]], dict[int, int]]  # ids -> {index: positi
 def compacted_topics(definition: Definition, rows: Iterable[OutboxRow]) -> list[str]:
     """Return those topics of the rows that exist and are compacted. Raises Unreachable."""
     with lender(definition)() as kafka:
-        if kafka is None:
-            return []
         described = kafka.describe({row.topic for row in rows})
         existing = (name for name, (topic_id, _) in described.items() if topic_id)
         return [name for name in existing if kafka.tombstone_retention(name) is not None]
@@ -55,7 +53,6 @@ def possibly_superseded(
     for name in compacted_topics(definition, rows):
         keyed = [((row.key or "").encode(), row) for row in rows if row.topic == name]
         with lender(definition)() as kafka:
-            assert kafka is not None  # there is a topic
             form = Routing.of(definition, shape).form
             newest = _newest(kafka, form, name, {key for key, _ in keyed}, positions)
         held += (row for key, row in keyed if newest.get(key, -inf) > (row.position or 0))
@@ -63,7 +60,7 @@ def possibly_superseded(
 
 
 def _newest(
-    kafka: KafkaClients, form: RecordForm, name: str, keys: Collection[bytes], positions: Positions
+    kafka: Topics, form: RecordForm, name: str, keys: Collection[bytes], positions: Positions
 ) -> dict[bytes, float]:
     """Return for each key with a record the highest position that the row of its last record can have had."""
     _, ends = kafka.describe([name])[name]

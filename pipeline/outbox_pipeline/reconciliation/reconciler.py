@@ -309,7 +309,7 @@ class Reconciler:
             conn, shape, _ = self._session
             try:
                 state = read_state(conn, definition, shape)
-                if definition.ownership.our_table or state.sequence:  # otherwise it may have been added since
+                if state.sequence:  # otherwise it may have been added since
                     return Rows(conn, definition, shape, state)
             except psycopg.Error as error:
                 if not postgres.is_lost(error):

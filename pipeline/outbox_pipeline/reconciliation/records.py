@@ -87,7 +87,25 @@ Batches = dict[Partition, RecordIds]
 OnRecords = Callable[[RecordIds, list[int]], None]  # records, and the indexes of those that have a row
 
 
-class KafkaClients:
+class Topics:
+    """The topics that rows are compared with. These defaults are for a destination that has none."""
+
+    def describe(self, names: Collection[str]) -> dict[str, tuple[str, list[int]]]:
+        return {name: ("", []) for name in names}
+
+    def starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
+        return {}
+
+    def tombstone_retention(self, name: str) -> int | None:
+        return None
+
+    def read(
+        self, ranges: Mapping[Partition, range], form: RecordForm, deadline: float, *, messages: bool
+    ) -> Generator[Batches, None, None]:
+        yield from ()
+
+
+class KafkaClients(Topics):
     """The clients for one cluster, for one thread at a time. They close when they are garbage-collected.
 
     Methods raise Unreachable and KafkaException.

@@ -28,7 +28,14 @@ from outbox_pipeline.reconciliation.checkpoint import (
 )
 from outbox_pipeline.reconciliation.pairing import Matches, one_row_each, without_older
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.records import Batches, KafkaClients, OnRecords, RecordForm, RecordIds
+from outbox_pipeline.reconciliation.records import (
+    Batches,
+    KafkaClients,
+    OnRecords,
+    RecordForm,
+    RecordIds,
+    Topics,
+)
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
 from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
 from outbox_pipeline.servers import time_limits
@@ -54,6 +61,7 @@ class Routing:
     form: RecordForm
     doubt: str
     skew: float | None = None  # seconds by which a row may seem newer than its record; None: ids are UUIDs
+    declared: tuple[str, ...] = ()  # topics
 
     @classmethod
     def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
@@ -75,16 +83,17 @@ class Routing:
         if record.timestamp not in ("", shape.columns.get("occurred_at")):
             skew = inf  # the records have the time of another column
         form = RecordForm(HeaderNames.of(config, shape), keys, payloads)
-        return cls(form, doubt, None if shape.id_kind is IdKind.UUID else skew)
+        declared = tuple(spec.name for spec in definition.kafka.aggregates.values())
+        return cls(form, doubt, None if shape.id_kind is IdKind.UUID else skew, declared)
 
 
-def lender(definition: Definition) -> Callable[[], AbstractContextManager[KafkaClients | None]]:
-    """Return a function that lends Kafka clients, or None for a pipeline without Kafka.
+def lender(definition: Definition) -> Callable[[], AbstractContextManager[Topics]]:
+    """Return a function that lends Kafka clients, or no topics for a pipeline without Kafka.
 
     Idle clients are kept as long as the function. A failed request raises Unreachable.
     """
     if not definition.has_kafka:
-        return nullcontext
+        return lambda: nullcontext(Topics())
     return partial(_borrowed, POOLS.of(definition.kafka), definition.kafka)
 
 
@@ -126,17 +135,12 @@ class Round:
     routing: Routing
     checkpoint: Checkpoint
     rows: Rows
-    kafka: KafkaClients | None
+    kafka: Topics
     deadline: float
     on_batch: OnRecords | None = None  # if set, every record is read
     keeps_messages: bool = False
     earlier: Checkpoint | None = None  # of the same rows; it may have read what retention has removed since
     _found: dict[str, int] = field(default_factory=dict)  # the lowest row found in each topic
-
-    @property
-    def by_batch_numbers(self) -> bool:
-        """Whether a row's removal by the relay is all the evidence that there is."""
-        return self.kafka is None or (self.checkpoint.relayed and "history" not in self.rows.state.present)
 
     def vouched(self, lock_holder: int | None) -> list[int]:
         """Return `Mark.confirmed`. A command that changes the pipeline moves slots before it publishes."""
@@ -148,8 +152,8 @@ class Round:
     def ends(self) -> dict[str, list[int]]:
         """Read the topics' end offsets, and withdraw the proof for a topic that has lost records."""
         checkpoint = self.checkpoint
-        for spec in self.definition.kafka.aggregates.values() if self.kafka else ():
-            checkpoint.topics.setdefault(spec.name, TopicProgress())
+        for name in self.routing.declared:
+            checkpoint.topics.setdefault(name, TopicProgress())
         described = self._describe()
         for name, (topic_id, ends) in described.items():
             if checkpoint.has_lost_records(name, topic_id, ends):
@@ -161,14 +165,13 @@ class Round:
 
     def _describe(self) -> dict[str, tuple[str, list[int]]]:
         deadline = time.monotonic() + time_limits.KAFKA_OFFSETS
-        while self.kafka:
+        while True:
             try:
                 return self.kafka.describe(self.checkpoint.topics)
             except KafkaException as error:  # a topic is being created or deleted
                 if error.args[0].code() not in GONE or time.monotonic() > deadline:
                     raise
             time.sleep(POLL_SECONDS)
-        return {name: ("", []) for name in self.checkpoint.topics}
 
     def admit(self, target: Mark) -> bool:
         """Add the rows up to the target as in flight. Returns False if time ran out before."""
@@ -206,8 +209,8 @@ class Round:
             for number, end in enumerate(ends)
             if checkpoint.topics[name].offsets[number] < end
         }
-        if self.kafka and ranges and self._needs_records():
-            trimmed = self._skip_trimmed(self.kafka, ranges, target)
+        if ranges and self._needs_records():
+            trimmed = self._skip_trimmed(ranges, target)
             unread = {at: offsets for at, offsets in ranges.items() if offsets}
             reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=self.keeps_messages)
             with closing(reading), closing(_ahead(reading) if self.on_batch else reading) as ahead:
@@ -220,14 +223,14 @@ class Round:
                 checkpoint.advance(*at, offsets.stop)
 
     def _needs_records(self) -> bool:
-        return bool(self.on_batch) or (bool(self.checkpoint.sought) and not self.by_batch_numbers)
+        # Without a history, a row's removal by the relay is all the evidence that there is.
+        unarchived = self.checkpoint.relayed and "history" not in self.rows.state.present
+        return bool(self.on_batch) or (bool(self.checkpoint.sought) and not unarchived)
 
-    def _skip_trimmed(
-        self, kafka: KafkaClients, ranges: dict[Partition, range], target: Mark
-    ) -> set[Partition]:
+    def _skip_trimmed(self, ranges: dict[Partition, range], target: Mark) -> set[Partition]:
         """Move past the records that retention has removed, and return the partitions that had some."""
         trimmed = set()
-        for (name, number), start in kafka.starts(ranges).items():
+        for (name, number), start in self.kafka.starts(ranges).items():
             if start > ranges[name, number].start:
                 stop = ranges[name, number].stop
                 topic = self.checkpoint.topics[name]
@@ -323,7 +326,7 @@ class Round:
         due: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         gone = rows
         for group in self.rows.groups(rows.first, rows.last, only=rows, archived_before=target.at):
-            if group.archived and self.kafka is None:
+            if group.archived and not self.definition.has_kafka:
                 continue
             gone -= group.numbers
             if some := self.checkpoint.due(group.numbers, group.topic, group.shard, archived=group.archived):
@@ -335,9 +338,9 @@ class Round:
     ) -> PositionSet:
         """Decide those of `rows` whose records compaction may have removed, and return the others."""
         checkpoint, at = self.checkpoint, self.rows.state.at
-        exists = self.kafka and name in checkpoint.topics and checkpoint.topics[name].id
+        exists = name in checkpoint.topics and checkpoint.topics[name].id
         try:
-            retention = self.kafka.tombstone_retention(name) if self.kafka and exists else None
+            retention = self.kafka.tombstone_retention(name) if exists else None
         except AccessDenied:  # the loss must still be named; `recover` asks again before it publishes
             retention = None
         if retention is None:
