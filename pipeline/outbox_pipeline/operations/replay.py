@@ -32,7 +32,6 @@ from outbox_pipeline.destinations.kafka.producers import fault_of, producer_conf
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.refusals import row_check
 from outbox_pipeline.servers import (
     Connection,
     outbox_shape,
@@ -207,7 +206,6 @@ def _fail(event_id: str, cause: str) -> None:
 class _RowProducer:
     def __init__(self, rows: RowFormat, undeliverable: Undeliverable) -> None:
         self._rows, self._undeliverable = rows, undeliverable
-        self._check = row_check(rows.definition)
         self._topics = TopicNames(administrator(rows.definition.kafka))
         self._groups, self._singles = self._new_producer(gapless=True), self._new_producer(gapless=False)
 
@@ -239,7 +237,7 @@ class _RowProducer:
         return published
 
     def _record(self, row: Row) -> Record | None:
-        cause = self._check(row)
+        cause = self._rows.why_undeliverable(row)
         try:
             if not cause:
                 made = self._rows.record(row)

@@ -239,7 +239,7 @@ def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -
 
 
 def _archive(pipeline: Pipeline, shape: OutboxShape, ids: list[EventId]) -> int:
-    names, columns = relay_names(pipeline.definition), outbox_shape.column_list(shape.live or shape.columns)
+    names, columns = relay_names(pipeline.definition), outbox_shape.column_list(shape.names)
     query = shape.statement("switch_archive", history=names.qualified(names.history), columns=columns)
     return pipeline.conn.execute(query, {"ids": ids}).rowcount
 

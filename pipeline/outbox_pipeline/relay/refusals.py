@@ -2,47 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from outbox_connectors import record
-from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.relay.settings import OnPoison
 from outbox_pipeline.servers.destination import UNROUTABLE, BrokenRows, Fault, RefusedBatch
-
-_AGGREGATE_TYPE: Final = re.compile(record.AGGREGATE_TYPE_PATTERN)
-_NEEDED: Final = ("aggregate_type", "aggregate_id", "event_type", "event_version", "occurred_at")
-
-
-def row_check(definition: Definition) -> Callable[[Row], str]:
-    """Return the function that says why a row of this outbox can never be published, or returns ""."""
-    return why_undeliverable if definition.ownership.our_format else why_no_topic
-
-
-def why_undeliverable(row: Row) -> str:
-    """Explain why a row cannot be converted to a Kafka record, or return "" if the row is valid.
-
-    Invalid rows can occur only if the table's constraints were disabled.
-    """
-    for name in _NEEDED:
-        if getattr(row, name) is None:
-            return f"{name} is NULL"
-    if not row.aggregate_id:
-        return "aggregate_id is empty"
-    return why_no_topic(row)
-
-
-def why_no_topic(row: Row) -> str:
-    """Return an error message if the row's aggregate type is invalid in a topic name, otherwise ""."""
-    aggregate_type = row.aggregate_type or ""
-    if aggregate_type in (".", "..") or not _AGGREGATE_TYPE.fullmatch(aggregate_type):
-        return f"aggregate_type {aggregate_type[:60]!r} cannot be part of a topic name"
-    return ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -407,7 +407,7 @@ class RelayWorker:
         self._check_and_send(session, owned)
 
     def _check_and_send(self, session: RelaySession, owned: StripePublisher) -> None:
-        broken = refusals.broken(owned.rows, refusals.row_check(self._definition))
+        broken = refusals.broken(owned.rows, session.row_format.why_undeliverable)
         if broken:
             self._refused(session, owned, broken)
         elif owned.rows and time.monotonic() < owned.resume_at:

@@ -266,13 +266,12 @@ def index_key(rows: RowFormat, stripes: int) -> sql.Composed:
 
 
 def _column_lists(shape: OutboxShape) -> dict[str, sql.Composable]:
-    names = list(shape.live or shape.columns)
     insertable = [column for column in shape.live.values() if not column.generated]
     restored = sql.SQL("CAST(original ->> {} AS {})")
     values = (restored.format(column.name, sql.SQL(column.sql_type)) for column in insertable)
     return {
-        "columns": column_list(names),
-        "column_names": beside_parameters(sql.SQL(", ").join(map(sql.Literal, names))),
+        "columns": column_list(shape.names),
+        "column_names": beside_parameters(sql.SQL(", ").join(map(sql.Literal, shape.names))),
         "insertable_columns": column_list(column.name for column in insertable),
         "original_values": beside_parameters(sql.SQL(", ").join(values)),
     }

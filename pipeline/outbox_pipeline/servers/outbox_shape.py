@@ -93,6 +93,11 @@ class OutboxShape:
     live: Mapping[str, TableColumn] = field(default_factory=dict)
 
     @property
+    def names(self) -> list[str]:
+        """The actual names of all columns, in order."""
+        return list(self.live or self.columns)
+
+    @property
     def id_kind(self) -> IdKind:
         """The kind of id that this outbox uses. Raises Refused if the id column's type is unsupported."""
         kind = self.type_of("id")

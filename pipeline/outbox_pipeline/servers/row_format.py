@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
+from typing import Final
 
 from psycopg import sql
 from uuid_utils import uuid7
@@ -12,25 +14,22 @@ from outbox_connectors.connector import router_records
 from outbox_connectors.connector.router_records import RouterRecords
 from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.errors import Refused
-from outbox_connectors.record import Record, Row, row_record
+from outbox_connectors.record import AGGREGATE_TYPE_PATTERN, Record, Row, row_record
 from outbox_pipeline.servers import Connection, outbox_shape
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 ONLY_THE_CONNECTOR = "nothing was changed; only the connector itself can publish events in this format"
+_AGGREGATE_TYPE: Final = re.compile(AGGREGATE_TYPE_PATTERN)
+_NEEDED: Final = ("aggregate_type", "aggregate_id", "event_type", "event_version", "occurred_at")
 
 
 @dataclass(frozen=True, slots=True)
 class RowFormat:
-    """The rules for reading an outbox's rows and converting them to Kafka records.
-
-    `router` builds the records of an outbox with custom columns or a custom record format. It is None for a
-    standard outbox.
-    """
+    """The rules for reading an outbox's rows and converting them to Kafka records of the standard format."""
 
     definition: Definition
     shape: OutboxShape
-    router: RouterRecords | None = None
-    texts: tuple[str, ...] = ()  # the columns that `router` needs; a row has their values in `headers`
+    texts: tuple[str, ...] = ()  # further columns to read; a row has their values in `headers`
 
     def places(self, table: sql.Identifier | None = None) -> dict[str, sql.Composable]:
         """Return the SQL to substitute for each `{placeholder}` in a query that reads event rows.
@@ -48,12 +47,44 @@ class RowFormat:
     def record(self, row: Row) -> Record:
         """Convert an outbox row to a Kafka record.
 
-        Raises NoRecord if `router` cannot convert the row. This never happens with the standard format.
+        Raises NoRecord if the row cannot be converted. This never happens with the standard format.
         """
-        if self.router is None:
-            return row_record(row, self.definition.kafka.topic_of(row.aggregate_type))
+        return row_record(row, self.definition.kafka.topic_of(row.aggregate_type))
+
+    @staticmethod
+    def why_undeliverable(row: Row) -> str:
+        """Explain why a row can never be published, or return "" if the row is valid.
+
+        In the standard table, invalid rows can occur only if its constraints were disabled.
+        """
+        for name in _NEEDED:
+            if getattr(row, name) is None:
+                return f"{name} is NULL"
+        if not row.aggregate_id:
+            return "aggregate_id is empty"
+        return _why_no_topic(row)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _CustomFormat(RowFormat):
+    """That of an outbox with custom columns or a custom record format."""
+
+    router: RouterRecords
+
+    def record(self, row: Row) -> Record:
         texts = dict(zip(self.texts, json.loads(row.headers or ""), strict=True))
         return self.router.record(texts, row.payload)
+
+    @staticmethod
+    def why_undeliverable(row: Row) -> str:
+        return _why_no_topic(row)
+
+
+def _why_no_topic(row: Row) -> str:
+    aggregate_type = row.aggregate_type or ""
+    if aggregate_type in (".", "..") or not _AGGREGATE_TYPE.fullmatch(aggregate_type):
+        return f"aggregate_type {aggregate_type[:60]!r} cannot be part of a topic name"
+    return ""
 
 
 def read(conn: Connection, definition: Definition) -> RowFormat:
@@ -64,9 +95,9 @@ def read(conn: Connection, definition: Definition) -> RowFormat:
     shape = outbox_shape.read(conn, definition.outbox)
     if definition.ownership.our_format:
         return RowFormat(definition, shape)
-    columns = shape.live or outbox_shape.read_columns(conn, shape.table)
+    columns = outbox_shape.read_columns(conn, shape.table)
     for obstacle in router_records.obstacles(definition, columns):
         problem = f"the connector's records cannot be reproduced: {obstacle}"
         raise Refused(problem, where=f"table {shape.table}", remedy=ONLY_THE_CONNECTOR)
     router = RouterRecords(definition, columns, str(uuid7()))
-    return RowFormat(definition, shape, router, router_records.used_columns(definition))
+    return _CustomFormat(definition, shape, router_records.used_columns(definition), router=router)

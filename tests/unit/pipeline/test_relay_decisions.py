@@ -9,10 +9,11 @@ from confluent_kafka import KafkaError
 
 from outbox_connectors.record import Record, Row
 from outbox_pipeline.destinations.kafka.producers import fault_of, size_of
-from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Search, UnwritableTopics, why_undeliverable
+from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Search, UnwritableTopics
 from outbox_pipeline.relay.stripes import Progress, moves, resume
 from outbox_pipeline.relay.wakeup import PollingDelay
 from outbox_pipeline.servers.destination import Fault
+from outbox_pipeline.servers.row_format import RowFormat
 
 ROW = Row("id", "order", "42", "OrderPlaced", "1", "{}", "2026-11-29 12:00:00+00", None, None, None, None)
 
@@ -105,7 +106,7 @@ def test_whom_a_refusal_is_about(code: int, fault: Fault) -> None:
     ],
 )
 def test_rows_that_can_never_become_records(change: dict[str, str | None], why: str) -> None:
-    assert why_undeliverable(Row(**{**ROW._asdict(), **change})) == why
+    assert RowFormat.why_undeliverable(Row(**{**ROW._asdict(), **change})) == why
 
 
 def test_the_size_of_a_record_is_an_upper_bound() -> None:
