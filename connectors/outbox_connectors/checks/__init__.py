@@ -57,11 +57,10 @@ def check(
     found = [finding for rule in _RULES for finding in rule(view)]
     if not view.is_for_outbox:
         found, table = [finding for finding in found if finding.code in _OF_ANY_CONNECTOR], None
-    ours = not own_format and has_standard_columns(view)
-    if table is not None:
-        rules = table_rules.RULES if ours else table_rules.FOREIGN_RULES
-        found += [finding for rule in rules for finding in rule(view, table)]
-    if not ours:
+    if not own_format and has_standard_columns(view):
+        found += [finding for rule in table_rules.RULES if table for finding in rule(view, table)]
+    else:
+        found += [finding for rule in table_rules.FOREIGN_RULES if table for finding in rule(view, table)]
         found = [adapt_remedy(finding, view) for finding in found]
     found = [replace(one, severity=Severity.OK) if one.kind is FindingKind.DIFFERS else one for one in found]
     found = [finding for finding in found if not _about_a_reference(finding, view)] + list(_references(view))

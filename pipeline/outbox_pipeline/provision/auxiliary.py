@@ -158,12 +158,6 @@ def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> 
             )
 
 
-def wants_dedup(definition: Definition) -> bool:
-    """Return whether the pipeline has dedup keys. An adopted one gets it once it names its writers."""
-    ownership = definition.ownership
-    return bool(definition.outbox.writers) or (ownership.our_table and ownership.our_connector)
-
-
 def _read_dedup(conn: Connection, table: TableName, roles: list[str]) -> tuple[list[str], bool | None]:
     """Read which of `roles` lack INSERT, and whether this role may prune."""
     values = {"schema": table.schema, "table": table.name, "roles": roles}
@@ -207,9 +201,7 @@ def plan_checkpoint(conn: Connection, definition: Definition) -> ObjectPlan:
 
 
 def add_checkpoint(pipeline: Pipeline) -> None:
-    """Create the checkpoint's table for an adopted connector, whose plan does not list it."""
-    if pipeline.definition.ownership.our_connector:
-        return
+    """Create the checkpoint's table if it is still missing: the plan of an adopted connector omits it."""
     planned = plan_checkpoint(pipeline.conn, pipeline.definition)
     _add(pipeline, planned, f"no checkpoint can be stored in table {planned.name}")
     if planned.sql:

@@ -115,7 +115,8 @@ def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     yield step(tables.KIND, definition.outbox.table, _plan_table)
     for writer in definition.outbox.writers:
         yield step(roles.GRANTS, writer, partial(roles.plan_writer_grants, writer))
-    if auxiliary.wants_dedup(definition):
+    # An adopted pipeline gets dedup keys once it names its writers.
+    if definition.outbox.writers or (definition.ownership.our_table and definition.ownership.our_connector):
         yield step(auxiliary.DEDUP, f"{definition.outbox.table}_dedup", auxiliary.plan_dedup)
     if definition.ownership.our_connector:  # its plan lists only what loses events
         for index in indexes.outbox_indexes(definition.outbox):

@@ -350,14 +350,11 @@ class RunningWatch:
         Maintenance runs only on pipelines that outboxctl manages. This means that either the connector was
         created by `outboxctl apply`, or the events are published by the built-in relay.
         """
-        if not self._definition.has_kafka:
-            return ""
-        with closing(HeartbeatCheck(self._definition.shards[0])) as check:
-            reason = check.why_foreign()
-        if not reason:
-            return ""
         with postgres.as_admin(self._definition, APPLICATION_NAME) as conn:
-            return "" if publisher.read_current(conn, self._definition) is Publisher.RELAY else reason
+            if publisher.read_current(conn, self._definition) is Publisher.RELAY:
+                return ""
+        with closing(HeartbeatCheck(self._definition.shards[0])) as check:
+            return check.why_foreign()
 
     def _announce(self, line: str) -> None:
         self._report(line)

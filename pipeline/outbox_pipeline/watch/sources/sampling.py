@@ -162,8 +162,10 @@ class Sampler:
         reconciliation: ReconciliationSource | None = None,
         webhooks: SampleSource[WebhooksSample] | None = None,
         expiries: ExpiryMemory | None = None,
+        login_seconds: float = 0.0,
     ) -> None:
         self._names = names
+        self.login_seconds = login_seconds  # extra time that the first sample needs
         sources: dict[str, SampleSource[object] | None] = {
             "postgres": postgres_source,
             "connect": connect_source,
@@ -204,11 +206,14 @@ class Sampler:
             of_connect = ConnectSource(definition.connect) if names.connector and not only_postgres else None
             of_kafka = KafkaSource(definition.kafka, ()) if of_connect and definition.kafka.client else None
             return cls(names, TablesSource(connect, definition.connect.config), of_connect, of_kafka)
-        outbox, of_connect, of_kafka, expiries = definition.outbox, None, None, None
+        outbox, of_connect, of_kafka, expiries, login = definition.outbox, None, None, None, 0.0
         if definition.has_kafka and not only_postgres:
             of_connect = ConnectSource(definition.connect)
             of_kafka = KafkaSource(definition.kafka, names.groups, heartbeat_topic=definition.heartbeat_topic)
             expiries = ExpiryMemory(definition, store=store) if names.groups else None
+            # With OAuth, each client waits one second for its first token (confluent-kafka 2.16). There is
+            # one client per consumer group, one for metadata, and two for reading records.
+            login = len(names.groups) + 3.0 if "oauth_cb" in definition.kafka.client else 0.0
         return cls(
             names,
             PostgresSource(connect, names, outbox.table, outbox.columns, outbox.owner),
@@ -220,6 +225,7 @@ class Sampler:
             reconciliation=reconciliation,
             webhooks=WebhooksSource(definition) if definition.watch.webhooks.inbox else None,
             expiries=expiries,
+            login_seconds=login,
         )
 
     def take(
@@ -285,19 +291,6 @@ class Sampler:
         ):
             return kafka
         return replace(kafka, ends={at: end for at, end in kafka.ends.items() if at[0] in self._names.topics})
-
-    @property
-    def login_seconds(self) -> float:
-        """The extra seconds that the first sample needs for logging in to Kafka with OAuth (`oauth_cb`).
-
-        Each Kafka client waits one second for its first token (confluent-kafka 2.16). The sampler has one
-        client per consumer group, one for metadata, and two for reading records. Without OAuth, the
-        value is 0.
-        """
-        definition = self._definition
-        if definition is None or "kafka" not in self._sources or "oauth_cb" not in definition.kafka.client:
-            return 0.0
-        return len(definition.watch.groups) + 3.0
 
     def _note_expiries(
         self, seen: PostgresSample | Unseen | None, kafka: KafkaSample | Unseen | None
