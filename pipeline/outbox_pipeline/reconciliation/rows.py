@@ -271,11 +271,11 @@ class Rows:
             "last": span[1],
         }
         if self.state.ids_indexed:
-            found = self._one("reconcile_match_by_index", values)
+            found = self._one("reconcile_match", values, fence=sql.SQL("OFFSET 0"))
         else:
             with self.conn.transaction():
                 self.conn.execute(statements.get("reconcile_set_hash_join"))
-                found = self._one("reconcile_match_by_scan", values)
+                found = self._one("reconcile_match", values, fence=sql.SQL(""))
         return Matches(*(one or [] for one in found))
 
     def id_array(self, ids: Sequence[bytes]) -> str | list[str]:

@@ -64,23 +64,12 @@ coalesce(
 -- Select the rows that the checkpoint has passed, except those that it still looks for. The relay writes the history's rows anew.
 ({position} <= {last} AND NOT {position}::bigint <@ {kept}::int8multirange AND (tableoid = ANY ({history}::oid[]) OR {covered}))
 
--- name: reconcile_match_by_index
--- Find the rows of a topic's records by id, key and digest (in hex), with one index lookup for each. OFFSET 0 fixes that plan.
+-- name: reconcile_match
+-- Find the rows of a topic's records by id, key and digest (in hex). With OFFSET 0 as the fence, it makes one lookup for each.
 SELECT array_agg(o.number), array_agg(r.place - 1), array_agg(date_part('epoch', o.occurred_at))
 FROM unnest(%(ids)s::{id_type}[], string_to_array(%(keys)s::text, ','), string_to_array(%(digests)s::text, ','))
     WITH ORDINALITY AS r (id, key, digest, place)
-CROSS JOIN LATERAL (SELECT number, kind, key, content, occurred_at FROM ({rows}) AS o WHERE o.id = r.id OFFSET 0) AS o
-WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint
-    AND replace(%(template)s::text, '{{aggregate_type}}', coalesce(o.kind, '')) = %(topic)s::text
-    AND (r.key IS NULL OR r.key = encode(convert_to(coalesce(o.key, ''), 'UTF8'), 'hex'))
-    AND coalesce(nullif(r.digest, '') = encode(sha256(nullif(o.content, '')), 'hex'), true)
-
--- name: reconcile_match_by_scan
--- Find the rows of a topic's records by id, key and digest (in hex), in a table without an index on the id.
-SELECT array_agg(o.number), array_agg(r.place - 1), array_agg(date_part('epoch', o.occurred_at))
-FROM unnest(%(ids)s::{id_type}[], string_to_array(%(keys)s::text, ','), string_to_array(%(digests)s::text, ','))
-    WITH ORDINALITY AS r (id, key, digest, place)
-JOIN ({rows}) AS o ON o.id = r.id
+CROSS JOIN LATERAL (SELECT number, kind, key, content, occurred_at FROM ({rows}) AS o WHERE o.id = r.id {fence}) AS o
 WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint
     AND replace(%(template)s::text, '{{aggregate_type}}', coalesce(o.kind, '')) = %(topic)s::text
     AND (r.key IS NULL OR r.key = encode(convert_to(coalesce(o.key, ''), 'UTF8'), 'hex'))

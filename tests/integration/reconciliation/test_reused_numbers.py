@@ -158,3 +158,16 @@ def test_a_row_is_not_pruned_for_the_record_of_another_row_with_its_id(relayed: 
     by_hand.run("""INSERT INTO "Events" VALUES (DEFAULT, 'order', 8)""")
     pruned(by_hand, definition)
     assert (8,) in by_hand.run('SELECT "100% key" FROM "Events"')
+
+
+@SERIALS
+def test_updated_rows_are_compared_again_and_pruned(relayed: Relayed, id_type: LiteralString) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, id_type)
+    by_hand.produce(write(by_hand, 4))
+    with Reconciler(definition) as reconciler:
+        by_hand.decided(reconciler)
+        by_hand.run('UPDATE "Events" SET kind = kind WHERE "Id" > 2')
+        assert pruned(by_hand, definition) == 4
+        standing = by_hand.decided(reconciler)
+    assert (standing.delivered, standing.groups) == (4, ())
