@@ -62,8 +62,9 @@ BYTEA = TableName("public", "outbox_bytea")
 # What the placeholders of a statement stand for, where it is no identifier.
 LITERALS = {"slot", "verifier", "first", "behind", "operations", "aggregate_type_pattern", "comment"}
 LITERALS |= {"dotted", "underscored"}
+EMBEDDED = ("read_slots", "read_transactions", "read_publication_comments")
 WORDS = {
-    **{name: sql.SQL(statements.get(name)) for name in ("read_slots", "read_transactions")},
+    **{name: sql.SQL(statements.get(name)) for name in EMBEDDED},
     "dedup": sql.SQL("outbox_dedup"),
     "webhook_status": sql.SQL("inbox_webhook_status"),
     "partition_by": sql.SQL("PARTITION BY RANGE (occurred_at)"),
@@ -262,6 +263,7 @@ def _refusal(conn: psycopg.Connection, site: Site, name: str) -> str:
         fields = {column.name: column.name for column in WRITTEN}
         return _prepared(conn, sql.SQL(insertion(OutboxTable(site.definition.outbox.table, fields))))
     text = statements.get(name, server_major(conn))
+    text = text.replace("{entries}", statements.get("read_publication_entries", server_major(conn)))
     if name in RELAY_QUERIES:
         rows = row_format.read(conn, site.definition)
         return " ".join(_prepared(conn, _of_relay(name, rows, mode)) for mode in Mode).strip()
