@@ -32,8 +32,9 @@ class Thresholds:
     # With an older proof of delivery the verdict is `unproven`.
     proof_current: float = 10.0
     proof_stale: float = 300.0
-    # Rows that are deleted as they are written look the same if rolled back, so a few prove nothing.
-    rows_without_records: int = 3
+    # One rise of the statistics proves nothing: a session that is in a transaction again, or on PostgreSQL 14
+    # any session, can report a burst of delivered rows long after it.
+    looks_without_records: int = 3
     catalog_xmin_warn: int = 50_000_000
     catalog_xmin_critical: int = 200_000_000
     dead_rows: int = 10_000

@@ -145,14 +145,15 @@ def uncompared(seconds: int, *, passed: bool = True, **counts: int) -> Sample:
     [
         ({"inserted": 9, "live": 9}, "proof_stale"),
         ({"inserted": 9, "deleted": 9}, "proof_stale"),  # keep=False
-        ({"inserted": 2, "deleted": 2}, "unproven"),
         ({"inserted": 9}, "unproven"),  # rolled back
         ({"live": 9}, "unproven"),  # analyzed
     ],
 )
 def test_rows_that_cannot_be_compared_and_leave_no_record(counts: dict[str, int], key: str) -> None:
-    before = [uncompared(0), uncompared(15), uncompared(20, passed=True, **counts)]
-    after = uncompared(25, passed=True, **counts)
+    def look(seconds: int, times: int) -> Sample:
+        return uncompared(seconds, passed=True, **{name: more * times for name, more in counts.items()})
+
+    before, after = [look(0, 0), look(15, 0), look(20, 1), look(25, 2), look(30, 3)], look(35, 3)
     assert verdict(*before, after).key == key
     assert verdict(*before, with_group(after, end=5001)).key == "unproven"
     assert "proof_stale" not in {
@@ -161,9 +162,11 @@ def test_rows_that_cannot_be_compared_and_leave_no_record(counts: dict[str, int]
 
 
 def test_rows_that_are_counted_late_or_still_on_their_way_are_no_suspicion() -> None:
-    late = [uncompared(seconds, inserted=9, live=9) for seconds in (11, 20, 30)]
+    late = [uncompared(at, inserted=min(at, 11), live=min(at, 11)) for at in (3, 6, 11, 20, 30)]
     assert verdict(uncompared(0), *late).key == "unproven"
-    waiting = [uncompared(seconds, passed=False, inserted=9, live=9) for seconds in (20, 30)]
+    burst = [uncompared(seconds, inserted=900, live=900) for seconds in (60, 70, 80, 90)]
+    assert verdict(uncompared(0), uncompared(15), *burst).key == "unproven"
+    waiting = [uncompared(at, passed=False, inserted=at, live=at) for at in (20, 25, 30, 35)]
     assert verdict(uncompared(0), uncompared(15), *waiting).key == "unproven"
 
 

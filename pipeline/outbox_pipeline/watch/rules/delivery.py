@@ -152,10 +152,10 @@ def _rows_without_records(facts: Facts) -> Diagnosis | None:
         and ((point.wal or 0) <= confirmed or point.at <= old)
     ]
     # The first counter also grows with a rollback, the second with a new estimate by ANALYZE.
-    rows = sum(max(0, min(now[0] - before[0], now[1] - before[1])) for before, now in pairwise(due))
-    if rows < facts.thresholds.rows_without_records:
+    rises = [max(0, min(now[0] - before[0], now[1] - before[1])) for before, now in pairwise(due)]
+    if sum(map(bool, rises)) < facts.thresholds.looks_without_records:
         return None
-    seconds = facts.sample.at - quiet.at
+    seconds, rows = facts.sample.at - quiet.at, sum(rises)
     return Diagnosis(
         f"nothing seems to be delivered: in the last {duration(seconds)}, about {count(rows, 'row')} were "
         f"written to {facts.names.table}, and no record has reached its topics",
