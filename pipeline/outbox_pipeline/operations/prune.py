@@ -165,10 +165,10 @@ def _deletable(run: _Run) -> Iterator[sql.Composable]:
         yield condition
         return
     # This table has no checkpoint. The comparison holds a snapshot, so it ends before anything is deleted.
-    run.pipeline.say("comparing the old rows with the topics")
+    run.pipeline.say("comparing the rows with the topics")
     conn.execute(run.shape.statement("prune_create_found"))
     try:
-        with compare(definition, before=run.before) as found:
+        with compare(definition) as found:  # young rows too: a record may be that of one with the same id
             for rows in found.rows(*delivery.DELETABLE):
                 conn.execute(run.shape.statement("prune_add_found"), {"ids": [row.id for row in rows]})
             for rows in found.rows(Outcome.IN_FLIGHT, *UNRESOLVED):  # two rows may have one id

@@ -121,6 +121,7 @@ class Checkpoint:
     late: list[list[int]] = field(default_factory=list)
     stamps: list[Stamp] = field(default_factory=list)  # by position
     restarted_at: float = 0.0  # when the sequence was last seen to have given out its values again
+    withdrawn: int = 0  # the highest position that was compared once, and put in flight again
     unvouched: int = 0  # there may be rows up to this position that were never compared
     unkept_at: float | None = None  # when rows were last seen to be deleted before they could be compared
 
@@ -162,7 +163,7 @@ class Checkpoint:
         self.groups = [group for group in self.groups if group.unlisted]
         self.position, self.delivered, self.in_flight = 0, 0, PositionSet()
         self.holes, self.late = PositionSet(), []
-        self.surplus, self.stamps, self.unvouched = None, [], 0
+        self.surplus, self.stamps, self.withdrawn, self.unvouched = None, [], 0, 0
         self.marks, self.proven_at, self.tally, self.witness = [], None, Tally(), None
         for topic in self.topics.values():
             topic.trimmed = [0] * len(topic.trimmed)
@@ -304,6 +305,7 @@ class Checkpoint:
             if again := proven | (some & self.positions(Outcome.SUPERSEDED)):
                 self.forget(again)
                 self.in_flight |= again
+                self.withdrawn = max(self.withdrawn, again.last)
                 self.delivered, self.marks = max(0, self.delivered - len(proven)), []
                 topic = self.topics.setdefault(name, TopicProgress())
                 topic.offsets = topic.earlier_life + [0] * (len(topic.offsets) - len(topic.earlier_life))

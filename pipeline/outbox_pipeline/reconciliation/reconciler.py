@@ -350,6 +350,8 @@ class Reconciler:
                 f"the checkpoint is unreadable: {error}", where=f"table {table}", remedy=remedy
             ) from None
         self._version, self._saved = version, _substance(self._checkpoint.document())
+        if (last := self._checkpoint.position) and "stamps" not in document:  # of a development version
+            self._checkpoint.stamps = [Stamp(last, rows.transactions()[1], last)]
 
     def _stores(self, state: ServerState) -> bool:
         return self._store and self._trusted and "checkpoint" in state.writable

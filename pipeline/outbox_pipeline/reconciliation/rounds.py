@@ -228,7 +228,7 @@ class Round:
         return bool(self.on_batch) or (bool(self.checkpoint.sought) and not unarchived)
 
     def _skip_trimmed(self, ranges: dict[Partition, range], target: Mark) -> set[Partition]:
-        """Move past the records that retention has removed, and return the partitions that had some."""
+        """Move past the records that retention has removed. Returns the partitions to be narrowed."""
         trimmed = set()
         for (name, number), start in self.kafka.starts(ranges).items():
             if start > ranges[name, number].start:
@@ -238,7 +238,8 @@ class Round:
                 topic.trimmed[number] = target.position if known is None else known
                 self.checkpoint.advance(name, number, min(start, stop))
                 ranges[name, number] = range(start, stop)
-                trimmed.add((name, number))
+                if known is None:
+                    trimmed.add((name, number))
         return trimmed
 
     def _match(self, batches: Batches, trimmed: set[Partition]) -> None:
@@ -288,12 +289,15 @@ class Round:
         return without_older(matches, batch.times, self.routing.skew, self.checkpoint.restarted_at)
 
     def _narrow_trimmed(self, at: Partition, batch: RecordIds) -> None:
-        """Rows that were written after those of the oldest remaining records cannot have expired."""
+        """Rows that were written after those of the oldest remaining records cannot have expired.
+
+        That is wrong if those records are replays, so it does not overrule an earlier comparison.
+        """
         count = sum(one <= batch.times[0] + OVERLAP_MILLISECONDS for one in batch.times)
         numbers = self._rows_of(at[0], batch, count, (-EVERYTHING, self.checkpoint.position))[0].numbers
         if numbers and self.rows.state.sequence:
             trimmed = self.checkpoint.topics[at[0]].trimmed
-            trimmed[at[1]] = min(trimmed[at[1]], max(numbers))
+            trimmed[at[1]] = min(trimmed[at[1]], max(*numbers, self.checkpoint.withdrawn))
 
     def judge(self, target: Mark) -> None:
         checkpoint, at = self.checkpoint, self.rows.state.at

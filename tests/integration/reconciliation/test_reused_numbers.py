@@ -171,3 +171,46 @@ def test_updated_rows_are_compared_again_and_pruned(relayed: Relayed, id_type: L
         assert pruned(by_hand, definition) == 4
         standing = by_hand.decided(reconciler)
     assert (standing.delivered, standing.groups) == (4, ())
+
+
+def test_an_old_row_is_not_pruned_for_the_record_of_a_young_one_with_its_id(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, "text DEFAULT 'twice'")
+    by_hand.run("""INSERT INTO "Events" VALUES (DEFAULT, 'order', 7, '2001-01-01')""")
+    by_hand.produce(write(by_hand, 1))
+    by_hand.confirm()
+    with relayed.site.admin() as conn, pytest.raises(Refused, match="none of them is known"):
+        prune.prune(Pipeline(conn, definition), prune.read_clock(conn))
+
+
+def delivered_and_expired(new_relayed: NewRelayed) -> HandPublished:
+    """Five rows that the checkpoint has found, and whose records Kafka has removed since."""
+    by_hand = HandPublished(new_relayed(kafka={"defaults": {"partitions": 1}, "aggregates": {"order": {}}}))
+    by_hand.run(
+        "INSERT INTO outbox SELECT gen_random_uuid(), 'order', 'k1', 'Old', 1, '{}', now()"
+        " FROM generate_series(1, 5)"
+    )
+    by_hand.publish()
+    assert by_hand.decided().delivered == 5
+    by_hand.trim("order", OFFSET_END)
+    return by_hand
+
+
+def test_a_checkpoint_without_stamps_keeps_its_proofs(new_relayed: NewRelayed) -> None:
+    by_hand = delivered_and_expired(new_relayed)
+    by_hand.run("UPDATE outbox_checkpoint SET state = state - 'stamps'")
+    assert pruned(by_hand, by_hand.definition) == 5
+
+
+@pytest.mark.parametrize("rewritten", [False, True], ids=["as written", "rewritten"])
+def test_a_replayed_record_does_not_make_later_rows_missing(new_relayed: NewRelayed, rewritten: bool) -> None:
+    by_hand = delivered_and_expired(new_relayed)
+    by_hand.produce(
+        by_hand.run("SELECT aggregate_type, aggregate_id, id::text FROM outbox WHERE position = 2")
+    )
+    by_hand.decided()
+    if rewritten:
+        by_hand.run("UPDATE outbox SET event_version = 1")
+    assert missing(by_hand.definition) == []
+    assert pruned(by_hand, by_hand.definition) == (1 if rewritten else 5)
+    assert by_hand.decided().missing == 0
