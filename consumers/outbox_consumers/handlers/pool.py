@@ -169,13 +169,21 @@ class _Loan:
         frame = getattr(steps, "gi_frame", None)
         if frame is not None and isinstance(cursor := frame.f_locals.get("self"), BaseCursor):
             cursor._pgconn = self.conn.pgconn
-        kind: Any = psycopg.AsyncConnection if self._awaited else psycopg.Connection
-        return kind.wait(self.conn, steps, *arguments, **options)
+        if not self._awaited:
+            return psycopg.Connection.wait(self.conn, steps, *arguments, **options)
+        # When it is cancelled, `wait` awaits other methods of the object.
+        conn = object.__new__(_AsyncBorrowingConnection)
+        conn.__dict__ = vars(self.conn)
+        return psycopg.AsyncConnection.wait(conn, steps, *arguments, **options)
 
 
 class _BorrowingConnection(psycopg.Connection[Any]):
     def __del__(self, *_: object) -> None:
         """Do not warn: the pool closes the connection."""
+
+
+class _AsyncBorrowingConnection(psycopg.AsyncConnection[Any]):
+    __del__ = _BorrowingConnection.__del__
 
 
 async def _result_of(future: Future[Any]) -> Any:

@@ -135,6 +135,29 @@ def test_a_task_left_on_the_connection_fails_its_event_and_no_other(
 
 
 @KINDS
+def test_a_handler_goes_on_after_its_statement_has_timed_out(bench: Bench, kind: str) -> None:
+    app, calls = application(bench, kind), list[int]()
+
+    @app.handler("Placed")
+    async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+        calls.append(event.data["n"])
+        await conn.execute("SELECT 1")
+        with pytest.raises(TimeoutError):
+            async with conn.transaction():
+                await asyncio.wait_for(conn.execute("SELECT pg_sleep(600)"), 0.3)
+        await write(conn, event)
+
+    async def main() -> None:
+        async with app.running():
+            await reached(lambda: len(bench.effects()) >= 3 or len(calls) > 3)
+
+    bench.send_many(3, keys=3)
+    asyncio.run(main())
+    assert sorted(calls) == [0, 1, 2]
+    bench.applied_once()
+
+
+@KINDS
 def test_a_cancellation_rolls_back_and_counts_no_failure(bench: Bench, kind: str) -> None:
     app, calls = application(bench, kind), list[int]()
 
