@@ -33,7 +33,7 @@ OPEN_GUARD: Final = (
 CLOSE_GUARD: Final = b"CLOSE outbox_guard;"
 _RESTORED: Final = ("lock", "cursor_factory", "server_cursor_factory", "row_factory")  # after each call
 _IDLE: Final = pq.TransactionStatus.IDLE
-_CANCEL_SECONDS: Final = 5.0  # for the request that cancels a statement
+_CANCEL_SECONDS: Final = 5.0  # for the requests that cancel a statement
 # How often to look whether a task has left a dead socket, for which it needs a few turns of the event loop.
 _LOOKS, _LOOK_SECONDS = 50, 0.01
 
@@ -70,6 +70,22 @@ def cut_off(conn: psycopg.BaseConnection[Any]) -> None:
     """End all traffic on a connection. Unlike `close`, this keeps the number of its socket in use."""
     with socket.fromfd(conn.fileno(), socket.AF_UNSPEC, socket.SOCK_STREAM) as copy:
         copy.shutdown(socket.SHUT_RDWR)
+
+
+async def _cancel_statement(conn: Any) -> None:
+    """Cancel a task's statement, or the server would keep its locks until it ends.
+
+    The request is repeated, because the server ignores one that arrives before the statement has begun.
+    """
+    now = asyncio.get_running_loop().time
+    deadline = now() + _CANCEL_SECONDS
+    while True:
+        with suppress(psycopg.Error, OSError, asyncio.CancelledError):
+            await conn.cancel_safe(timeout=_CANCEL_SECONDS)
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(_LOOK_SECONDS)
+        if not conn.lock.held or now() > deadline:
+            return
 
 
 class _CallLock:
@@ -296,11 +312,9 @@ class HandlerView:
         self._detach()
         if not (conn.lock.held or conn._num_transactions or conn._pipeline):
             return bool(conn.lock.waiting)
-        with suppress(psycopg.Error, OSError, asyncio.CancelledError):
+        await _cancel_statement(conn)
+        with suppress(psycopg.Error, OSError):
             cut_off(conn)
-            await conn.cancel_safe(
-                timeout=_CANCEL_SECONDS
-            )  # or the server would keep the locks until its end
         for _ in range(_LOOKS):
             if conn.lock.held:  # to the last if the task awaits something else, such as the rows of its COPY
                 with suppress(asyncio.CancelledError):
