@@ -78,10 +78,11 @@ class Placement:
 
 
 class ManagedBy(StrEnum):
-    """The tool that registers the connector with Kafka Connect: outboxctl or an external operator."""
+    """Who registers the connector."""
 
     OUTBOXCTL = "outboxctl"
-    OPERATOR = "operator"
+    OPERATOR = "operator"  # such as Strimzi; Connect's REST API can be read
+    EXTERNAL = "external"  # a service without that API, such as MSK Connect or Debezium Server
 
 
 @dataclass(frozen=True, slots=True)
@@ -373,8 +374,14 @@ class Connect:
         "Write each event to its topic exactly once, for readers with isolation.level=read_committed. Every "
         "worker of the Connect cluster needs exactly.once.source.support=enabled.")
     managed_by: ManagedBy = key(types.one_of(ManagedBy), "outboxctl",
-        "Who registers the connector: outboxctl, or operator (such as Strimzi). With operator, `outboxctl "
-        "plan` still shows differences, but `outboxctl apply` does not change the connector.")
+        "Who registers the connector: outboxctl, operator (such as Strimzi) or external (such as MSK "
+        "Connect). With operator, `outboxctl plan` shows differences, but `outboxctl apply` does not change "
+        "the connector. With external, connect.url is never contacted: see docs/how-to/managed-connect.md.")
+
+    @property
+    def has_api(self) -> bool:
+        """Whether Connect's REST API can be asked for the connector's state, configuration and offset."""
+        return self.managed_by is not ManagedBy.EXTERNAL
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -109,6 +109,16 @@ class ReadOnlyConnect(Refused):
     """Raised when Kafka Connect rejects a change to a connector that a Kubernetes operator manages."""
 
 
+class NoConnectApi(Refused):
+    """Raised instead of a request if the definition says that Kafka Connect's REST API is not available."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "this command needs Kafka Connect's REST API, and connect.managed_by is external",
+            remedy="see docs/how-to/managed-connect.md for what works without it",
+        )
+
+
 class _Bearer(AuthBase):
     """Bearer token authentication. Using an auth object stops `requests` from reading ~/.netrc."""
 
@@ -138,6 +148,7 @@ class Transport:
         self._clock, self._sleep = clock, sleep
         self._timeout, self._patience = timeout, patience
         self._by_operator = connect.managed_by is ManagedBy.OPERATOR
+        self._has_api = connect.has_api
         self._session = TimedSession()
         self._session.auth = _authentication(connect.auth, split.username, split.password)
         verify = _file("ca_file", connect.auth.ca_file) or True
@@ -175,8 +186,11 @@ class Transport:
         leader (500). The constructor's `patience` is the time limit for these retries, in seconds.
 
         Raises Unreachable if there is no response, and NotKafkaConnect if another service responds. Raises
-        LoginFailed or AccessDenied if Connect denies access, and Failed for any other error.
+        LoginFailed or AccessDenied if Connect denies access, NoConnectApi for an external connector, and
+        Failed for any other error.
         """
+        if not self._has_api:
+            raise NoConnectApi
         for _ in self.attempts(self._patience):
             answer = self._once(method, path, body, params, timeout or self._timeout)
             if not _is_temporary(answer):
