@@ -151,6 +151,8 @@ def _in_order(facts: Facts) -> Finding:
 def _notes(facts: Facts) -> Iterator[str]:
     sample = facts.sample
     yield connector.unknown_holder(facts)
+    if connector.may_be_frozen(facts):
+        yield "the reader's last status update is old, or its clock is behind: the next samples will tell"
     if not relay.relayed(facts):
         if sample.foreign and not sample.drift:
             yield f"{sample.foreign}: this connector gets no ticks, and outboxctl watch only observes it"

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 
 from outbox_connectors.findings import Severity
+from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.sources.sample import ConnectSample, Sample, TaskSample
+from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import (
     CONNECT_GONE,
     HEALTHY,
@@ -24,6 +27,7 @@ from support.watch_samples import (
     with_outbox,
     with_postgres,
     with_sender,
+    with_server,
     with_settings,
     with_slot,
 )
@@ -59,25 +63,53 @@ def test_a_silent_consumer_is_frozen_and_not_a_dead_sink() -> None:
     assert "sink_not_acking" not in outranked(answer)
 
 
+def silent_since(seconds: float, sample: Sample = HEALTHY) -> list[Sample]:
+    """The samples of one `status`, which waits for an update that is due."""
+    return [later(with_sender(sample, reply_at=NOW - seconds), s, reply=False) for s in range(0, 13, 2)]
+
+
 def test_a_frozen_consumer_explains_that_connect_does_not_answer() -> None:
-    answer = verdict(with_sender(replace(HEALTHY, connect=CONNECT_GONE), reply_at=NOW - 45))
+    answer = verdict(*silent_since(45, replace(HEALTHY, connect=CONNECT_GONE)))
     assert answer.key == "connector_frozen"
     assert "connect_unreachable" in outranked(answer)
 
 
-def test_a_client_whose_clock_is_wrong_is_not_frozen() -> None:
-    # It answers every 5 s, but its clock is 50 s behind the server's.
-    skewed = [with_sender(later(HEALTHY, s), reply_at=NOW - 50 + s) for s in range(0, 30, 5)]
-    assert verdict(*skewed).key == "healthy"
+READER_CLOCKS: dict[str, Callable[[float], float]] = {
+    "right": lambda second: NOW + second,
+    "a little behind": lambda second: NOW + second - 45,
+    "far behind": lambda second: NOW + second - 5000,
+    "ahead": lambda second: NOW + second + 500,
+    "set back": lambda second: NOW + second - (3600 if second >= 60 else 0),
+    "pgjdbc up to 42.7.7": lambda second: 945_738_115.2 + second / 1000,
+}
+
+
+@pytest.mark.parametrize("clock", READER_CLOCKS)
+@pytest.mark.parametrize("server_jump", [0, -3600, 9 * 86_400])
+@pytest.mark.parametrize("timeout", [0.0, 60.0])
+def test_only_silence_is_frozen_whatever_the_clocks_say(clock: str, server_jump: int, timeout: float) -> None:
+    last_update = 120
+    assessor, start = Assessor(Thresholds()), with_settings(HEALTHY, wal_sender_timeout=timeout)
+    for second in range(0, 160, 2):
+        updated = min(second // 10 * 10, last_update)
+        sample = with_sender(later(start, second), reply_at=READER_CLOCKS[clock](updated))
+        sample = with_server(sample, clock=NOW + second + (server_jump if second >= 44 else 0))
+        codes = {finding.code for finding in assessor.step(sample).verdict.all_findings}
+        assert ("connector_frozen" in codes) == (second > last_update + 30), second
+
+
+def test_one_old_update_is_only_a_suspicion() -> None:
+    answer = verdict(with_sender(HEALTHY, reply_at=NOW - 45))
+    assert answer.key == "healthy"
+    assert "its clock is behind" in answer.notes[0]
     # An age that wal_sender_timeout would not have allowed can only be the clocks.
-    assert verdict(with_sender(HEALTHY, reply_at=NOW - 500)).key == "healthy"
-    assert verdict(with_sender(HEALTHY, reply_at=NOW + 500)).key == "healthy"
+    assert verdict(*silent_since(500)).key == "healthy"
 
 
 def test_a_long_wal_sender_timeout_makes_silence_normal() -> None:
     slow = with_settings(HEALTHY, wal_sender_timeout=300.0)
-    assert verdict(with_sender(slow, reply_at=NOW - 100)).key == "healthy"
-    assert verdict(with_sender(slow, reply_at=NOW - 200)).key == "connector_frozen"
+    assert verdict(*silent_since(100, slow)).key == "healthy"
+    assert verdict(*silent_since(200, slow)).key == "connector_frozen"
 
 
 def test_spilling_again_and_again_is_a_decode_loop() -> None:

@@ -60,6 +60,11 @@ def remember(history: History, sample: Sample) -> History:
     return replace(history, points=points, buckets=_buckets_with(history, point))
 
 
+def shifted(history: History, seconds: float) -> History:
+    """Return the history as if this machine's clock, which was just set, had always been `seconds` later."""
+    return replace(history, points=tuple(replace(point, at=point.at + seconds) for point in history.points))
+
+
 def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
     """Downsample the history of measurements.
 

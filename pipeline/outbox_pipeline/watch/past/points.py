@@ -41,8 +41,7 @@ class Point:
     pid: int | None = None
     spill_bytes: int | None = None
     total_txns: int | None = None
-    reply_at: float | None = None
-    reply_age: float | None = None  # the server's clock minus `reply_at`, so it includes clock skew
+    reply_at: float | None = None  # by the clock of the slot's reader, see `estimates.replies`
     inserted: int | None = None
     kept_or_deleted: int | None = None  # grows with each row that was committed or deleted again
     offset: int | None = None
@@ -107,7 +106,6 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
     slot = postgres.slot(slot_name)
     if slot is None:
         return point
-    reply_at = slot.sender.reply_at if slot.sender else None
     return replace(
         point,
         confirmed=slot.confirmed_lsn,
@@ -115,8 +113,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         pid=slot.active_pid,
         spill_bytes=slot.spill_bytes,
         total_txns=slot.total_txns,
-        reply_at=reply_at,
-        reply_age=server.clock - reply_at if reply_at is not None else None,
+        reply_at=slot.sender.reply_at if slot.sender else None,
     )
 
 

@@ -8,6 +8,7 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep, Severity
 from outbox_pipeline.servers.positions import SET_UP, HolderKind, PositionCode
 from outbox_pipeline.watch.estimates.facts import Facts, unchanged_seconds
+from outbox_pipeline.watch.estimates.replies import silence_of
 from outbox_pipeline.watch.past.points import restarts_of
 from outbox_pipeline.watch.rules import (
     NO_KAFKA,
@@ -183,9 +184,8 @@ def connector_frozen(facts: Facts) -> Diagnosis | None:
     slot, sender, postgres = facts.slot, facts.sender, facts.postgres
     if slot is None or sender is None or postgres is None or sender.reply_at is None:
         return None
-    silent = silent_seconds(facts, postgres)
-    limit = max(facts.thresholds.frozen, postgres.server.settings.wal_sender_timeout / 2)
-    if silent <= limit:
+    silent = silence_of(facts.points, postgres.server).seconds
+    if silent <= _longest_silence(facts, postgres):
         return None
     timeout = postgres.server.settings.wal_sender_timeout
     ending = (
@@ -203,32 +203,17 @@ def connector_frozen(facts: Facts) -> Diagnosis | None:
     )
 
 
-def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
-    """Return the seconds since the connector last sent a status update to PostgreSQL.
+def _longest_silence(facts: Facts, postgres: PostgresSample) -> float:
+    """Return for how many seconds a reader may be silent: the server asks it after half its time-out."""
+    return max(facts.thresholds.frozen, postgres.server.settings.wal_sender_timeout / 2)
 
-    The time of an update comes from `reply_time` in pg_stat_replication. That timestamp is set by the
-    connector's clock (PostgreSQL docs), so an update's apparent age includes any clock skew.
 
-    If several updates have been observed, their smallest apparent age is subtracted as the skew. This
-    overestimates the skew by at most one update interval (10 s in pgjdbc).
-
-    If only one update has been observed, the clocks are assumed to agree. The exception is an apparent
-    age far above wal_sender_timeout. PostgreSQL would have closed a connection that was silent for so
-    long, so the connector's clock must be wrong. In that case, returns the seconds since the update
-    was first observed.
-    """
-    present = facts.present
-    if present.reply_at is None or present.reply_age is None:
-        return 0.0
-    watched = unchanged_seconds(facts.points, lambda p: p.reply_at)
-    replies = {
-        p.reply_at: p.reply_age for p in reversed(facts.points) if p.reply_at and p.reply_age is not None
-    }
-    if len(replies) > 1:
-        return max(watched, present.reply_age - min(replies.values()))
-    timeout = postgres.server.settings.wal_sender_timeout
-    impossible = timeout > 0 and present.reply_age > timeout + facts.thresholds.frozen / 3
-    return watched if impossible else max(watched, present.reply_age)
+def may_be_frozen(facts: Facts) -> bool:
+    """Return whether the reader is either frozen or its clock is behind, which later samples will show."""
+    if facts.postgres is None:
+        return False
+    silence = silence_of(facts.points, facts.postgres.server)
+    return silence.seconds <= _longest_silence(facts, facts.postgres) < silence.dated
 
 
 @VerdictKind(

@@ -41,6 +41,7 @@ STOP_SECONDS = 2.0  # how long to wait for a thread to close its sessions
 LOOKS = 20.0  # take at least this many samples in the time that is left
 SHORTEST_SECONDS = 0.5  # never sample more often than this
 FIRST_SECONDS = 60.0  # a watch that ends within this time runs no job
+CLOCK_STEP_SECONDS = 1.0  # a larger move of the time of day against the monotonic clock is a step
 
 Turn = Callable[[], AbstractContextManager[None]]
 
@@ -146,6 +147,7 @@ class _WatchedShard:
         memory = GapMemory(definition, store=options.store)
         limits = thresholds_of(definition.watch, options.interval_seconds)
         self._assessor = Assessor(limits, past, memory.noted, extends_trend=True)
+        self._clock_origin = time.time() - time.monotonic()
         self.restarts = FailedTaskRestarts(
             definition.connect.connector,
             self._restart,
@@ -155,6 +157,7 @@ class _WatchedShard:
         )
 
     def step(self) -> Assessment:
+        self._follow_clock()
         sample = self.sampler.take(self.latency.seconds(3 * self.tick_seconds) if self.tick_seconds else None)
         if isinstance(sample.postgres, PostgresSample):
             self._relayed = sample.postgres.by_relay(sample.names.slot)
@@ -162,6 +165,13 @@ class _WatchedShard:
             self.latency.forget()
             sample = replace(sample, canary_seconds=None)
         return self._assessor.step(sample)
+
+    def _follow_clock(self) -> None:
+        """Keep a step of this machine's clock from counting as time in which nothing has moved."""
+        origin = time.time() - time.monotonic()
+        if abs(origin - self._clock_origin) > CLOCK_STEP_SECONDS:
+            self._assessor.history = history.shifted(self._assessor.history, origin - self._clock_origin)
+        self._clock_origin = origin
 
     def _why_no_tick(self, check: HeartbeatCheck) -> str:
         if self._relayed:

@@ -13,7 +13,7 @@ from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History
 from outbox_pipeline.watch.past.points import Point
-from outbox_pipeline.watch.rules import delivery
+from outbox_pipeline.watch.rules import connector, delivery
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
@@ -22,6 +22,7 @@ LOOK_SECONDS = 3.0  # total time limit, excluding the pause between the two samp
 FIRST_SECONDS = 2.5  # for the first sample
 LEAST_SECONDS = 0.5  # with less than this left there is no second sample
 FRESH_SECONDS = 60.0  # one sample is enough if the last command took one within this time
+REPLY_POLL_SECONDS = 2.0
 
 
 def look(
@@ -42,7 +43,7 @@ def look(
     file if possible.
 
     If rows are then still undecided and no fault explains that, the reconciliation gets another
-    `wait_seconds`, and a last sample is taken.
+    `wait_seconds`, and a last sample is taken. A reader that may be frozen gets as long to answer.
     """
     assessor = Assessor(thresholds, history.load(history_file) if history_file else History(), note_gaps)
     began = clock()
@@ -56,6 +57,10 @@ def look(
         sleep(interval_seconds)
         sample = sampler.take(longest_seconds=left)
     answer = assessor.step(sample)
+    deadline = clock() + wait_seconds + interval_seconds
+    while wait_seconds and connector.may_be_frozen(answer.facts) and clock() < deadline:
+        sleep(REPLY_POLL_SECONDS)
+        answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
     if wait_seconds and sampler.reconciliation is not None and _undecided(answer):
         may_tick = sample.no_tick == "" and not sample.foreign and answer.facts.slot is not None
         sampler.reconciliation.settle(wait_seconds, tick=may_tick)
