@@ -23,6 +23,7 @@ from local_stack.layout import Layout
 from local_stack.ports import assign
 from local_stack.processes import raise_file_limit
 from local_stack.programs import MAJORS
+from local_stack.releases import OLDER_DEBEZIUM, OLDER_KAFKA, OLDER_POSTGRES, USUAL_DEBEZIUM, USUAL_KAFKA
 from local_stack.removal import remove
 from local_stack.services import NAMES, ProgressLog
 
@@ -81,9 +82,7 @@ class Parser(argparse.ArgumentParser):
 def parser() -> Parser:
     shared = Parser(add_help=False, argument_default=argparse.SUPPRESS)
     shared.add_argument("--name", help=f"name of the stack (default: $OUTBOX_STACK, else {DEFAULT_NAME})")
-    shared.add_argument(
-        "--postgres", type=int, choices=MAJORS, metavar="N", help="PostgreSQL major version, 14 to 18"
-    )
+    _add_version_options(shared)
     _add_cluster_options(shared)
     top = Parser(
         prog="scripts/stack",
@@ -147,6 +146,20 @@ def _add_start_options(up: Parser) -> None:
     )
 
 
+def _add_version_options(shared: Parser) -> None:
+    shared.add_argument(
+        "--postgres", type=int, choices=(*OLDER_POSTGRES, *MAJORS), help="PostgreSQL major version"
+    )
+    shared.add_argument(
+        "--kafka", choices=(*OLDER_KAFKA, USUAL_KAFKA), help="version of Kafka and Connect of a new stack"
+    )
+    shared.add_argument(
+        "--debezium",
+        choices=(*OLDER_DEBEZIUM, USUAL_DEBEZIUM),
+        help="version of Debezium; another one restarts Connect",
+    )
+
+
 def _add_cluster_options(shared: Parser) -> None:
     workers = range(1, len(WORKERS) + 1)
     shared.add_argument("--brokers", type=int, choices=BROKER_COUNTS, help="Kafka brokers of a new stack")
@@ -204,11 +217,12 @@ def _require_existing(instance: Instance) -> None:
 
 
 def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -> None:
-    """Start the requested services. Idempotent; saves the major version and the settings."""
+    """Start the requested services. Idempotent; saves the versions and the settings."""
     if options.secured and instance.exists and not instance.secured:
         raise StackError(f"stack {instance.name} was created without --secured", "take another --name")
     instance.secured |= options.secured
     _set_cluster_size(instance, options)
+    _set_kafka_version(instance, options)
     alive = [name for name in NAMES if services.running(instance, name)]
     before = instance.major, dict(instance.settings)
     instance.major = getattr(options, "postgres", instance.major)
@@ -222,8 +236,11 @@ def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -
     usual = [name for name in services.names_of(instance) if name != "rabbitmq"]
     wanted = services.with_needs(instance, options.services or usual)
     instance.wanted = [name for name in NAMES if name in {*wanted, *alive}]
-    if options.exactly_once not in (None, instance.exactly_once):
+    workers_before = instance.exactly_once, instance.debezium
+    instance.debezium = getattr(options, "debezium", instance.debezium)
+    if options.exactly_once is not None:
         instance.exactly_once = options.exactly_once
+    if (instance.exactly_once, instance.debezium) != workers_before:
         services.stop(instance, [name for name in WORKERS if name in alive], progress)
     instance.make_folders()
     assign(instance, idle=not alive)
@@ -243,6 +260,16 @@ def _set_cluster_size(instance: Instance, options: argparse.Namespace) -> None:
     if instance.secured and size != (1, 1):
         raise StackError("a secured stack has one broker and one worker", "leave out --brokers and --workers")
     instance.brokers, instance.workers = size
+
+
+def _set_kafka_version(instance: Instance, options: argparse.Namespace) -> None:
+    version = getattr(options, "kafka", instance.kafka)
+    if instance.exists and version != instance.kafka:
+        created = f"--kafka {instance.kafka}"
+        raise StackError(f"stack {instance.name} was created with {created}", "take another --name")
+    if instance.secured and version != USUAL_KAFKA:
+        raise StackError(f"a secured stack runs Kafka {USUAL_KAFKA}", "leave out --kafka")
+    instance.kafka = version
 
 
 def _stop_all(instance: Instance, progress: ProgressLog, *, kill: bool) -> None:
@@ -294,6 +321,8 @@ def status(instance: Instance, options: argparse.Namespace, _progress: ProgressL
         content = {
             "name": instance.name,
             "postgres_major": instance.major,
+            "kafka": instance.kafka,
+            "debezium": instance.debezium,
             "settings": instance.settings,
             "wanted": instance.wanted,
             "secured": instance.secured,

@@ -20,6 +20,7 @@ from local_stack.instance import Instance
 from local_stack.ports import HOST, bootstrap_servers
 from local_stack.processes import Launch, replace
 from local_stack.programs import Say, ensure_debezium, ensure_kafka
+from local_stack.releases import DEBEZIUM_WITHOUT_MANIFESTS, KAFKA_WITHOUT_ENV_PROVIDER
 from local_stack.service import CHECK_SECONDS, Service
 
 PLUGIN = "io.debezium.connector.postgresql.PostgresConnector"
@@ -27,8 +28,8 @@ LOGIN_MODULE = "org.apache.kafka.connect.rest.basic.auth.extension.PropertyFileL
 
 
 def prepare(instance: Instance, say: Say, name: str = "connect") -> Launch:
-    libraries = ensure_kafka(instance.layout, say)
-    plugins = ensure_debezium(instance.layout, say)
+    libraries = ensure_kafka(instance, say)
+    plugins = ensure_debezium(instance, say)
     passwords = instance.passwords()
     replace(instance.connector_secrets_file, f"cdc={passwords['cdc']}\n", mode=0o600)
     config = instance.render(
@@ -38,6 +39,8 @@ def prepare(instance: Instance, say: Say, name: str = "connect") -> Launch:
         bootstrap=bootstrap_servers(instance),
         replicas=instance.brokers,
         plugins=plugins,
+        discovery="only_scan" if instance.debezium in DEBEZIUM_WITHOUT_MANIFESTS else "service_load",
+        providers="file" if instance.kafka in KAFKA_WITHOUT_ENV_PROVIDER else "env,file",
         exactly_once=instance.exactly_once_support,
         secrets=instance.connector_secrets_file,
         **credentials.template_values(instance),

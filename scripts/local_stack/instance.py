@@ -16,6 +16,7 @@ from local_stack.cluster import BROKERS, WORKERS
 from local_stack.errors import StackError
 from local_stack.layout import Layout, checked_name
 from local_stack.processes import create, replace
+from local_stack.releases import USUAL_DEBEZIUM, USUAL_KAFKA
 
 DEFAULT_NAME = "local"
 DEFAULT_MAJOR = 18
@@ -25,7 +26,7 @@ SECURED_PASSWORDS = ("kafka", "worker", "rest", "keystore")
 
 @dataclass(slots=True)
 class Instance:
-    """A stack and its state: ports, PostgreSQL major version, extra settings, services of the last `up`."""
+    """A stack and its state: ports, versions of the servers, extra settings, services of the last `up`."""
 
     layout: Layout
     name: str
@@ -38,6 +39,8 @@ class Instance:
     exactly_once: bool = False
     brokers: int = 1
     workers: int = 1
+    kafka: str = USUAL_KAFKA
+    debezium: str = USUAL_DEBEZIUM
 
     @property
     def folder(self) -> Path:
@@ -100,6 +103,8 @@ class Instance:
         content = {
             "ports": self.ports,
             "postgres": self.major,
+            "kafka": self.kafka,
+            "debezium": self.debezium,
             "settings": self.settings,
             "wanted": self.wanted,
             "secured": self.secured,
@@ -180,6 +185,8 @@ def load(layout: Layout, name: str, *, damaged: bool = False) -> Instance:
     try:
         instance.ports = content["ports"]
         instance.major = content["postgres"]
+        instance.kafka = content.get("kafka", USUAL_KAFKA)
+        instance.debezium = content.get("debezium", USUAL_DEBEZIUM)
         instance.settings = content["settings"]
         instance.wanted = content["wanted"]
         instance.secured = content.get("secured", False)

@@ -19,6 +19,8 @@ from pathlib import Path
 from local_stack import tuning
 from local_stack.errors import StackError
 from local_stack.instance import Instance
+from local_stack.programs import kafka_folder
+from local_stack.releases import OLDER_KAFKA
 
 MINIMUM = 17
 # The serial collector starts faster and takes less memory than G1; a heap this small is collected quickly.
@@ -91,10 +93,13 @@ def environment() -> dict[str, str]:
 
 
 def _flags(instance: Instance, heap: str) -> list[str]:
-    logging = instance.layout.runtime / "log4j2.properties"
+    runtime = instance.layout.runtime
+    logging = f"-Dlog4j2.configurationFile={runtime / 'log4j2.properties'}"
+    if instance.kafka in OLDER_KAFKA:
+        logging = f"-Dlog4j.configuration={(runtime / 'log4j.properties').as_uri()}"
     more = shlex.split(os.environ.get(FLAGS_VARIABLE, ""))
     tuned = tuning.JAVA_FLAGS if tuning.is_for_tests() else ()
-    return [*FLAGS, *tuned, f"-Xmx{heap}", f"-Dlog4j2.configurationFile={logging}", *more]
+    return [*FLAGS, *tuned, f"-Xmx{heap}", logging, *more]
 
 
 def _archive(instance: Instance, libraries: Path, service: str, version: str) -> str:
@@ -113,4 +118,4 @@ def _archive(instance: Instance, libraries: Path, service: str, version: str) ->
 def share_archive(instance: Instance, service: str) -> None:
     """Share the archive that a service wrote with all stacks; the service must have exited gracefully."""
     for draft in (instance.folder / "run").glob(f"{service}-*.jsa"):
-        draft.replace(instance.layout.lib / "kafka" / draft.name)
+        draft.replace(kafka_folder(instance) / draft.name)

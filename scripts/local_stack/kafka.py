@@ -22,12 +22,13 @@ from local_stack.instance import Instance
 from local_stack.ports import HOST, bootstrap_servers, is_open
 from local_stack.processes import Launch, replace
 from local_stack.programs import Say, ensure_kafka, pinned_version
+from local_stack.releases import OLDER_KAFKA
 from local_stack.service import CHECK_SECONDS, Service
 
 
 def prepare(instance: Instance, say: Say, name: str = "kafka") -> Launch:
     java.find()
-    libraries = ensure_kafka(instance.layout, say)
+    libraries = ensure_kafka(instance, say)
     data = instance.data(name)
     config = instance.render(
         "kafka.properties",
@@ -140,7 +141,7 @@ def check(instance: Instance, name: str = "kafka") -> str:
         raise NotReady(error.args[0].str()) from error
     if node_id(name) not in metadata.brokers:
         raise NotReady("the broker is not in the metadata")
-    return f"Kafka {pinned_version(instance.layout, 'kafka')}"
+    return f"Kafka {OLDER_KAFKA.get(instance.kafka) or pinned_version(instance.layout, 'kafka')}"
 
 
 SERVICE = Service(

@@ -16,7 +16,7 @@ TOOLS = {"kafka-acls.sh": "AclCommand", "kafka-console-consumer.sh": "consumer.C
 def kafka_tools(folder: Path, stack: str) -> None:
     """Put the tools into a folder, which is then set on the PATH."""
     instance = load(Layout(), stack)
-    kafka = ensure_kafka(instance.layout, lambda line: None)
+    kafka = ensure_kafka(instance, lambda line: None)
     folder.mkdir(exist_ok=True)
     for name, main in TOOLS.items():
         command = java.tool(instance, kafka, f"org.apache.kafka.tools.{main}")

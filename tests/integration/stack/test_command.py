@@ -237,6 +237,11 @@ def test_another_major_than_the_data_is_refused(own: Instance) -> None:
     assert load(Layout(), NAME).major == 18
 
 
+def test_a_stack_keeps_its_version_of_kafka(own: Instance) -> None:
+    assert "was created with --kafka 4.3" in fails("--kafka", "3.7", "up", "postgres")
+    assert load(Layout(), NAME).kafka == "4.3"
+
+
 def test_settings_are_kept_until_they_are_removed(own: Instance) -> None:
     works("up", "postgres", "--set", "work_mem=3MB")
     works("down")
