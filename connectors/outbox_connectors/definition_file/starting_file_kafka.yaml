@@ -41,6 +41,7 @@ kafka:
 
 connect:
   url: ${OUTBOX_CONNECT_URL:-http://localhost:8083}
+  managed_by: outboxctl       # operator for Strimzi; external for MSK Connect, Confluent Cloud, Debezium Server
 
 watch:
   ticker: 10s                 # heartbeat interval of `outboxctl watch`; with `off`, the connector sends them

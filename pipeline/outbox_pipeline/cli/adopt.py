@@ -19,7 +19,7 @@ from outbox_pipeline.operations.adopt import adoption, report
 from outbox_pipeline.operations.adopt.description import AdoptionChoices, access_from
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 
-_URL_OR_TABLE = "give --url, or --table if no connector reads the outbox"
+_URL_OR_TABLE = "give --url; or --file if it has no REST API; or --table if no connector reads the outbox"
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
 
@@ -28,7 +28,8 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @click.option(
     "--file",
     type=_FILE,
-    help="Input file with the connector's configuration (Connect JSON or KafkaConnector YAML).",
+    help="Input file with the connector's configuration (Connect JSON or KafkaConnector YAML). Without "
+    "an address of Kafka Connect, the connector is adopted as external.",
 )
 @click.option("--url", metavar="URL", help="Address of Kafka Connect.  [env var: OUTBOX_CONNECT_URL]")
 @click.option("--kafka", metavar="HOST:PORT", help="Address of Kafka.  [env var: OUTBOX_KAFKA_BOOTSTRAP]")
@@ -111,12 +112,9 @@ def adopt(
     if (topic or column) and not polled:
         raise UsageError("--topic and --column require --table, without --connector and --file")
     access = access_from(os.environ, checked_url(url) or invocation.url, kafka, kafka_config)
-    if not (polled or access.connect.url):
+    if not (polled or file or access.connect.url):
         raise UsageError("the address of Kafka Connect is not known", remedy=_URL_OR_TABLE)
-    operator = file is not None and registration.is_resource(file)
-    choices = AdoptionChoices(
-        access.keys, managed_by=ManagedBy.OPERATOR if operator else ManagedBy.OUTBOXCTL, **chosen
-    )
+    choices = AdoptionChoices(access.keys, managed_by=_managed_by(file, access.connect.url), **chosen)
     if polled:
         described, result = adoption.of_table(access, choices, polled, topic, column)
     else:
@@ -136,6 +134,14 @@ def adopt(
     then = "outboxctl relay --init --archive" if polled else "outboxctl plan and outboxctl apply"
     next_step = output.hint(f"next: review the file, then run {then}")
     return CommandResult(document, [*_lines(result), f"written: {invocation.file}", next_step])
+
+
+def _managed_by(file: Path | None, url: str) -> ManagedBy:
+    if file is None:
+        return ManagedBy.OUTBOXCTL
+    if not url:
+        return ManagedBy.EXTERNAL
+    return ManagedBy.OPERATOR if registration.is_resource(file) else ManagedBy.OUTBOXCTL
 
 
 def _lines(result: AdoptionReport) -> Lines:

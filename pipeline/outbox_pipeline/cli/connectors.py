@@ -30,7 +30,7 @@ from outbox_pipeline.connect import control, registration
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.registration import Registration
-from outbox_pipeline.connect.transport import ReadOnlyConnect
+from outbox_pipeline.connect.transport import NoConnectApi, ReadOnlyConnect
 from outbox_pipeline.provision import connector_update
 
 file_option = click.option(
@@ -125,6 +125,9 @@ def validate(
     with _wanted(connect, name, json_file) as (target, config, major):
         try:
             plan = connector_update.prepare(target, config, major, connect.definition())
+        except NoConnectApi:
+            plan = registration.unregistered(target.name, config)
+            return _validated(plan, everything, "not validated by Kafka Connect; the connector is external")
         except ReadOnlyConnect:  # validation is a PUT request
             plan = registration.unregistered(target.name, config)
             return _validated(

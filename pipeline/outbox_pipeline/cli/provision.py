@@ -10,12 +10,13 @@ import click
 import psycopg
 
 from outbox_connectors.connector import strimzi
-from outbox_connectors.connector.profile import Version, reasons
+from outbox_connectors.connector.profile import OLDEST, Version, reasons
 from outbox_connectors.connector.profile import render as render_connector
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import kept_properties
 from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError, error_documents
 from outbox_connectors.shared.text import masking
+from outbox_connectors.shared.text.escaping import json_text
 from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
@@ -23,7 +24,7 @@ from outbox_pipeline.cli.options import yes_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.handle import Pipeline, open_pipeline
-from outbox_pipeline.provision import delivery_check, event_topics
+from outbox_pipeline.provision import auxiliary, delivery_check, event_topics, external_connector
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits
@@ -117,6 +118,9 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     To check delivery, the command waits until the connector's task has run for 15 s without interruption. It
     then writes a test row (the canary) to the heartbeat table and waits for it to arrive in Kafka.
 
+    With connect.managed_by: external, the command prints the connector's configuration, and exits 3 until
+    the connector reads its slot.
+
     For a RabbitMQ pipeline, the command creates the outbox, the relay's tables and the exchange.
     """
     definition = invocation.definition()
@@ -134,11 +138,43 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
             provision.check(pipeline, add_partitions=add_partitions)
             return CommandResult(found.document(), (), found.exit_code)
         done = provision.apply(pipeline, add_partitions=add_partitions)
+        if not definition.connect.has_api and _needs_configuration(definition, done):
+            return _handed_over(pipeline, done)
         if awaits_operator(definition, done):
             title = "applied, except for the connector, which a Kubernetes operator manages:"
             left = _plan_lines(Plan(done.objects[-definition.postgres.shards :]))
             return CommandResult(_applied(done).document, [title, *left], ExitCode.DIFFERENT)
         return _applied(done, None if no_wait else delivery_check.after_apply(pipeline, done))
+
+
+def _needs_configuration(definition: Definition, done: Plan) -> bool:
+    """Return whether an external connector does not run, or cannot be capturing the heartbeat table yet."""
+    new_heartbeat_table = any(
+        planned.kind == auxiliary.HEARTBEAT and planned.state is State.MISSING for planned in done.objects
+    )
+    return new_heartbeat_table or awaits_operator(definition, done)
+
+
+def _handed_over(pipeline: Pipeline, done: Plan) -> CommandResult:
+    """Show the configuration of an external connector, and each slot that has no reader."""
+    major = postgres.server_major(pipeline.conn)
+    connectors = [
+        {"name": shard.connect.connector, "config": _printable(shard, OLDEST, major, show_secrets=False)}
+        for shard in pipeline.definition.shards
+    ]
+    unread = [shard.slot for shard in pipeline.shards if not external_connector.is_reading(shard)]
+    lines: list[str | Line] = [
+        "applied, except for the connector, which somebody else runs. It needs this configuration:",
+        *json_text(_one_or_all(connectors), indent=2).split("\n"),
+    ]
+    for slot in unread:
+        warning = (
+            f"nothing reads slot {slot}: it keeps all WAL until the connector runs, or outboxctl destroy"
+        )
+        lines.append(output.warning_line(warning))
+    lines.append("next: give the connector this configuration; when it runs, run outboxctl apply again")
+    document = {**done.document(), "proof": None, "connectors": connectors, "unread_slots": unread}
+    return CommandResult(document, lines, ExitCode.DIFFERENT)
 
 
 def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
@@ -161,13 +197,11 @@ def _applied(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -
     if delivery is None:
         return CommandResult({**done.document(), "proof": None}, [counts])
     steady, canary = delivery.steady_seconds, delivery.canary_seconds
-    proof = {"steady_seconds": round(steady, 3), "canary_seconds": canary and round(canary, 3)}
+    proof = {"steady_seconds": steady and round(steady, 3), "canary_seconds": canary and round(canary, 3)}
     line = "the task runs, but delivery was not tested: run outboxctl audit"
     if canary is not None:
-        line = (
-            f"proved: the task is running (watched for {steady:.1f} s), and a canary went "
-            f"from PostgreSQL to Kafka in {canary * 1000:.0f} ms"
-        )
+        task = "" if steady is None else f"the task is running (watched for {steady:.1f} s), and "
+        line = f"proved: {task}a canary went from PostgreSQL to Kafka in {canary * 1000:.0f} ms"
     return CommandResult({**done.document(), "proof": proof}, [counts, line])
 
 
@@ -321,6 +355,8 @@ def _debezium(definition: Definition, text: str | None) -> Version:
             return Version.parse(text)
         except ValueError:
             raise UsageError(f"not a Debezium version: {text!r}", remedy="write it as 3.7.0.Final") from None
+    if not definition.connect.has_api:
+        return OLDEST
     with ConnectClient(definition.connect, patience=time_limits.PLAN_REBALANCE) as client:
         version = client.debezium_version()
         if version is None:

@@ -205,6 +205,8 @@ def _watch(
     invocation: Invocation, options: WatchOptions, maintenance: bool | None, *, keep_history: bool
 ) -> CommandResult:
     def options_for(definition: Definition) -> WatchOptions:
+        if options.restart_failed and not definition.connect.has_api:
+            raise UsageError("--restart-failed cannot restart an external connector", where=definition.source)
         maintains = definition.ownership.our_connector if maintenance is None else maintenance
         file = history.file_of(os.environ, definition.pipeline, definition.source)
         return replace(

@@ -77,8 +77,11 @@ def send_and_wait(
             if any(sent.is_in(arrived.value) for arrived in reader.read(READ_SECONDS)):
                 return CanaryArrival(time.monotonic() - began, lsn.text(sent.position))
             found = found or reader.follow(pattern)
-    path = read_path(conn, definition, diverged, topic_exists=bool(found))
-    problem, remedy = explain_failure(path, definition, sent.position)
+    if definition.connect.has_api:
+        path = read_path(conn, definition, diverged, topic_exists=bool(found))
+        problem, remedy = explain_failure(path, definition, sent.position)
+    else:
+        problem, remedy = _external_failure(catalog.read_slot(conn, definition.postgres.slot), definition)
     raise Failed(
         f"no canary arrived in {topic} within {timeout_seconds:g} s: {problem}",
         where=f"pipeline {definition.pipeline}",
@@ -106,11 +109,12 @@ def _refuse_harmful(conn: Connection, definition: Definition, diverged: Collecti
     reason = heartbeats.why_not(definition)
     if not reason:
         return
-    seen = read_path(conn, definition, diverged, topic_exists=True)
     where = f"pipeline {definition.pipeline}"
-    broken = _slot_failure(seen, definition) or _connector_failure(seen, definition.connect.connector)
-    if broken is not None:
-        raise Failed(f"no canary was sent: {broken[0]}", where=where, remedy=broken[1])
+    if definition.connect.has_api:
+        seen = read_path(conn, definition, diverged, topic_exists=True)
+        broken = _slot_failure(seen, definition) or _connector_failure(seen, definition.connect.connector)
+        if broken is not None:
+            raise Failed(f"no canary was sent: {broken[0]}", where=where, remedy=broken[1])
     remedy = "see outboxctl plan: a canary could block a connector that differs from the definition"
     raise Refused(f"no canary was sent: {reason}", where=where, remedy=remedy)
 
@@ -158,6 +162,19 @@ def explain_failure(seen: PathState, definition: Definition, position: int) -> t
         return slot_failure or ("", "")
     return _connector_failure(seen, definition.connect.connector) or _delivery_failure(
         seen.slot, seen.topic_exists, definition, position
+    )
+
+
+def _external_failure(slot: Slot | None, definition: Definition) -> tuple[str, str]:
+    name = definition.postgres.slot
+    if slot is None or slot.lost:
+        return f"slot {name} is missing or lost", "run outboxctl recover"
+    if not slot.active:
+        return f"no process reads slot {name}", "see the connector's log, in the service that runs it"
+    return (
+        f"slot {name} is being read",
+        "check that the connector has the configuration of outboxctl render, and see its log; if PostgreSQL "
+        "was restored or failed over, stop the connector and run outboxctl recover",
     )
 
 

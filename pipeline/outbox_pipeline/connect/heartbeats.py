@@ -24,6 +24,7 @@ from outbox_connectors.connector import ownership
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError
 from outbox_pipeline import sql as statements
+from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.servers import lsn, time_limits, topics
 
@@ -112,7 +113,7 @@ class HeartbeatCheck:
 
     def _look(self) -> None:
         try:
-            self._live = self._client.config(self._definition.connect.connector)
+            self._live = registration.expected_config(self._definition, self._client)
             self._seen = True
         except OutboxError as error:
             self._unseen = str(error)

@@ -342,6 +342,16 @@ def explain(status: ConnectorStatus) -> str:
     )
 
 
+def expected_config(shard: Definition, client: ConnectClient) -> dict[str, str] | None:
+    """Return the live connector's configuration, or None if there is no such connector.
+
+    An external connector cannot be asked, and is taken to have the configuration of the definition.
+    """
+    if not shard.connect.has_api:
+        return render_for_oldest(shard)
+    return client.config(shard.connect.connector)
+
+
 def refuse_other_form(definition: Definition, client: ConnectClient | None) -> None:
     """Raise Refused if the connector's record format differs from the format that the definition specifies.
 
@@ -354,7 +364,7 @@ def refuse_other_form(definition: Definition, client: ConnectClient | None) -> N
     """
     for shard in definition.shards:
         refuse_form(render_for_oldest(shard), shard, "connect.config")
-        live = client.config(shard.connect.connector) if client is not None else None
+        live = expected_config(shard, client) if client is not None else None
         if live is not None:
             refuse_form(live, shard, f"connector {shard.connect.connector}")
 

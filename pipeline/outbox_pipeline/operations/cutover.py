@@ -20,6 +20,7 @@ from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.answers import SourceOffset
+from outbox_pipeline.connect.transport import NoConnectApi
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import captured_table, delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED
@@ -156,8 +157,10 @@ def _start_at_slot(pipeline: Pipeline) -> None:
 def refuse_operator(definition: Definition) -> None:
     """Raise Refused if a Kubernetes operator manages the connector: it would restart it too early.
 
-    Call this before stopping the connector temporarily.
+    Call this before stopping the connector temporarily. An external connector cannot be stopped at all.
     """
+    if not definition.connect.has_api:
+        raise NoConnectApi
     if definition.connect.managed_by is ManagedBy.OPERATOR:
         raise Refused(
             "this command stops and starts the connector, which a Kubernetes operator manages",

@@ -63,7 +63,9 @@ def check(definition: Definition, standby: str) -> list[Finding]:
             second = opened.enter_context(postgres.as_admin(there, "outboxctl", only_look=True))
         except Unreachable as error:
             raise Unreachable(error.problem, where=error.where, remedy="check --standby") from error
-        client = opened.enter_context(ConnectClient(definition.connect)) if definition.connect.url else None
+        client = None
+        if definition.connect.url and definition.connect.has_api:
+            client = opened.enter_context(ConnectClient(definition.connect))
         return _check(primary, second, client, definition)
 
 

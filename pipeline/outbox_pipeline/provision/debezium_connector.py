@@ -37,12 +37,13 @@ from outbox_pipeline.connect.registration import (
     require_debezium,
 )
 from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.provision import external_connector
 from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import never_started
 
-KIND = "connector"
+KIND = external_connector.KIND
 ABSENT = "absent"
 
 COMMIT_RESOURCE = "give the Kubernetes operator the output of outboxctl render --format kafkaconnector"
@@ -101,13 +102,15 @@ def halted(planned: ObjectPlan) -> bool:
 
 
 def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
-    """Return whether objects of type `kind` are managed by a Kubernetes operator."""
-    return kind == KIND and definition.connect.managed_by is ManagedBy.OPERATOR
+    """Return whether somebody else creates the objects of type `kind`: an operator or an external service."""
+    return kind == KIND and definition.connect.managed_by is not ManagedBy.OUTBOXCTL
 
 
 def compare(pipeline: Pipeline) -> ObjectPlan:
     """Read the connector and compare it with the definition. Raises Unreachable if no worker answers."""
     client, definition = pipeline.client, pipeline.definition
+    if not definition.connect.has_api:
+        return external_connector.compare(pipeline)
     name = definition.connect.connector
     version = client.debezium_version()
     if version is None:
@@ -191,6 +194,8 @@ def check_start(pipeline: Pipeline) -> None:
     """
     client, definition = pipeline.client, pipeline.definition
     name = definition.connect.connector
+    if not definition.connect.has_api:
+        external_connector.check_start(pipeline)
     if is_left_to_operator(definition) or compare(pipeline).state is not State.DIFFERENT:
         return
     restart_guard.protect_slot(client, name, "apply")

@@ -32,12 +32,14 @@ POLL_SECONDS = 0.5
 class DeliveryCheck:
     """The timings of a successful delivery check."""
 
-    steady_seconds: float
+    steady_seconds: float | None  # None: an external connector, whose task cannot be seen
     canary_seconds: float | None  # None: an adopted connector that captures no canary
 
 
 def after_apply(pipeline: Pipeline, done: Plan) -> DeliveryCheck:
     """Check delivery after `done` was applied. If that changed nothing, the task has run all the time."""
+    if not pipeline.definition.connect.has_api:
+        return _check_canary_alone(pipeline)
     touched = any(found.state is not State.PRESENT for found in done.objects)
     steady = STEADY_SECONDS if touched else 0.0
     pipeline.say(f"waiting until the task runs{f' {steady:.0f} s without a break' if touched else ''}")
@@ -84,6 +86,13 @@ def check_delivery(
     if not has_heartbeat_table(pipeline.definition):
         return DeliveryCheck(seconds, None)
     return DeliveryCheck(seconds, max(_canary_seconds(*shard) for shard in shards))
+
+
+def _check_canary_alone(pipeline: Pipeline) -> DeliveryCheck:
+    if not has_heartbeat_table(pipeline.definition):
+        return DeliveryCheck(None, None)
+    arrivals = [send_canary(shard, time_limits.CANARY_AFTER_APPLY) for shard in pipeline.shards]
+    return DeliveryCheck(None, max(arrival.seconds for arrival in arrivals))
 
 
 def send_canary(shard: Pipeline, seconds: float = time_limits.CANARY_AFTER_START) -> canary.CanaryArrival:

@@ -23,6 +23,7 @@ from outbox_pipeline.provision import (
     auxiliary,
     debezium_connector,
     event_topics,
+    external_connector,
     monitoring,
     preflight,
     publications,
@@ -89,6 +90,9 @@ def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
             where=f"connector {definition.connect.connector}",
             remedy="delete its KafkaConnector resource, then run destroy again",
         )
+    if slots.KIND in goes and not definition.connect.has_api:
+        for shard in _all_shards(conn, definition):
+            external_connector.check_removal(pipeline.of(shard))
     if slots.KIND in goes:
         preflight.slot_rights(conn, definition)
     named = (shard.postgres.publication for shard in _all_shards(conn, definition))
@@ -213,6 +217,8 @@ def _unless_skipped(
 
 
 def _plan_connector(shard: Pipeline) -> Removal:
+    if not shard.definition.connect.has_api:
+        return external_connector.plan_removal(shard)
     config, keep = shard.client.config(shard.connector), ""
     if config is not None and config.get("slot.name") != shard.slot:
         keep = f"it reads slot {config.get('slot.name')}, not {shard.slot}"

@@ -25,6 +25,7 @@ from outbox_pipeline.provision import (
     captured_table,
     debezium_connector,
     event_topics,
+    external_connector,
     message_rights,
     publications,
     role_reach,
@@ -120,11 +121,12 @@ def examine(pipeline: Pipeline) -> Report:
     connect_answers = not any(
         planned.unseen for planned in plan.objects if planned.kind == debezium_connector.KIND
     )
+    connector_findings = _connector_findings if definition.connect.has_api else external_connector.findings
     for shard in pipeline.shards:
         found += _heartbeat_findings(conn, client if connect_answers else None, shard.definition)
         if connect_answers:
             try:
-                found += _connector_findings(shard)
+                found += connector_findings(shard)
             except OutboxError as error:
                 unseen.append(str(error))
     return _report(definition, found, unseen)

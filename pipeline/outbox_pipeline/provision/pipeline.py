@@ -241,8 +241,9 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         done = Plan(
             tuple(step.plan() if left(step.kind) else _apply_step(step, say) for step in steps_to_apply)
         )
-        # Until the operator has corrected it, an adopted connector might capture the gap table too.
-        if not awaits_operator(definition, done):
+        # Until the operator has corrected it, an adopted connector might capture the gap table too. An
+        # external one is adopted only if it does not.
+        if not (definition.connect.has_api and awaits_operator(definition, done)):
             auxiliary.add_checkpoint(pipeline)
             auxiliary.add_gaps(pipeline)
             for text in auxiliary.loss_warnings(pipeline):
@@ -253,7 +254,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 
 
 def awaits_operator(definition: Definition, done: Plan) -> bool:
-    """Return whether a Kubernetes operator has yet to bring the connector in line with the definition."""
+    """Return whether an operator or an external service has yet to run the connector as it is defined."""
     left = (one for one in done.objects if debezium_connector.is_left_to_operator(definition, one.kind))
     return any(one.state is not State.PRESENT for one in left)
 

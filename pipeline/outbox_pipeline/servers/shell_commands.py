@@ -76,6 +76,7 @@ class CommandTarget:
     options: tuple[str, ...] = ()
     conninfo: str = ""
     capture: Capture = Capture.OUTBOX
+    external: bool = False  # `outboxctl connectors` cannot reach the connector
 
     @classmethod
     def of(cls, definition: Definition) -> Self:
@@ -89,14 +90,19 @@ class CommandTarget:
             definition.selected_by,
             make_conninfo("", **address, dbname=definition.postgres.database or None),
             definition.ownership.capture,
+            external=not definition.connect.has_api,
         )
 
     def address(self, step: NextStep) -> NextStep:
         """Return the step with this target named in its outboxctl and psql commands.
 
         With --connector, the first command that needs a definition file, and all after it, are replaced with
-        the command that writes such a file. Without an outbox, a step that needs one becomes advice.
+        the command that writes such a file. Without an outbox, a step that needs one becomes advice. So
+        does a step that needs the API of an external connector.
         """
+        if self.external and any(command.split()[1] == "connectors" for command in step.commands):
+            advice = step.advice or "look at the connector's state and log"
+            return NextStep(f"in the service that runs the connector: {advice}")
         possible = tuple(takewhile(self._can_run, step.commands))
         commands = tuple(map(self._addressed, possible))
         if possible == step.commands:

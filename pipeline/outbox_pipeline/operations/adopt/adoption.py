@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from outbox_connectors.definition import TableName
-from outbox_connectors.errors import Refused, UsageError
+from outbox_connectors.definition import ManagedBy, TableName
+from outbox_connectors.errors import Refused, Unreachable, UsageError
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt import polled_table, report, survey
+from outbox_pipeline.operations.adopt import corrections, polled_table, report, survey
 from outbox_pipeline.operations.adopt.description import (
     ADMIN_VARIABLE,
     AdoptionChoices,
@@ -33,14 +33,28 @@ def of_connector(
     table: str | None,
 ) -> tuple[Description, AdoptionReport]:
     """Adopt the connector in `file`, or the one called `name`, or the only one. Changes nothing."""
+    resolved = {key: value for key, _, value in (entry.partition("=") for entry in resolve)}
+    if not all(resolved.values()):
+        raise UsageError("--resolve has no value", remedy="write --resolve PROPERTY=VALUE")
+    if file is None:
+        with ConnectClient(access.connect) as client:
+            return _of_existing(access, choices, client, _registered(client, name, resolved), table)
+    connector = survey.existing_connector(*registration.read_file(file, name), resolved)
+    if choices.managed_by is ManagedBy.EXTERNAL:
+        return _of_existing(access, choices, None, connector, table)
     with ConnectClient(access.connect) as client:
-        return _of_existing(access, choices, client, _connector(client, name, file, resolve), table)
+        try:
+            client.names()
+        except Unreachable as error:
+            remedy = f"{error.remedy}; if it has no REST API, leave out --url and $OUTBOX_CONNECT_URL"
+            raise Unreachable(error.problem, where=error.where, remedy=remedy) from error
+        return _of_existing(access, choices, client, connector, table)
 
 
 def _of_existing(
     access: ServerAccess,
     choices: AdoptionChoices,
-    client: ConnectClient,
+    client: ConnectClient | None,
     connector: ExistingConnector,
     table: str | None,
 ) -> tuple[Description, AdoptionReport]:
@@ -54,6 +68,8 @@ def _of_existing(
     with _session(connector.config["database.dbname"]) as conn:
         found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
         described = describe(found, choices, {**os.environ, **access.secrets})
+        if client is None:
+            corrections.refuse_own_tables(found, described.definition)
         with ConnectClient(described.definition.connect) as as_described:
             return described, report.build(conn, as_described, found, described)
 
@@ -70,14 +86,7 @@ def of_table(
         return described, polled_table.report(conn, described.definition)
 
 
-def _connector(
-    client: ConnectClient, name: str | None, file: Path | None, resolve: Sequence[str]
-) -> ExistingConnector:
-    resolved = {key: value for key, _, value in (entry.partition("=") for entry in resolve)}
-    if not all(resolved.values()):
-        raise UsageError("--resolve has no value", remedy="write --resolve PROPERTY=VALUE")
-    if file is not None:
-        return survey.existing_connector(*registration.read_file(file, name), resolved)
+def _registered(client: ConnectClient, name: str | None, resolved: Mapping[str, str]) -> ExistingConnector:
     names = (name,) if name else client.names()
     if len(names) != 1:
         problem = f"there are {len(names)} connectors"

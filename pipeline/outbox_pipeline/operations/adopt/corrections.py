@@ -14,9 +14,10 @@ from outbox_connectors import checks
 from outbox_connectors.checks.value_rules import EXPECTATIONS
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View, passes_filters
-from outbox_connectors.connector.ownership import EXCLUDED, why_no_heartbeat
+from outbox_connectors.connector.ownership import EXCLUDED, has_heartbeat_table, why_no_heartbeat
 from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, JSON_CONVERTER, TOPIC_MATCHES
 from outbox_connectors.definition import Definition, Encoding
+from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, FindingKind
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.servers.auxiliary_tables import SUFFIXES
@@ -173,6 +174,26 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
     if supported and unused and not filtered:
         cause = "any role can write a logical message that blocks the connector; the slot may then be lost"
         yield Correction("foreign_messages", cause, {EXCLUDED: profile.ALL_PREFIXES})
+
+
+def refuse_own_tables(survey: Survey, definition: Definition) -> None:
+    """Raise Refused if the connector, as it is now, would fail on the rows of outboxctl's own tables.
+
+    For an external connector, `apply` cannot wait until it has been corrected.
+    """
+    config = survey.connector.config
+    captures_heartbeats = has_heartbeat_table(definition) and passes_filters(
+        config, str(definition.heartbeat_table)
+    )
+    fails_on_heartbeats = captures_heartbeats and why_no_heartbeat(definition, config, topic_exists=True)
+    if fails_on_heartbeats or any(_own_tables(survey)):
+        tables = ",".join(profile.pattern(str(table)) for table in survey.captured)
+        raise Refused(
+            f"would capture the tables that outboxctl apply creates beside {survey.table_name}, and fail",
+            where=f"connector {survey.connector.name}",
+            remedy=f"set table.include.list={tables}, without table.exclude.list, in its service and in the "
+            "file; then adopt it",
+        )
 
 
 def _own_tables(survey: Survey) -> Iterator[Correction]:

@@ -266,7 +266,7 @@ def _tree(survey: Survey, choices: AdoptionChoices) -> Tree:
         "record": _record(survey),
         "kafka": {**choices.access["kafka"], **_topics(survey)},
         "connect": {
-            **choices.access["connect"],
+            **choices.access.get("connect", {}),
             "connector": connector.name,
             "topic_prefix": view.get("topic.prefix"),
             "managed_by": choices.managed_by,

@@ -20,8 +20,8 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
-from outbox_pipeline.provision import auxiliary, event_topics, publications, tables
-from outbox_pipeline.servers import Connection, gap_table, lsn, record_sample, row_format, trust
+from outbox_pipeline.provision import auxiliary, event_topics, external_connector, publications, tables
+from outbox_pipeline.servers import Connection, lsn, record_sample, row_format, trust
 from outbox_pipeline.servers.outbox_shape import read_planned
 from outbox_pipeline.servers.plan import ObjectPlan, State
 
@@ -60,20 +60,22 @@ def build(
     The report lists the same changes as `outboxctl plan`.
     """
     definition, connector = description.definition, survey.connector
-    diverged = gap_table.diverged_offsets(conn, definition)
-    positions = offsets.read(
-        conn, connector.config, lambda: client.offsets(connector.name), diverged=diverged
-    )
+    pipeline, has_api = Pipeline(conn, definition, get_client=lambda: client), definition.connect.has_api
+    positions = pipeline.positions(connector.config)
     left = corrections.findings(survey, corrections.corrected(connector.config, description.corrections))
     # apply adds the trigger. The other codes only compare the records with our own format.
     left = [one for one in left if not re.fullmatch("no_row_trigger|contract_.*|.*_converter", one.code)]
     lossy = [one for one in left if one.kind in _HARMFUL]
-    lossy += checks.releases(debezium=survey.debezium, postgres_major=survey.postgres_major)
+    lossy += checks.releases(
+        debezium=survey.debezium if has_api else None, postgres_major=survey.postgres_major
+    )
     if positions.offset is not None:
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
     changes: dict[str, list[str]] = {}
-    for planned in provision.compare(Pipeline(conn, definition, get_client=lambda: client)).objects:
-        if planned.state is State.BLOCKED:
+    for planned in provision.compare(pipeline).objects:
+        if planned.kind == external_connector.KIND and not has_api:
+            lossy += _left_to_service(planned, description)
+        elif planned.state is State.BLOCKED:
             code, cause = f"{planned.kind}_{planned.state}", f"{planned.kind} {planned.name} {planned.why}"
             lossy.append(Finding(code, Severity.CRITICAL, cause, NextStep(planned.remedy)))
         else:
@@ -92,6 +94,17 @@ def build(
         different=tuple(different),
         limits=limits,
     )
+
+
+def _left_to_service(planned: ObjectPlan, description: Description) -> Iterator[Finding]:
+    """Yield the corrections of an external connector, which `apply` cannot make."""
+    if planned.state is not State.PRESENT:
+        cause = f"connector {planned.name} {planned.why}"
+        yield Finding("connector_down", Severity.CRITICAL, cause, NextStep(planned.remedy))
+    for correction in description.corrections:
+        properties = ", ".join(f"{key}={value}" for key, value in correction.properties.items())
+        step = NextStep(f"after outboxctl apply, set in the connector's service: {properties}")
+        yield Finding(correction.code, Severity.WARNING, correction.cause, step)
 
 
 def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[str, str]]:
@@ -117,7 +130,9 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
 
 def _same(survey: Survey, definition: Definition, positions: offsets.Positions, equal: int) -> Iterator[str]:
     record, outbox = definition.record, definition.outbox
-    if positions.slot is not None:
+    if positions.slot is not None and not definition.connect.has_api:
+        yield f"slot {positions.slot_name}"
+    elif positions.slot is not None:
         stored = positions.offset.resume_at if positions.offset else None
         yield f"slot {positions.slot_name}, stored offset {lsn.text(stored) if stored else 'none'}"
     yield f"topics {definition.kafka.topic}: {', '.join(topic.name for topic in survey.topics) or 'none yet'}"
@@ -160,4 +175,6 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
         )
     if reason := corrections.why_no_heartbeat_table(survey, definition):
         found.append(f"ticks and canaries: they stay off, because {reason}")
+    if not definition.connect.has_api:
+        found.append("connectors, switch, reshard, upgrade-check: they need Kafka Connect's REST API")
     return equal, tuple(found)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from outbox_connectors.connector.config_view import CapturedTable, View
-from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.profile import OLDEST, Version
 from outbox_connectors.connector.record_format import COLUMN_OPTIONS
 from outbox_connectors.connector.wire_form import topic_template
 from outbox_connectors.definition import CaptureShard, Kafka, TableName
@@ -139,12 +139,13 @@ def _obstacles(view: View) -> Iterator[str]:
 
 
 def read(
-    conn: Connection, client: ConnectClient, connector: ExistingConnector, table: str | None = None
+    conn: Connection, client: ConnectClient | None, connector: ExistingConnector, table: str | None = None
 ) -> Survey:
     """Survey an existing connector by querying PostgreSQL's catalogs and Kafka Connect.
 
     `table` selects the outbox if the connector captures several. Raises Refused unless exactly one outbox
-    matches, and Unreachable if a server does not respond.
+    matches, and Unreachable if a server does not respond. Without a `client`, the connector is taken to have
+    the oldest version that can be provisioned.
     """
     config = connector.config
     captured = captured_table.captured_by(conn, config)
@@ -153,7 +154,7 @@ def read(
     slot = catalog.read_slot(conn, config["slot.name"])
     return Survey(
         connector=connector,
-        debezium=client.debezium_version(),
+        debezium=client.debezium_version() if client else OLDEST,
         postgres_major=server_major(conn),
         table_name=name,
         table=replace(described, columns=tuple(outbox_shape.read_columns(conn, name).values())),
@@ -161,7 +162,7 @@ def read(
         captured=captured,
         publication=catalog.read_publication(conn, config["publication.name"]),
         failover_slot=slot is not None and bool(slot.failover),
-        used_topics=client.used_topics(connector.name),
+        used_topics=client.used_topics(connector.name) if client else (),
     )
 
 

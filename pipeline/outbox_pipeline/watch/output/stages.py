@@ -214,6 +214,8 @@ def _slot_severity(facts: Facts, slot: Slot) -> Severity:
 
 def _connector(facts: Facts) -> Stage:
     connect, name = facts.connect, facts.names.connector
+    if facts.names.external:
+        return Stage(2, "connector", name, "external", "judged by slot and topics", None)
     if connect is None or connect.state is None:
         return _absent(2, "connector", name, facts.sample.connect)
     tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"

@@ -30,6 +30,13 @@ from outbox_pipeline.watch.rules.slot_and_offset import holder, position, snapsh
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
 RESUME = NextStep("unless somebody is still working on it, resume it", ("outboxctl connectors resume",))
+_DOWN_ELSEWHERE = (
+    "only the service that runs the connector knows why",
+    NextStep(
+        "start the connector there, or read its log. If its offset is 'no longer available', or it fails on "
+        "a row, see docs/how-to/managed-connect.md"
+    ),
+)
 
 
 def down_seconds(facts: Facts) -> float:
@@ -334,7 +341,7 @@ def connector_down(facts: Facts) -> Diagnosis | None:
     if slot is None or not slot.unread or facts.is_copy or snapshot_session(facts):
         return None
     down = down_seconds(facts)
-    why, step = _why_down(connect, facts.names.connector)
+    why, step = _DOWN_ELSEWHERE if facts.names.external else _why_down(connect, facts.names.connector)
     seconds = f" for {duration(down)}" if down >= 1 else ""
     return Diagnosis(
         f"nobody has used slot {slot.name}{seconds}: {why}{waiting(facts)}{time_left(facts)}",
@@ -457,7 +464,10 @@ def _why_not_taken(facts: Facts) -> str:
     missing = facts.kafka.missing_topics if facts.kafka else ()
     if missing:
         return f"topic {missing[0]} does not exist, and Connect's producer waits for it forever"
-    return "Kafka accepts nothing: a broker is down, a topic or an ACL is missing, or a record is too large"
+    reason = "Kafka accepts nothing: a broker is down, a topic or an ACL is missing, or a record is too large"
+    if facts.names.external:
+        reason += "; or the connector is paused, or lacks the configuration of outboxctl render"
+    return reason
 
 
 def unacknowledged_seconds(facts: Facts) -> float:

@@ -57,7 +57,7 @@ def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
         _offset(facts.connect),
         _log_end(facts, postgres),
         expected_plugin(config),
-        slot_existed=seen_before(facts),
+        slot_existed=seen_before(facts) or (facts.names.external and postgres.publication is not None),
         diverged=diverged(facts),
         holder=holder(facts),
         task_runs=task_runs(facts.connect),

@@ -104,6 +104,11 @@ class WatchedNames:
         return self.target.capture
 
     @property
+    def external(self) -> bool:
+        """Whether somebody else runs the connector, so that Kafka Connect is not asked."""
+        return self.target.external
+
+    @property
     def shard_count(self) -> int:
         return self.shard.count if self.shard else 1
 

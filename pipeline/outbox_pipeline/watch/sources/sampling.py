@@ -208,7 +208,7 @@ class Sampler:
             return cls(names, TablesSource(connect, definition.connect.config), of_connect, of_kafka)
         outbox, of_connect, of_kafka, expiries, login = definition.outbox, None, None, None, 0.0
         if definition.has_kafka and not only_postgres:
-            of_connect = ConnectSource(definition.connect)
+            of_connect = ConnectSource(definition.connect) if definition.connect.has_api else None
             of_kafka = KafkaSource(definition.kafka, names.groups, heartbeat_topic=definition.heartbeat_topic)
             expiries = ExpiryMemory(definition, store=store) if names.groups else None
             # With OAuth, each client waits one second for its first token (confluent-kafka 2.16). There is
@@ -267,6 +267,8 @@ class Sampler:
         )
         if self._definition is not None and isinstance(connect, ConnectSample):
             sample = _compared(sample, connect.config, self._definition)
+        elif self._definition is not None and self._names.external:
+            sample = _compared(sample, profile.render_for_oldest(self._definition), self._definition)
         if self.reconciliation is not None:
             left = min(RECONCILIATION_SECONDS, deadline - time.monotonic())
             sample = replace(sample, standing=self.reconciliation.result(left))

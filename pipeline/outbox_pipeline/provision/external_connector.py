@@ -1,0 +1,110 @@
+"""Provisioning for `connect.managed_by: external`: a connector that somebody else runs, without a REST API.
+
+Its state, configuration and stored offset cannot be read. The evidence is in PostgreSQL and Kafka instead:
+who reads the slot, and whether a canary arrives.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Final
+
+from outbox_connectors import checks
+from outbox_connectors.connector import profile
+from outbox_connectors.errors import Refused
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.masking import shown
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.provision import captured_table
+from outbox_pipeline.servers import catalog, gap_table, postgres
+from outbox_pipeline.servers.plan import ObjectPlan, Removal, State
+from outbox_pipeline.servers.positions import RECOVER, RECOVERY, PositionCode
+
+KIND: Final = "connector"
+_NOT_CHECKED: Final = "its state, configuration, version and stored offset cannot be read"
+
+
+def config(shard: Pipeline) -> dict[str, str]:
+    """Render the configuration that the connector should have. It suits every supported Debezium."""
+    major = postgres.server_major(shard.conn)
+    return profile.render(shard.definition, debezium=profile.OLDEST, postgres_major=major)
+
+
+def is_reading(shard: Pipeline) -> bool:
+    """Return whether the slot is in use. Whether its reader is a stranger is part of the slot's plan."""
+    slot = catalog.read_slot(shard.conn, shard.slot)
+    return slot is not None and slot.active
+
+
+def compare(shard: Pipeline) -> ObjectPlan:
+    """Return the connector's plan: present while the slot has a reader, and missing otherwise."""
+    if is_reading(shard):
+        return ObjectPlan(KIND, shard.connector, State.PRESENT, why=f"reads its slot; {_NOT_CHECKED}")
+    return ObjectPlan(
+        KIND,
+        shard.connector,
+        State.MISSING,
+        statement=json.dumps({key: shown(key, value) for key, value in config(shard).items()}, indent=2),
+        why=f"does not read slot {shard.slot}, and a slot without a reader keeps all WAL",
+        remedy="start the connector in its service, with the configuration that outboxctl render prints",
+    )
+
+
+def has_lost_slot(shard: Pipeline) -> bool:
+    """Return whether the slot is gone although it has existed.
+
+    With an API, the stored offset tells. Here the gap table does, which `apply` creates after the slot.
+    """
+    conn, definition = shard.conn, shard.definition
+    if catalog.read_slot(conn, shard.slot) is not None:
+        return False
+    if catalog.read_publication(conn, definition.postgres.publication) is None:
+        return False
+    return gap_table.exists(conn, definition) or not definition.ownership.our_connector
+
+
+def check_start(shard: Pipeline) -> None:
+    """Raise Refused if `apply` would replace a lost slot, which hides the events that it held."""
+    if has_lost_slot(shard):
+        raise Refused(
+            "no longer exists, and a new one would skip the events that were written meanwhile",
+            where=f"slot {shard.slot}",
+            remedy=f"run {RECOVER}",
+        )
+
+
+def findings(shard: Pipeline) -> Iterator[Finding]:
+    """Yield what `doctor` can say about the connector from its definition, and what it cannot check."""
+    definition, wanted, major = shard.definition, config(shard), postgres.server_major(shard.conn)
+    yield from profile.protected_overrides(definition, debezium=profile.OLDEST, postgres_major=major)
+    yield from checks.check(
+        wanted,
+        postgres_major=major,
+        table=captured_table.read(shard.conn, wanted),
+        own_format=not definition.ownership.all_ours,
+    )
+    if has_lost_slot(shard):
+        cause = f"slot {shard.slot} no longer exists: events written since then are only in the table"
+        yield Finding(PositionCode.SLOT_MISSING, Severity.CRITICAL, cause, RECOVERY)
+    yield Finding(
+        "connector_external",
+        Severity.OK,
+        f"somebody else runs connector {shard.connector}: {_NOT_CHECKED}, so they were not checked",
+        NextStep("compare its configuration with this one", ("outboxctl render",)),
+    )
+
+
+def plan_removal(shard: Pipeline) -> Removal:
+    """Return what `destroy` does with the connector."""
+    return Removal(KIND, shard.connector, "keep", "somebody else runs it: delete it there, with its offset")
+
+
+def check_removal(shard: Pipeline) -> None:
+    """Raise Refused while the slot is being read."""
+    if is_reading(shard):
+        raise Refused(
+            f"still reads slot {shard.slot}, so nothing was removed",
+            where=f"connector {shard.connector}",
+            remedy="delete it in the service that runs it, then run destroy again",
+        )
