@@ -63,15 +63,11 @@ class Pipeline:
         return replace(self, definition=definition)
 
     def positions(self, config: Mapping[str, str] | None) -> offsets.Positions:
-        """Read the slot and the stored offset of the connector that has `config`; None if it is absent.
-
-        The offset of an external connector cannot be read, and is None.
-        """
-        has_offset = config is not None and self.definition.connect.has_api
+        """Read the slot and the stored offset of the connector that has `config`; None if it is absent."""
         return offsets.read(
             self.conn,
             offsets.config_of(self.definition) if config is None else config,
-            lambda: self.client.offsets(self.connector) if has_offset else None,
+            lambda: None if config is None else self.client.offsets(self.connector),
             diverged=gap_table.diverged_offsets(self.conn, self.definition),
         )
 

@@ -19,9 +19,10 @@ from outbox_pipeline.cli.options import yes_option
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect import control
 from outbox_pipeline.connect import offsets as reading
-from outbox_pipeline.connect.client import SourceOffset
+from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED, SourceOffset
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.offsets import OffsetChange, Positions, plan_reset, plan_set
+from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.catalog import Slot
 
@@ -49,6 +50,8 @@ def show(connect: ConnectTarget, name: str | None) -> CommandResult:
     """
     with connect.target(name) as target:
         positions = target.positions(target.config())
+        if not positions.offset_known:
+            raise NotOffered(OFFSET_NOT_OFFERED, where=target.client.where, remedy="see outboxctl status")
     verdicts = reading.verdicts(positions)
     lines = _lines(target.name, positions, verdicts)
     return CommandResult(_document(target.name, positions, verdicts), lines, verdicts[0].severity.exit_code)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 import psycopg
@@ -19,6 +20,7 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
+from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.servers import Connection, catalog, lsn, time_limits
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.topic_reader import Reader
@@ -140,7 +142,8 @@ def read_path(
             status = client.status(definition.connect.connector)
             if status is not None:
                 config = client.config(definition.connect.connector)
-                offset = client.offsets(definition.connect.connector)
+                with suppress(NotOffered):
+                    offset = client.offsets(definition.connect.connector)
     except OutboxError as error:
         problem = error.problem
     return PathState(

@@ -19,11 +19,12 @@ from outbox_connectors.definition_file import kept_properties
 from outbox_connectors.errors import AccessDenied, Failed
 from outbox_pipeline.connect import answers
 from outbox_pipeline.connect.answers import ConnectorStatus, FieldError, SourceOffset, TaskStatus, explained
-from outbox_pipeline.connect.transport import HttpAnswer, NotKafkaConnect, Transport
+from outbox_pipeline.connect.transport import HttpAnswer, NoSuchPath, NotKafkaConnect, NotOffered, Transport
 from outbox_pipeline.servers import time_limits
 
 __all__ = ["ConnectClient", "ConnectorStatus", "FieldError", "SourceOffset", "TaskStatus"]
 
+OFFSET_NOT_OFFERED = "the stored offset cannot be read: that needs Kafka Connect 3.5 or later"
 DELETED_BY_ANOTHER = "was deleted by another client after it had been registered"
 OWNED_BY_ANOTHER = (
     "if this cluster's connectors are managed by a Kubernetes operator or from a repository, add the "
@@ -239,11 +240,17 @@ class ConnectClient:
     # Offsets
 
     def offsets(self, name: str) -> SourceOffset | None:
-        """Read the stored offset; None if none is stored or the connector does not exist."""
+        """Read the stored offset; None if none is stored or the connector does not exist.
+
+        Raises NotOffered if the worker is older than Kafka 3.5, which added the endpoint (KIP-875).
+        """
         config = self.config(name)
         if config is None:
             return None
-        answer = self._http.send("GET", f"{_path(name)}/offsets")
+        try:
+            answer = self._http.send("GET", f"{_path(name)}/offsets")
+        except NoSuchPath as error:  # the same address has just answered with the configuration
+            raise NotOffered(OFFSET_NOT_OFFERED, where=self.where) from error
         if answer.status >= 400:
             return None
         with self._parsing(f"the offsets of {name}"):

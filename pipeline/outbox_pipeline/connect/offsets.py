@@ -28,6 +28,7 @@ from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset
+from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.servers import catalog, lsn, time_limits
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.positions import (
@@ -58,6 +59,7 @@ class Positions:
     slot: Slot | None
     log_end: int
     diverged: bool = False  # the offset is known to predate a restore or failover
+    offset_known: bool = True  # False: it cannot be read, and `offset` is None although one may be stored
 
     @property
     def database(self) -> str:
@@ -109,7 +111,10 @@ def read(
     """
     name = config.get("slot.name", "debezium")
     slot = catalog.read_slot(conn, name)
-    offset = stored()
+    try:
+        offset = stored()
+    except NotOffered:
+        return Positions(name, config, None, slot, read_log_end(conn), offset_known=False)
     end = read_log_end(conn)
     return Positions(name, config, offset, slot, end, is_diverged(conn, offset, diverged))
 
@@ -235,8 +240,9 @@ def state_of(positions: Positions) -> SlotAndOffset:
         None if offset is None else StoredOffset(offset.resume_at),
         positions.log_end,
         expected_plugin(config),
-        config.get("snapshot.mode", "initial"),
+        config.get("snapshot.mode", "initial") if positions.offset_known else "no_data",
         config.get("offset.mismatch.strategy", "no_validation"),
+        slot_existed=not positions.offset_known,
         diverged=positions.diverged,
         holder=holder_kind(slot.sender, config) if slot and slot.sender else HolderKind.UNKNOWN,
     )

@@ -28,6 +28,7 @@ from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, Version
 from outbox_connectors.errors import Refused
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
+from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.catalog import OpenTransaction
 from outbox_pipeline.servers.positions import publication_of
@@ -119,7 +120,11 @@ def protect_offset(
     client: ConnectClient, name: str, action: str, database: Callable[[str], psycopg.Connection[Any]]
 ) -> None:
     """Raise Refused if the connector could skip rows when it restarts from its stored offset."""
-    offset = client.offsets(name)
+    try:
+        offset = client.offsets(name)
+    except NotOffered:
+        _protect_unknown_offset(client.config(name) or {}, f"{action} of connector {name}", database)
+        return
     debezium = running_version(client, name)
     if offset is None or offset.message_type not in risky_types(debezium):
         return
@@ -134,6 +139,25 @@ def protect_offset(
         stopped = status is not None and status.stopped
         raise Refused(
             f"{action} of connector {name} refused, {reason}", remedy=remedy(name, offset, stopped=stopped)
+        )
+
+
+def _protect_unknown_offset(
+    config: Mapping[str, str], action: str, database: Callable[[str], psycopg.Connection[Any]]
+) -> None:
+    """Raise Refused unless a restart is safe from every kind of offset that this connector stores."""
+    refused = f"{action} refused, rows could be lost: its stored offset cannot be read"
+    if View(config).true("provide.transaction.metadata"):
+        raise Refused(
+            f"{refused}, and with provide.transaction.metadata it may be the BEGIN of a transaction",
+            remedy="--force skips this check",
+        )
+    with database(config.get("database.dbname", "")) as conn:
+        transactions = open_transactions(conn, publication_of(config))
+    if transactions:
+        raise Refused(
+            f"{refused}, and a transaction is still open: {transactions[0]}",
+            remedy="repeat the command when that has ended; --force skips this check",
         )
 
 

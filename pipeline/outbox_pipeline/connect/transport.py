@@ -86,6 +86,10 @@ class NotKafkaConnect(Unreachable):
     """The response did not come from Kafka Connect: connect.url points to the wrong service or path."""
 
 
+class NoSuchPath(NotKafkaConnect):
+    """The web server does not know the path: connect.url is wrong, or the worker is too old for it."""
+
+
 @dataclass(frozen=True, slots=True)
 class HttpAnswer:
     """The status code and parsed JSON body of a response. `body` is None if the response has no body."""
@@ -109,7 +113,11 @@ class ReadOnlyConnect(Refused):
     """Raised when Kafka Connect rejects a change to a connector that a Kubernetes operator manages."""
 
 
-class NoConnectApi(Refused):
+class NotOffered(Refused):
+    """Whatever runs the connector has no endpoint for this request, so the answer is not known."""
+
+
+class NoConnectApi(NotOffered):
     """Raised instead of a request if the definition says that Kafka Connect's REST API is not available."""
 
     def __init__(self) -> None:
@@ -267,7 +275,7 @@ class Transport:
     def _checked(self, answer: HttpAnswer) -> HttpAnswer:
         if answer.status == 404 and answer.message == _NO_SUCH_PATH:
             problem = "there is no Kafka Connect under this path"
-            raise NotKafkaConnect(problem, where=self.where, remedy="check the path of connect.url")
+            raise NoSuchPath(problem, where=self.where, remedy="check the path of connect.url")
         if answer.status < 300 or answer.status in (400, 404):
             return answer
         if answer.status == 500 and answer.message.startswith(_TIMED_OUT):

@@ -7,7 +7,7 @@ slot; the connector has got nothing that the standby lacks; and synchronized_sta
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -17,6 +17,7 @@ from outbox_connectors.errors import Unreachable, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.servers import Connection, catalog, postgres
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.postgres import read_rows
@@ -76,7 +77,9 @@ def _check(
     for shard in definition.shards:
         name, connector = shard.postgres.slot, shard.connect.connector
         status = client.status(connector) if client else None
-        offset = client.offsets(connector) if client and status else None
+        offset = None
+        with suppress(NotOffered):  # the slot's positions are the bound then
+            offset = client.offsets(connector) if client and status else None
         stopped = status is not None and status.stopped
         live, copy = catalog.read_slot(primary, name), catalog.read_slot(standby, name)
         found.append(FailoverSlot(name, live, copy, offset.resume_at if offset else None, stopped))

@@ -18,7 +18,7 @@ from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeats, offsets, registration
-from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
+from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED, ConnectClient, ConnectorStatus
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     auxiliary,
@@ -180,7 +180,13 @@ def _of_tables(definition: Definition) -> Iterator[Finding]:
             yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
             yield from captured_table.findings(captured_tables.read(conn, config))
             positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=())
+    yield from _position_findings(positions)
+
+
+def _position_findings(positions: offsets.Positions) -> Iterator[Finding]:
     yield from (one for one in offsets.verdicts(positions) if one.severity is not Severity.OK)
+    if not positions.offset_known:
+        yield Finding("offset_not_checked", Severity.OK, OFFSET_NOT_OFFERED)
 
 
 def _of_slot(definition: Definition) -> Iterator[Finding]:
@@ -330,9 +336,8 @@ def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
         table=captured_table.read(conn, config),
         own_format=not definition.ownership.all_ours,
     )
-    for verdict in offsets.verdicts(shard.positions(config)):
-        if verdict.severity is not Severity.OK:
-            yield replace(verdict, cause=definition.about(verdict.cause), source="offset against slot")
+    for verdict in _position_findings(shard.positions(config)):
+        yield replace(verdict, cause=definition.about(verdict.cause), source="offset against slot")
     yield from _status_findings(client.status(name))
 
 

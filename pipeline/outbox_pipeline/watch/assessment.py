@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.shared.service import background_thread
+from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint, extended
@@ -153,6 +154,8 @@ def _notes(facts: Facts) -> Iterator[str]:
     yield connector.unknown_holder(facts)
     if connector.may_be_frozen(facts):
         yield "the reader's last status update is old, or its clock is behind: the next samples will tell"
+    if facts.connect is not None and not facts.connect.offset_known:
+        yield OFFSET_NOT_OFFERED
     if not relay.relayed(facts):
         if sample.foreign and not sample.drift:
             yield f"{sample.foreign}: this connector gets no ticks, and outboxctl watch only observes it"

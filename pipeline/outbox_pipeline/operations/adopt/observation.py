@@ -20,6 +20,7 @@ from outbox_connectors.errors import OutboxError, Unreachable, UsageError
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.operations.adopt import survey
 from outbox_pipeline.operations.adopt.description import (
     ADMIN_VARIABLE,
@@ -215,7 +216,8 @@ class Observer:
             suppress(OutboxError),
             ConnectClient(access.connect, timeout=time_limits.SAMPLE_ANSWER) as client,
         ):
-            client.offsets(name)
+            with suppress(NotOffered):  # the worker has still answered with the configuration
+                client.offsets(name)
             return {}
         return access.kafka.client
 

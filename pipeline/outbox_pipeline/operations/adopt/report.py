@@ -130,7 +130,7 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
 
 def _same(survey: Survey, definition: Definition, positions: offsets.Positions, equal: int) -> Iterator[str]:
     record, outbox = definition.record, definition.outbox
-    if positions.slot is not None and not definition.connect.has_api:
+    if positions.slot is not None and not positions.offset_known:
         yield f"slot {positions.slot_name}"
     elif positions.slot is not None:
         stored = positions.offset.resume_at if positions.offset else None

@@ -220,6 +220,8 @@ def _connector(facts: Facts) -> Stage:
         return _absent(2, "connector", name, facts.sample.connect)
     tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"
     at = f"stored {lsn.text(connect.offset_lsn)}" if connect.offset_lsn is not None else "nothing stored yet"
+    if not connect.offset_known:
+        at = "offset not known"
     kind = f" ({connect.offset_type})" if connect.offset_type else ""
     return Stage(
         2, "connector", name, f"{connect.state}, {tasks}", f"{at}{kind}", _connector_severity(connect)

@@ -57,11 +57,18 @@ def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
         _offset(facts.connect),
         _log_end(facts, postgres),
         expected_plugin(config),
-        slot_existed=seen_before(facts) or (facts.names.external and postgres.publication is not None),
+        slot_existed=seen_before(facts) or _may_have_offset(facts, postgres),
         diverged=diverged(facts),
         holder=holder(facts),
         task_runs=task_runs(facts.connect),
     )
+
+
+def _may_have_offset(facts: Facts, postgres: PostgresSample) -> bool:
+    """Return whether an offset that cannot be read may have been stored: the connector has been set up."""
+    if facts.names.external:
+        return postgres.publication is not None
+    return facts.connect is not None and not facts.connect.offset_known
 
 
 def seen_before(facts: Facts) -> bool:

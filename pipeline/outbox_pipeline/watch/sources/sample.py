@@ -233,6 +233,7 @@ class ConnectSample:
     offset_unreadable: bool = False  # an offset is stored that holds no position
     config: Mapping[str, str] | None = None  # as it is stored, secrets masked; None: not read
     incremental_snapshot: bool = False  # under way when the offset was stored
+    offset_known: bool = True  # False: the worker has no endpoint for offsets
 
 
 @dataclass(frozen=True, slots=True)

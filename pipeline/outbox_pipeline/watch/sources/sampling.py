@@ -22,7 +22,7 @@ from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.connect.transport import NotKafkaConnect
+from outbox_pipeline.connect.transport import NotKafkaConnect, NotOffered
 from outbox_pipeline.servers import postgres, shard_layout, slots, time_limits
 from outbox_pipeline.servers.destination import DestinationSample, destination_of
 from outbox_pipeline.servers.expired_records import Expiries, ExpiryMemory
@@ -67,7 +67,12 @@ class ConnectSource:
         status = self._client.status(self._name)
         if status is None:
             return ConnectSample(state=None)
-        offset = self._client.offsets(self._name)
+        offset_known = True
+        try:
+            offset = self._client.offsets(self._name)
+        except NotOffered:
+            offset = None
+            offset_known = False
         config = self._client.config(self._name)
         return ConnectSample(
             state=status.state,
@@ -83,6 +88,7 @@ class ConnectSource:
             offset_unreadable=offset is not None and offset.resume_at is None,
             config=None if config is None else {key: shown(key, text) for key, text in config.items()},
             incremental_snapshot=offset is not None and offset.incremental_snapshot,
+            offset_known=offset_known,
         )
 
     def close(self) -> None:
