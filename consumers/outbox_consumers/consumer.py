@@ -43,7 +43,6 @@ from outbox_consumers.handlers.runner import SharedLoop, loop_in_thread
 from outbox_consumers.handlers.session import ConsumerSession, Database, located
 from outbox_consumers.handlers.transaction import Session
 from outbox_consumers.identity import IdentityRules
-from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
 from outbox_consumers.loop import trial
 from outbox_consumers.loop.batches import Batches
@@ -54,10 +53,11 @@ from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import Lane, Loop, LoopParts, LoopSettings
 from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
-from outbox_consumers.loop.topic_listing import TopicListing, retentions
+from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.transaction import EventTransaction
 from outbox_consumers.loop.trial import Result
 from outbox_consumers.loop.unpark import Unparker
+from outbox_consumers.maintenance import InboxMaintenance, KeepIds
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.fleet import Address, Fleet, Role, fill, rare_collections
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
@@ -116,7 +116,9 @@ class Consumer:
 
     Events that cannot be handled normally:
 
-    - `unknown` applies to an event whose type has no handler: "skip", "dead_letter" or "fail".
+    - `ignore` lists the event types, by name or class, that are not meant for this consumer.
+    - `unknown` applies to any other type without a handler: "skip" (with one warning for each type),
+      "dead_letter" or "fail".
     - `stale` applies to an event so old that the inbox no longer remembers its id: "dead_letter", "process"
       or "skip".
     - `untyped` applies to a record without a type: "stop", "skip" or "dead_letter". With "stop", the consumer
@@ -124,6 +126,9 @@ class Consumer:
       record has had a type, or if `unknown` is not "skip", `unknown` applies instead.
     - `dead_letter` names a topic that gets a copy of each dead letter. The dead letter itself is stored in a
       table next to the inbox.
+
+    While it runs, the consumer removes the ids from the inbox whose events Kafka can no longer deliver.
+    `keep_ids` asks to keep them longer: at least for that timedelta, or "forever".
 
     Records of a third-party outbox:
 
@@ -154,8 +159,10 @@ class Consumer:
         concurrency: int = 1,
         pool_size: int = 10,
         table: str = DEFAULT_TABLE,
+        keep_ids: KeepIds = None,
         start: Start = "earliest",
         expired: Expired = "stop",
+        ignore: Sequence[str | type] = (),
         unknown: Unknown = "skip",
         stale: Stale = "dead_letter",
         untyped: Untyped = "stop",
@@ -189,12 +196,13 @@ class Consumer:
         )
         budget = min(poll_budget(self._settings), (idle_timeout or math.inf) / 4)
         self._loop_settings = LoopSettings(batch_size, budget, retry or RetryStrategy())
-        self._routes = Routes(unknown, stale, untyped)
+        self._routes = Routes(unknown, stale, untyped, ignore)
         self._naming = IdentityRules({} if id_scope is None else id_scope)
         self._layout = foreign_layout(record)
         self._commit_timeout = commit_timeout
         self._limit = dead_letter_limit or DeadLetterLimit()
         self._dead_letter_topic = dead_letter
+        self._maintenance = InboxMaintenance(name, self._settings, self.topics, keep_ids)
         self._stop = StopRequest()
         self._state = ProcessState()
 
@@ -236,10 +244,11 @@ class Consumer:
         mode). Reading a result waits for it. A database error is raised at a later statement; the batch is
         then rolled back, and its events are handled one by one without pipeline mode.
         """
+        name = type_name(event_type)
 
         def register(function: H) -> H:
             check_handler(self._orm, function, pipeline=pipeline)
-            route = Route(type_name(event_type), function, 0, pipeline, on_failure, version)
+            route = Route(name, function, 0, pipeline, on_failure, version)
             self._routes.add(route, event_type)
             return function
 
@@ -259,12 +268,13 @@ class Consumer:
         statement. If it raises an exception, even `Skip`, its writes are rolled back and it is called with
         each event alone. `on_failure` and `version` have the same meaning as in `handler`.
         """
+        name = type_name(event_type)
 
         def register(function: B) -> B:
             if max_size < 1:
                 raise UsageError(f"max_size={max_size}: a batch holds at least one event")
             check_handler(self._orm, function)
-            route = Route(type_name(event_type), function, max_size, False, on_failure, version=version)
+            route = Route(name, function, max_size, False, on_failure, version=version)
             self._routes.add(route, event_type)
             return function
 
@@ -366,6 +376,7 @@ class Consumer:
                     crashes.leave(session.connection())
                 raise
             log.info("%s: consuming %s", self.name, ", ".join(self.topics))
+            stack.enter_context(self._maintenance.running(database))
             host.started()
             loop.run(host.stopping)
         log.info("%s: stopped, %s", self.name, self.counters)
@@ -480,10 +491,10 @@ class Consumer:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
         An id is needed for as long as Kafka can redeliver its event, so the retention of the topics sets a
-        minimum. Pass `keep` to ask for a longer time. Raises RefusedWindow if `keep` is below the minimum,
-        and Unreachable if no broker responds.
+        minimum. `keep`, or else `keep_ids`, asks for a longer time. Raises RefusedWindow if `keep` is below
+        the minimum, and Unreachable if no broker responds.
         """
-        return retention.window_of(retentions(self._settings, self.topics), keep)
+        return self._maintenance.window(keep)
 
     def subscription(self) -> Subscription:
         """Return this consumer's topics, its event types, and its rules for deriving event ids.
@@ -492,7 +503,7 @@ class Consumer:
         types.
         """
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
-        return Subscription(self.topics, types, self._naming, self._layout)
+        return Subscription(self.topics, types, self._naming, self._layout, ignored=self._routes.ignored)
 
     @property
     def dsn(self) -> Secret:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
+from confluent_kafka import Message
 from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -24,9 +25,11 @@ from support.watch_samples import HEALTHY, MIB, WAL, history_of, later, relayed,
 def sections() -> str:
     """Return a section with a table for each kind of process."""
     state = ProcessState(lag={("topic", 0): 0})
+    counters = ConsumerCounters()
+    counters.skipped_types.note(Message(), b"type", [b"type"])
     served = {
         "The watch": _of_the_watch(),
-        "A consumer": MonitoredConsumer("", ConsumerCounters(), state, 1.0).collect(),
+        "A consumer": MonitoredConsumer("", counters, state, 1.0).collect(),
         "A worker of a durable inbox": MonitoredWorker("", WorkCounters(), lambda: None).collect(),
         "The relay": MonitoredRelay("", 1, lambda: ()).collect(),
     }

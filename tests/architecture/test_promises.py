@@ -12,6 +12,8 @@ from dataclasses import replace
 from datetime import date
 from pathlib import Path
 
+from confluent_kafka import Message
+
 import outbox_consumers
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
@@ -206,6 +208,7 @@ CONSUMER_METRICS = {
     "outbox_consumer_revoked_total",
     "outbox_consumer_seconds_since_poll",
     "outbox_consumer_singles_total",
+    "outbox_consumer_skipped_events_total",
     "outbox_consumer_stalls_total",
     "outbox_consumer_without_id_total",
 }
@@ -344,7 +347,9 @@ def watched(sample: Sample = HEALTHY) -> Assessment:
 def monitored_consumer() -> MonitoredConsumer:
     state = ProcessState()
     state.lag["outbox.event.order", 0] = 1
-    return MonitoredConsumer("billing", ConsumerCounters(), state, 1.0)
+    counters = ConsumerCounters()
+    counters.skipped_types.note(Message(), b"Viewed", [b"Viewed"])
+    return MonitoredConsumer("billing", counters, state, 1.0)
 
 
 def monitored_worker() -> MonitoredWorker:

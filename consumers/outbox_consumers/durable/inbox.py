@@ -50,6 +50,7 @@ from outbox_consumers.handlers.session import Database, located
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claiming, cursor_of, giving_back
 from outbox_consumers.loop.offsets import Expired, Start
+from outbox_consumers.maintenance import KeepIds
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
@@ -83,8 +84,9 @@ class DurableInbox(JobApplication):
 
     With `sessions`, handlers run in the transaction of your ORM, as for `Consumer`.
 
-    `start`, `expired`, `record`, `untyped` and `id_scope` apply to events from Kafka, as for `Consumer`.
-    Without `kafka` and `topics` the inbox is a job queue: see `put`.
+    `start`, `expired`, `record`, `ignore`, `unknown`, `untyped`, `id_scope` and `keep_ids` apply to events
+    from Kafka, as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`. The ids
+    given to `put` are then kept for `keep_ids`, by default forever.
     """
 
     def __init__(
@@ -97,9 +99,11 @@ class DurableInbox(JobApplication):
         topics: Sequence[str] = (),
         retry: RetryStrategy | None = None,
         table: str = DEFAULT_TABLE,
+        keep_ids: KeepIds = None,
         batch_size: int = 1000,
         start: Start = "earliest",
         expired: Expired = "stop",
+        ignore: Sequence[str | type] = (),
         unknown: Unknown = "skip",
         stale: Stale = "dead_letter",
         untyped: Untyped = "stop",
@@ -119,14 +123,15 @@ class DurableInbox(JobApplication):
                 "lease must be at least 1 second, and grace and keep must not be negative"
             )
         orm = orm_of(sessions)
-        super().__init__(name, Database(dsn_of(dsn, orm), name, table, lock_timeout, idle_timeout=0), grace)
+        database = Database(dsn_of(dsn, orm), name, table, lock_timeout, idle_timeout=0)
+        super().__init__(name, database, grace, keep_ids)
         self._orm = orm
         self._retry = retry or RetryStrategy()
         self._lease = lease
         self._keep = keep
         self._stale: OnStale = "stop" if stale == "dead_letter" else stale
         self._layout = foreign_layout(record)
-        self._routes = Routes()
+        self._routes = Routes(ignore=ignore)
         self._writer = JobWriter(name, table, notify)
         # All event types share this batch handler, so that one INSERT stores events of different types.
         self._store = Route(name, self._writer.enqueue, batch_size)
@@ -135,7 +140,7 @@ class DurableInbox(JobApplication):
                 name, kafka=kafka or {}, topics=topics, dsn=self.dsn, table=table, batch_size=batch_size,
                 start=start, expired=expired, unknown=unknown, stale=stale, untyped=untyped,
                 id_scope=id_scope, lock_timeout=lock_timeout,
-                record=record,
+                record=record, ignore=ignore, keep_ids=keep_ids,
             )  # fmt: skip
 
     def __repr__(self) -> str:
@@ -172,6 +177,7 @@ class DurableInbox(JobApplication):
         `version` is the version of `event.data` that the handler expects. Older payloads are converted to it
         (see `upcast`), and newer ones are rejected. Without `version`, all upcasts are applied.
         """
+        name = type_name(event_type)
 
         def register(function: H) -> H:
             check_handler(self._orm, function)
@@ -179,7 +185,7 @@ class DurableInbox(JobApplication):
             attempts = DEFAULT_JOB_ATTEMPTS if given is None else given
             self._routes.add(
                 Route(
-                    type_name(event_type),
+                    name,
                     function,
                     version=version,
                     max_attempts=attempts,
@@ -189,7 +195,7 @@ class DurableInbox(JobApplication):
                 event_type,
             )
             if self._receiver is not None:
-                self._receiver._routes.by_type[type_name(event_type).encode()] = self._store
+                self._receiver._routes.by_type[name.encode()] = self._store
             return function
 
         return register

@@ -27,8 +27,8 @@ from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.orm import Orm, handler_session
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.inbox.retention import window_of
 from outbox_consumers.loop.embedded import Embedded, Host, Part, StopRequest
+from outbox_consumers.maintenance import InboxMaintenance, KeepIds
 from outbox_consumers.processes.fleet import Address, Fleet, Role
 from outbox_consumers.records.subscription import Subscription
 
@@ -79,7 +79,7 @@ class MonitoredWorker:
 class JobApplication(ABC):
     """Base class that runs job workers and, optionally, a receiver that stores Kafka events as jobs."""
 
-    def __init__(self, name: str, database: Database, grace: float) -> None:
+    def __init__(self, name: str, database: Database, grace: float, keep_ids: KeepIds) -> None:
         self.name = name
         self.counters = WorkCounters()
         self._grace = grace
@@ -89,6 +89,7 @@ class JobApplication(ABC):
         self._renewal: LeaseRenewal | None = None  # of the worker that runs in this process
         self._receiver: Consumer | None = None
         self._orm: Orm | None = None
+        self._maintenance_without_topics = InboxMaintenance(name, {}, (), keep_ids)
 
     def run(self, workers: int = 4, listen: Address | None = None) -> None:
         """Run `workers` worker processes until SIGTERM, SIGINT or `stop`.
@@ -162,9 +163,7 @@ class JobApplication(ABC):
         record. Pass `keep` to request a longer time. Raises RefusedWindow if `keep` is below the
         minimum. If the application reads no topics, the minimum is a day and the default is forever.
         """
-        if self._receiver is None:
-            return None if keep is None else window_of({}, keep)
-        return self._receiver.window(keep)
+        return self._maintenance.window(keep)
 
     def subscription(self) -> Subscription:
         """Return the Kafka subscription of the application. Raises UsageError if it has no topics."""
@@ -194,6 +193,10 @@ class JobApplication(ABC):
     def _check(self) -> None:
         """Raise if workers cannot start, such as InboxUnusable if a table is missing."""
 
+    @property
+    def _maintenance(self) -> InboxMaintenance:
+        return self._maintenance_without_topics if self._receiver is None else self._receiver._maintenance
+
     def _monitored(self) -> MonitoredWorker:
         return MonitoredWorker(self.name, self.counters, lambda: self._renewal)
 
@@ -212,12 +215,14 @@ class JobApplication(ABC):
 
     def _work(self, suffix: str, host: Host) -> None:
         self._check()
-        self._new_worker(f"{socket.gethostname()}/{os.getpid()}{suffix}", kill=False).run_in(host)
+        with self._maintenance.running(self._database):
+            self._new_worker(f"{socket.gethostname()}/{os.getpid()}{suffix}", kill=False).run_in(host)
 
     def _run_worker(self, name: str) -> None:
         worker = self._new_worker(name, kill=True)
         self._renewal = worker.renewal
-        worker.run(self._stop.is_set)
+        with self._maintenance.running(self._database):
+            worker.run(self._stop.is_set)
 
     def _expire(self, name: str) -> None:
         """Expire the lease of a dead process, so that other workers can take its jobs immediately."""

@@ -33,7 +33,9 @@ from outbox_consumers.durable.registered_worker import (
 )
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import about
-from outbox_consumers.failures.dead_letter import describe
+from outbox_consumers.failures.dead_letter import describe, stored_error
+from outbox_consumers.failures.process_crashes import CrashedTooOften
+from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.retry import TRANSIENT, is_transient
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
@@ -66,6 +68,7 @@ class JobWorker(RegisteredWorker):
         self._handled_count = 0  # jobs without effects, handled since the last flush
         self._group_began = 0.0  # when the first job since the last flush was handled
         self._take_size = 1
+        self._unknown_types: set[str] = set()
 
     def _work_once(self, stopping: Callable[[], bool]) -> None:
         try:
@@ -116,7 +119,7 @@ class JobWorker(RegisteredWorker):
             self._take_size = 1
         if job.attempts >= route.max_attempts:
             self._flush_group()
-            self._mark_dead(job, job.attempts, "its worker died each time")
+            self._mark_dead(job, job.attempts, CrashedTooOften("its worker died each time"))
         elif quick and route.together:
             self._handle_together(job, route)
         else:
@@ -264,25 +267,32 @@ class JobWorker(RegisteredWorker):
         """
         if is_transient(error, connected=self._session.usable()):
             self._counters.transient += 1
-            log.warning("%r: %s; trying again soon", job.event, describe(error), extra=about(job.event))
+            log.warning(
+                "%r: %s; trying again soon", job.event, describe(error),
+                exc_info=exc_info(error), extra=about(job.event),
+            )  # fmt: skip
             self._give_back([job], TRANSIENT.delay(1, random.random()))
             return
         self._counters.failed += 1
         attempts = job.attempts + 1
-        text = describe(error)
         if isinstance(error, Reject) or attempts >= route.max_attempts:
-            self._mark_dead(job, attempts, text)
+            self._mark_dead(job, attempts, error)
             return
         delay = self._settings.retry.delay(attempts, random.random())
         log.error(
-            "%r failed, attempt %d, trying again in %.1f s: %s", job.event, attempts, delay, text,
-            exc_info=error if attempts == 1 else None, extra=about(job.event, attempts),
+            "%r failed, attempt %d, trying again in %.1f s: %s", job.event, attempts, delay, describe(error),
+            exc_info=exc_info(error), extra=about(job.event, attempts),
         )  # fmt: skip
+        text = stored_error(error)
         if self._write(lambda conn: self._queue.fail(conn, self._worker_id, job, attempts, text, delay)) == 0:
             self._count_fenced(1)
 
-    def _mark_dead(self, job: LeasedJob, attempts: int, text: str) -> None:
-        log.error("dead job %r, attempt %d: %s", job.event, attempts, text, extra=about(job.event, attempts))
+    def _mark_dead(self, job: LeasedJob, attempts: int, error: Exception) -> None:
+        log.error(
+            "dead job %r, attempt %d: %s", job.event, attempts, describe(error),
+            exc_info=exc_info(error), extra=about(job.event, attempts),
+        )  # fmt: skip
+        text = stored_error(error)
         dead = self._write(lambda conn: self._queue.mark_dead(conn, self._worker_id, job, attempts, text))
         self._counters.dead += dead or 0
         self._count_fenced(dead == 0)
@@ -305,7 +315,8 @@ class JobWorker(RegisteredWorker):
 
     def _defer_unknown(self, job: LeasedJob) -> None:
         """Release a job that this worker has no handler for. A worker with newer code may have one."""
-        if not self._counters.unknown:
+        if job.event.type not in self._unknown_types:
+            self._unknown_types.add(job.event.type)
             log.warning("this worker has no handler for %r; leaving such jobs to other workers", job.event)
         self._counters.unknown += 1
         self._give_back([job], UNKNOWN_SECONDS)

@@ -106,7 +106,7 @@ def _positions(found: Sequence[dict[str, Any]]) -> Iterator[tuple[str, list[int]
 
 @dataclass(frozen=True, slots=True)
 class DeadJob:
-    """A job that was rejected or failed in its last attempt, with its event and its last error."""
+    """A job that was rejected or failed in its last attempt, with its event, last error and traceback."""
 
     position: int
     event: Event
@@ -114,6 +114,7 @@ class DeadJob:
     created_at: datetime
     died_at: datetime
     error: str
+    traceback: str | None = None
 
 
 def dead_job(found: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
@@ -125,4 +126,5 @@ def dead_job(found: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
         found["first_failed_at"],
         found["last_failed_at"],
         found["error"],
+        found["traceback"],
     )

@@ -25,6 +25,7 @@ from outbox_connectors.shared.clients.record_headers import Headers
 from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, about
+from outbox_consumers.failures.tracebacks import MAX_STORED_CHARACTERS, exc_info, stored_traceback
 from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.mapped_event import MappedEvent
@@ -154,7 +155,7 @@ class DeadLetters:
         accept the copy. `position` is the one that a redriven event had as a dead letter before.
         """
         self._limiter.check()
-        values = row(self._consumer, event, history, describe(error), cursor.connection) | {
+        values = row(self._consumer, event, history, stored_error(error), cursor.connection) | {
             "position": position
         }
         cursor.execute(self._add if position is None else self._add_again, values)
@@ -165,10 +166,10 @@ class DeadLetters:
         """Count and log a dead letter. To be called once its transaction is committed."""
         self._counters.dead_letters += 1
         self._limiter.note_dead_letter()
-        extra = about(event, history.attempts)
         log.error(
-            "dead letter %r after %d attempts: %s", event, history.attempts, describe(error), extra=extra
-        )
+            "dead letter %r after %d attempts: %s", event, history.attempts, describe(error),
+            exc_info=exc_info(error), extra=about(event, history.attempts),
+        )  # fmt: skip
 
     def note_handled(self, events: int) -> None:
         self._limiter.note_handled(events)
@@ -209,7 +210,7 @@ def row(
         "headers": Jsonb([[_json(name, unicode), _json(value, unicode)] for name, value in headers]),
         "attempts": history.attempts,
         "first_failed_at": history.since or datetime.now(UTC),
-        "error": _escaped(error[:MAX_ERROR_CHARACTERS], unicode),
+        "error": _escaped(_shortened(error), unicode),
     }
 
 
@@ -218,7 +219,12 @@ def storable(text: str, conn: psycopg.Connection[Any] | Statements | None = None
 
     NUL and lone surrogates are always escaped, and all that is not ASCII unless the database is in UTF8.
     """
-    return _escaped(text[:MAX_ERROR_CHARACTERS], _stores_unicode(conn))
+    return _escaped(_shortened(text), _stores_unicode(conn))
+
+
+def _shortened(text: str) -> str:
+    line, separator, trace = text.partition("\n")
+    return line[:MAX_ERROR_CHARACTERS] + separator + trace[:MAX_STORED_CHARACTERS]
 
 
 def _stores_unicode(conn: psycopg.Connection[Any] | Joined | Statements | None) -> bool:
@@ -252,6 +258,12 @@ def describe(error: BaseException) -> str:
     """Describe an exception in one line: its class and its text."""
     text = " ".join(text_of(error).split())
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
+
+
+def stored_error(error: BaseException) -> str:
+    """Return the text for the column `error`: the line of `describe`, then the traceback if there is one."""
+    trace = stored_traceback(error)
+    return describe(error) if trace is None else f"{describe(error)}\n{trace}"
 
 
 def text_of(error: BaseException) -> str:
@@ -325,7 +337,7 @@ def find(
     *,
     whole: bool = True,
 ) -> list[dict[str, Any]]:
-    """Return the matching rows of one kind, oldest first, with payloads and headers if `whole` is true."""
+    """Return the matching rows of one kind, oldest first; `whole` adds payloads, headers and tracebacks."""
     after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - REDRIVE_SHIFT}
     values = asdict(wanted) | {
         "key": None if wanted.key is None else wanted.key.encode(),

@@ -26,10 +26,10 @@ from outbox_consumers.failures.dead_letter import (
     NO_FAILURES,
     REDRIVE_SHIFT,
     FailureHistory,
-    describe,
     event_of,
     row,
     storable,
+    stored_error,
 )
 from outbox_consumers.handlers.routes import REJECT_STALE
 from outbox_consumers.identity import IdentityRules
@@ -110,7 +110,7 @@ class Parked:
         error: BaseException | None = None,
         delay: float = 0.0,
     ) -> None:
-        text = describe(error) if error else "waits behind a failed event of the same key"
+        text = stored_error(error) if error else "waits behind a failed event of the same key"
         values = row(self._name, event, history, text, transaction) | {
             "queue": queue_of(event),
             "delay": delay,

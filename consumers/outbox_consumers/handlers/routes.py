@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -99,6 +99,8 @@ class Routes:
     - `untyped` handles a record that has no event type.
     - `stale` handles an event that is too old to be checked for duplicates.
 
+    Events whose type is in `ignored` are skipped, whatever `fallback` is.
+
     Two flags change these rules:
 
     - If `trusts_stale` is true, old events go to the normal handler for their type.
@@ -107,13 +109,20 @@ class Routes:
     """
 
     def __init__(
-        self, unknown: Unknown = "skip", stale: Stale = "dead_letter", untyped: Untyped = "stop"
+        self,
+        unknown: Unknown = "skip",
+        stale: Stale = "dead_letter",
+        untyped: Untyped = "stop",
+        ignore: Iterable[str | type] = (),
     ) -> None:
         policies = (("unknown", unknown, Unknown), ("stale", stale, Stale), ("untyped", untyped, Untyped))
         for name, value, kind in policies:
             if value not in (choices := get_args(kind)):
                 remedy = f"use {', '.join(choices[:-1])} or {choices[-1]}"
                 raise UsageError(f"{name}={value!r} is not a valid policy", remedy=remedy)
+        if isinstance(ignore, str | type):
+            raise UsageError("ignore must be a list of event types", remedy='write ignore=["OrderViewed"]')
+        self.ignored = frozenset(type_name(declared).encode() for declared in ignore)
         self.by_type: dict[object, Route] = {}  # by the header's bytes
         self._upcasts: dict[str, dict[int, Upcast]] = defaultdict(dict)  # by type and version
         self.fallback = {"skip": None, "dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}[unknown]
@@ -148,6 +157,8 @@ class Routes:
         key = route.event_type.encode()
         if key in self.by_type:
             raise UsageError(f"two handlers for {route.event_type}", remedy="keep one of them")
+        if key in self.ignored:
+            raise UsageError(f"{route.event_type} has a handler and is in ignore=", remedy="keep one of them")
         route.upcasts = self._upcasts[route.event_type]  # not a copy: later upcasts appear in it
         self.by_type[key] = route
 
@@ -167,6 +178,8 @@ class Routes:
         self.fallback = route
 
     def find(self, event_type: bytes | None) -> Route | None:
+        if event_type in self.ignored:
+            return None
         return self.by_type.get(event_type, self.fallback)
 
 
@@ -176,6 +189,11 @@ def type_name(declared: object) -> str:
         return declared
     if isinstance(declared, type) and is_payload_class(declared):
         return declared.__name__
+    if callable(declared) and not isinstance(declared, type):
+        raise UsageError(
+            f"the decorator of {getattr(declared, '__name__', 'a function')} names no event type",
+            remedy='write handler("OrderPlaced") or handler(OrderPlaced), with parentheses',
+        )
     raise UsageError(
         f"{getattr(declared, '__name__', type(declared).__name__)} is not an event type",
         remedy='write handler("OrderPlaced"), or pass a dataclass, a pydantic model or a msgspec struct',

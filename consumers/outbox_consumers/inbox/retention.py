@@ -15,7 +15,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
 from functools import partial
-from itertools import product
 from typing import Any, Final
 from uuid import UUID
 
@@ -49,13 +48,12 @@ class RetentionPlan:
     """What one maintenance run of the inbox has to do.
 
     `create` lists the days that need a partition. The rows of `consumers` that were received earlier than
-    `before` have expired. They are removed by dropping the partitions in `drop`, and deleted from those in
-    `prune`.
+    `before` have expired. They are removed by dropping the partitions in `drop`, and deleted from the
+    others.
     """
 
     create: tuple[date, ...]
     drop: tuple[Partition, ...]
-    prune: tuple[Partition, ...]
     before: datetime
     consumers: tuple[str, ...]
 
@@ -121,21 +119,21 @@ def plan(
     before = now - window if window is not None else datetime.min.replace(tzinfo=UTC)
     # A daily partition expires when its last id is older than the window.
     drop = tuple(p for p in partitions if p.day is not None and p.day + timedelta(days=1) <= before.date())
-    prune = tuple(p for p in partitions if p.day is None)
-    return RetentionPlan(tuple(day for day in wanted if day not in there), drop, prune, before, (*consumers,))
+    return RetentionPlan(tuple(day for day in wanted if day not in there), drop, before, (*consumers,))
 
 
 def sparing_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> RetentionPlan:
     """Change a plan to prune, instead of drop, the days with more than MOST_MOVED rows that must stay."""
-    shared = tuple(p for p in todo.drop if _kept(conn, table, p, todo, MOST_MOVED + 1)["count"] > MOST_MOVED)
-    return replace(todo, drop=tuple(p for p in todo.drop if p not in shared), prune=todo.prune + shared)
+    drop = tuple(p for p in todo.drop if _kept(conn, table, p, todo, MOST_MOVED + 1)["count"] <= MOST_MOVED)
+    return replace(todo, drop=drop)
 
 
 def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ...]:
     """Read the partitions of an inbox."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     rows = cursor.execute(sql.get("list_inbox_partitions"), {"inbox": sql.table(table).as_string(None)})
-    return tuple(Partition(r["name"], _day(r["bounds"]), r["bytes"], r["rows"]) for r in rows)
+    there = (r for r in rows if None not in (r["bounds"], r["bytes"]))  # or it was dropped while we read
+    return tuple(Partition(r["name"], _day(r["bounds"]), r["bytes"], r["rows"]) for r in there)
 
 
 def window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None = None) -> bytes:
@@ -181,17 +179,20 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
     locked = [sql.table(table)]
     for day in todo.create:
         table_locks.run(conn, locked, partial(conn.execute, create_day(table, day)))
-    renew = sql.of(table)["renew_claims"]
     for consumer in todo.consumers:
-        table_locks.run(conn, locked, partial(conn.execute, renew, {"consumer": consumer}))
+        table_locks.run(conn, locked, partial(renew_claims, conn, table, consumer))
     for partition in todo.drop:
-        table_locks.run(conn, locked, partial(_drop, conn, table, partition, todo))
+        table_locks.run(conn, locked, partial(drop_day, conn, table, partition, todo))
     total = 0
-    for partition, consumer in product(todo.prune, todo.consumers):
-        prune = partial(_prune, conn, table, partition, consumer, todo.before)
-        while deleted := table_locks.run(conn, locked, prune):
+    for consumer in todo.consumers:
+        while deleted := table_locks.run(conn, locked, partial(prune, conn, table, consumer, todo.before)):
             total += deleted
     return total
+
+
+def renew_claims(conn: psycopg.Connection[Any], table: str, consumer: str) -> None:
+    """Keep the ids of dead letters and unfinished jobs from expiring. Must precede `drop_day` and `prune`."""
+    conn.execute(sql.of(table)["renew_claims"], {"consumer": consumer})
 
 
 def _identifier(table: str, partition: Partition) -> composing.Identifier:
@@ -207,11 +208,20 @@ def _kept(
     return row
 
 
-def _drop(conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan) -> None:
-    """Drop a day, and move its rows that have not expired to the default partition."""
+def drop_day(conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan) -> None:
+    """Drop a day, and move its rows that have not expired to the default partition.
+
+    Runs in the caller's transaction. Only claims of that day wait while it is read. Does nothing if another
+    session has dropped it.
+    """
     assert partition.day is not None
-    conn.execute(sql.of(table)["lock_inbox"])  # first, or a new claim could be missed
+    try:
+        with conn.transaction():  # first, or a new claim could be missed
+            conn.execute(sql.compose("lock_inbox_day", table, partition=_identifier(table, partition)))
+    except psycopg.errors.UndefinedTable:
+        return
     kept = _kept(conn, table, partition, todo, None)
+    conn.execute(sql.of(table)["lock_inbox"])
     conn.execute(sql.compose("drop_inbox_day", table, partition=_identifier(table, partition)))
     conn.execute(sql.of(table)["restore_claims"], kept)
     for consumer in todo.consumers:
@@ -229,15 +239,18 @@ def _record_dropped(
     conn.execute(sql.of(table)["add_journal"], note)
 
 
-def _prune(
-    conn: psycopg.Connection[Any], table: str, partition: Partition, consumer: str, before: datetime
-) -> int:
-    statement = sql.compose("prune_inbox", table, partition=_identifier(table, partition))
-    values = {"consumer": consumer, "before": before, "first": first_id(before)}
+def prune(conn: psycopg.Connection[Any], table: str, consumer: str, before: datetime) -> int:
+    """Delete some of a consumer's ids that were received earlier than `before`, and return their number.
+
+    Runs in the caller's transaction, and needs no more rights than a consumer has. Repeat it until it returns
+    0. UUIDv7 ids from the day of `before` on stay, so that the partitions of those days are not read.
+    """
+    first, behind = _ids_of(before.date())[0], _ids_of(datetime.now(UTC).date())[1]
+    values = {"consumer": consumer, "before": before, "first": first, "behind": behind}
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
-    ((deleted, newest),) = cursor.execute(statement, values)
+    ((deleted, newest),) = cursor.execute(sql.of(table)["prune_inbox"], values, prepare=False)
     if newest is not None:
-        _record_dropped(conn, table, consumer, UUID(int=newest.int + 1), f"rows of {partition.name}")
+        _record_dropped(conn, table, consumer, UUID(int=newest.int + 1), f"{deleted} rows")
     return int(deleted)
 
 

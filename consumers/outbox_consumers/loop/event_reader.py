@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from confluent_kafka import Message
@@ -44,16 +44,19 @@ class RecordBatch:
 
     A record without a handler produces no event, so `events` can be shorter than `records`. To link
     the two, `event._place` holds the index of the event's record in `records`. `untyped` holds the indexes
-    of the records that were skipped because they have no type.
+    of the records that were skipped because they have no type, and `unhandled` the indexes and types of
+    those that have no handler.
     """
 
     records: Sequence[Message]
     events: list[Event]
     untyped: list[int]
+    unhandled: list[tuple[int, bytes]] = field(default_factory=list)
 
     def before(self, place: int) -> RecordBatch:
         events = [event for event in self.events if event._place < place]
-        return RecordBatch(self.records[:place], events, [at for at in self.untyped if at < place])
+        unhandled = [(at, kind) for at, kind in self.unhandled if at < place]
+        return RecordBatch(self.records[:place], events, [at for at in self.untyped if at < place], unhandled)
 
 
 class EventReader:
@@ -117,6 +120,7 @@ class EventReader:
                         events.append(event)
                         continue
                 elif route is None and second == usual_type and self._is_unhandled(kind):
+                    batch.unhandled.append((place, kind))
                     continue
             self._read_other(batch, place)
         if not self._typed:
@@ -138,6 +142,8 @@ class EventReader:
     def count_skipped(self, batch: RecordBatch) -> None:
         self._counters.untyped += len(batch.untyped)
         self._counters.skipped += len(batch.records) - len(batch.events) - len(batch.untyped)
+        for place, kind in batch.unhandled:
+            self._counters.skipped_types.note(batch.records[place], kind, self._routes.ignored)
 
     def keep_stale(self, event: Event) -> bool:
         """Apply the `stale` policy to an event that the inbox may have forgotten; return whether to keep it.
@@ -169,6 +175,8 @@ class EventReader:
         elif self._has_type(event):
             self._typed = True
             route = self._routes.find(event.raw_type)
+            if route is None:
+                batch.unhandled.append((place, event.raw_type or b""))
         elif read_headers(event.message) is None:
             route = REJECT_UNREADABLE
         else:

@@ -29,6 +29,7 @@ from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Disposition, Failure, FailureKind, classify, disposition
 from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften, ProcessCrashes
+from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.loop.event_reader import EventReader
@@ -427,12 +428,11 @@ class Loop:
         return True
 
     def _log_retry(self, event: Event, error: Exception, history: FailureHistory, delay: float) -> None:
-        first = history.attempts == 1 and not history.setbacks
         attempt = history.attempts + history.setbacks
         log.error(
             "%r failed, attempt %d, trying again in %.1f s; %s: %s",
             event, attempt, delay, self._BLOCKED, _describe(error, event), extra=about(event, attempt),
-            exc_info=_without_own_frames(error) if first else None,
+            exc_info=exc_info(error),
         )  # fmt: skip
 
     def _classified(self, error: Exception) -> Failure:
@@ -488,13 +488,6 @@ class Loop:
 
 def _place(message: Message) -> tuple[Partition, int | None]:
     return partition_of(message), message.offset()
-
-
-def _without_own_frames(error: Exception) -> Exception:
-    trace = error.__traceback__
-    while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("outbox_consumers."):
-        trace = trace.tb_next
-    return error.with_traceback(trace) if trace is not None else error
 
 
 def _describe(error: Exception, event: Event) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
@@ -13,7 +13,6 @@ from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.clients.kafka_refusals import failed_connection, missing_acl
 from outbox_consumers.errors import Failed, Unreachable
 from outbox_consumers.loop.kafka_settings import connection_settings
-from outbox_consumers.records.subscription import includes_topic
 
 FIRST_SECONDS: Final = 1.5  # a short first time-out, so that TLS and login errors are reported early
 _REJECTED: Final = (KafkaError._AUTHENTICATION, KafkaError._SSL)
@@ -116,15 +115,11 @@ def refused_client(error: Exception, where: str) -> OutboxError:
     return Failed(f"Kafka's client rejects the configuration: {cause}", remedy=f"correct {_SETTING}")
 
 
-def retentions(kafka: Mapping[str, Any], topics: Sequence[str]) -> dict[str, timedelta | None]:
+def retentions(listing: TopicListing, names: Collection[str]) -> dict[str, timedelta | None]:
     """Return how long each topic may hold a record, or None if forever (retention.ms=-1 or compaction only).
 
-    A name that begins with `^` is a pattern, as in a subscription. Raises Unreachable or Failed.
+    Raises Unreachable or AccessDenied.
     """
-    listing = TopicListing(kafka, RETENTION_SECONDS)
-    names = [name for name in sorted(listing.names(topics)) if includes_topic(topics, name)]
-    if not names:
-        raise Failed(f"no such topic: {', '.join(topics)}")
     asked = [ConfigResource(ResourceType.TOPIC, name) for name in names]
     found = {}
     for resource, answer in listing.admin.describe_configs(asked, request_timeout=RETENTION_SECONDS).items():

@@ -15,6 +15,7 @@ import psycopg
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
 from outbox_consumers.failures.parked import Parked
+from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.routes import REJECT_STALE, Route
 from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.handlers.transaction import HandlerTransaction, Session
@@ -157,7 +158,8 @@ class EventTransaction:
             self.parked.park(transaction, event, history, error, delay)
         self.counters.parked += 1
         text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
-        log.error(text, event, delay, describe(error), extra=about(event, history.attempts))
+        extra = about(event, history.attempts)
+        log.error(text, event, delay, describe(error), exc_info=exc_info(error), extra=extra)
 
     def _call_handlers(
         self,

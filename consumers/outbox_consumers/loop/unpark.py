@@ -14,9 +14,10 @@ import psycopg
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Disposition, Failure, FailureKind, classify, disposition
-from outbox_consumers.failures.dead_letter import FailureHistory, describe
+from outbox_consumers.failures.dead_letter import FailureHistory, describe, stored_error
 from outbox_consumers.failures.parked import ParkedEvent
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften
+from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.loop.transaction import EventTransaction
@@ -152,10 +153,11 @@ class Unparker:
         strategy = TRANSIENT if transient else self._retry
         delay = strategy.delay(max(attempts, 1), random.random())
         with self._session.transaction() as transaction:
-            self._parked.postpone(transaction, parked, attempts, describe(failure.error), delay)
+            self._parked.postpone(transaction, parked, attempts, stored_error(failure.error), delay)
         self._counters.failures += not transient
         self._counters.transient += transient
         log.error(
             "parked %r failed, attempt %d, trying again in %.1f s: %s",
             parked.event, attempts, delay, describe(failure.error), extra=about(parked.event, attempts),
+            exc_info=exc_info(failure.error),
         )  # fmt: skip

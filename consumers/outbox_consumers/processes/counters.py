@@ -15,6 +15,8 @@ from typing import Final, Protocol
 from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, Message
 from prometheus_client.core import HistogramMetricFamily
 
+from outbox_consumers.processes.skipped_types import SkippedTypes
+
 BOUNDS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 7200.0)
 # The number of events measured in each batch, evenly spread. Measuring all of them would be costly: reading
 # an event's `occurred_at` header takes as long as calling a handler.
@@ -117,10 +119,11 @@ class ConsumerCounters:
     stalls: int = 0  # times that Kafka accepted no offset commits for too long
     evictions: int = 0  # times that max.poll.interval.ms was exceeded
     latencies: EventLatencies = field(default_factory=EventLatencies, repr=False, compare=False)
+    skipped_types: SkippedTypes = field(default_factory=SkippedTypes, repr=False, compare=False)
 
     def __str__(self) -> str:
         parts = [f"{name} {count}" for name, count in self.document().items() if count]
         return ", ".join(parts) or "nothing done"
 
     def document(self) -> dict[str, int]:
-        return {each.name: getattr(self, each.name) for each in fields(self) if each.name != "latencies"}
+        return {each.name: getattr(self, each.name) for each in fields(self) if each.compare}

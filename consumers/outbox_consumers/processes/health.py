@@ -106,6 +106,14 @@ class MonitoredConsumer:
             family = CounterMetricFamily(f"outbox_consumer_{name}", _HELP[name], labels=label)
             family.add_metric([self.name], value)
             yield family
+        skipped = CounterMetricFamily(
+            "outbox_consumer_skipped_events",
+            "Events without a handler, by type and by whether the consumer declares that type as ignored",
+            labels=["consumer", "type", "ignored"],
+        )
+        for (event_type, ignored), count in self.counters.skipped_types.counts().items():
+            skipped.add_metric([self.name, event_type, str(ignored).lower()], count)
+        yield skipped
         health = self.health()
         for name, number, text in (
             ("seconds_since_poll", health.seconds_since_poll, "Seconds since the last poll"),

@@ -17,7 +17,7 @@ from outbox_consumers.records.record_layout import RecordLayout
 class Subscription:
     """The topics and event types that a consumer handles, and its rules for reading records.
 
-    An empty `topics` or `types` matches everything.
+    An empty `topics` or `types` matches everything but the types in `ignored`.
 
     Set `unscoped` for an application that calls `claim` without a scope.
     """
@@ -27,6 +27,7 @@ class Subscription:
     naming: IdentityRules = USUAL
     layout: RecordLayout | None = None
     unscoped: bool = False
+    ignored: frozenset[bytes] = frozenset()
 
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
         """Return the ids under which the inbox may have stored this record.
@@ -45,6 +46,8 @@ class Subscription:
             return ()
         event = read_event(message, self.naming, self.layout)
         if self.types and event.raw_type is not None and event.raw_type not in self.types:
+            return ()
+        if event.raw_type in self.ignored:
             return ()
         if self.unscoped and hasattr(event, "id_text"):
             return event.packed_id, unscoped_id(event.id_text)

@@ -39,7 +39,7 @@ SELECT
     END AS state,
     coalesce(d.last_failed_at, j.ended_at, j.created_at, i.received_at) AS at,
     coalesce(d.attempts, j.attempts, 0) AS attempts,
-    coalesce(d.error, j.error, '') AS error
+    split_part(coalesce(d.error, j.error, ''), chr(10), 1) AS error
 FROM {inbox} AS i
 LEFT JOIN {dead_letter} AS d ON d.consumer = i.consumer AND d.event_id = i.event_id
 LEFT JOIN {job} AS j ON j.event_id = i.event_id AND j.consumer IN (i.consumer, i.consumer || %(suffix)s)

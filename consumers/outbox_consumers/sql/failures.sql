@@ -90,14 +90,16 @@ DELETE FROM {member} WHERE member = %(member)s
 
 -- name: list_failed
 -- List one kind of failed event: dead letters, dead jobs or parked events. A filter that is NULL matches all.
--- If `whole` is false, payload and headers are left out, and long keys and types are truncated.
+-- If `whole` is false, payload, headers and traceback are left out, and long keys and types are truncated.
+-- The column `error` has the error in its first line, and the traceback in the others.
 -- Dead jobs are listed in the order in which they died, the others by position.
 SELECT kind, position, consumer, event_id, topic, partition, "offset", attempts,
        CASE WHEN %(whole)s THEN event_type ELSE substring(event_type FOR 2000) END AS event_type,
        CASE WHEN %(whole)s THEN key ELSE substring(key FOR 2000) END AS key,
        CASE WHEN %(whole)s THEN payload END AS payload,
        CASE WHEN %(whole)s THEN headers END AS headers,
-       first_failed_at, last_failed_at, COALESCE(error, '') AS error
+       first_failed_at, last_failed_at, split_part(COALESCE(error, ''), chr(10), 1) AS error,
+       CASE WHEN %(whole)s AND strpos(error, chr(10)) > 0 THEN substr(error, strpos(error, chr(10)) + 1) END AS traceback
 FROM (
     SELECT 'event' AS kind, consumer, position, event_id, topic, partition, "offset", attempts,
            event_type, key, payload, headers, error, first_failed_at, last_failed_at
@@ -116,7 +118,7 @@ WHERE (%(consumer)s::text IS NULL OR consumer = %(consumer)s)
   AND (%(key)s::bytea IS NULL OR key = %(key)s)
   AND (%(event_id)s::uuid IS NULL OR event_id = %(event_id)s)
   AND (%(since)s::timestamptz IS NULL OR last_failed_at >= %(since)s)
-  AND (%(error)s::text IS NULL OR position(%(error)s IN error) > 0)
+  AND (%(error)s::text IS NULL OR position(%(error)s IN split_part(error, chr(10), 1)) > 0)
   AND (%(position)s::bigint IS NULL OR position = %(position)s)
 ORDER BY CASE WHEN %(kind)s = 'job' THEN last_failed_at END, position
 LIMIT %(limit)s

@@ -49,13 +49,25 @@ ORDER BY 1
 -- Make claims wait until the transaction ends. Creating a partition takes the same lock.
 LOCK TABLE ONLY {inbox} IN ACCESS EXCLUSIVE MODE
 
+-- name: lock_inbox_day
+-- Make the claims of one day's ids wait until the transaction ends. Readers do not wait. The role must own the inbox.
+LOCK TABLE {partition} IN SHARE MODE
+
+-- name: lock_maintenance
+-- Take the turn to maintain an inbox until the transaction ends, without waiting, and limit the wait for other locks.
+SELECT pg_try_advisory_xact_lock(hashtextextended(to_regclass(%(inbox)s)::oid::text, 7239016555)),
+       set_config('lock_timeout', %(lock_timeout)s, true)
+
 -- name: prune_inbox
--- Delete a bounded number of a consumer's old rows from a partition; run it again until it deletes none.
+-- Delete a bounded number of a consumer's old rows whose ids lie outside a range; run it again until it deletes none.
 -- Returns their number, and the newest UUIDv7 among them. An id with a time in the future is not considered.
 WITH pruned AS (
-    DELETE FROM {partition}
-    WHERE ctid = ANY(ARRAY(
-        SELECT ctid FROM {partition} WHERE consumer = %(consumer)s AND received_at < %(before)s LIMIT 100000
+    DELETE FROM {inbox}
+    WHERE consumer = %(consumer)s AND received_at < %(before)s AND (event_id < %(first)s OR event_id >= %(behind)s)
+      AND event_id = ANY(ARRAY(
+        SELECT event_id FROM {inbox}
+        WHERE consumer = %(consumer)s AND received_at < %(before)s AND (event_id < %(first)s OR event_id >= %(behind)s)
+        LIMIT 20000
     ))
     RETURNING event_id
 )
@@ -76,6 +88,17 @@ SELECT at, by, detail FROM {journal} WHERE action = 'forgotten' ORDER BY at DESC
 SELECT count(*) AS count,
        array_agg(event_id)::text AS ids, array_agg(consumer)::text AS consumers, json_agg(received_at)::text AS times
 FROM (SELECT * FROM {partition} WHERE consumer <> ALL(%(consumers)s) OR received_at >= %(before)s LIMIT %(limit)s) AS kept
+
+-- name: read_maintenance_facts
+-- Read the time, whether this role may change the inbox's partitions, and whether a consumer has a row of some age.
+SELECT extract(epoch FROM now())::float8 AS now,
+       (SELECT relkind = 'p' AND pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relnamespace, 'CREATE')
+        FROM pg_class WHERE oid = to_regclass(%(inbox)s)) AS owner,
+       EXISTS (SELECT FROM {inbox} WHERE consumer = %(consumer)s AND received_at < now() - %(age)s) AS has_old_rows
+
+-- name: read_topics_of_consumer
+-- List the topics that any group of a consumer has read, with the ids of their clusters.
+SELECT DISTINCT cluster_id, jsonb_object_keys(starts) FROM {group} WHERE consumer = %(consumer)s
 
 -- name: read_window
 -- Read the UUIDv7 below which the inbox may have forgotten ids of a consumer, or of any if that is NULL.

@@ -47,11 +47,11 @@ CREATE TABLE IF NOT EXISTS {journal} (
 )
 
 -- name: create_journal_policy
--- Let a role add only 'forgotten' entries to the journal, and only in its own name.
--- A 'dropped' entry says that old ids are gone, so a forged one would make every consumer's events stale.
+-- Let a role add entries to the journal only in its own name, and 'dropped' entries only for its own consumers.
+-- Such an entry says that old ids are gone, so a forged one would make another consumer's events stale.
 CREATE POLICY {policy} ON {table} AS RESTRICTIVE TO {role}
 USING (action = 'dropped' OR by = session_user)
-WITH CHECK (action = 'forgotten' AND by = session_user AND at = now())
+WITH CHECK ((action = 'forgotten' OR consumer IN ({consumers})) AND by = session_user AND at = now())
 
 -- name: create_open_policy
 -- Allow access to all rows, so that only roles with a restrictive policy are limited.

@@ -27,6 +27,7 @@ from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import Database, Status, located
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
 from outbox_consumers.loop.offsets import Expired, Start
+from outbox_consumers.maintenance import KeepIds
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
 from outbox_consumers.webhooks.addresses import Resolve, resolve_host
@@ -71,6 +72,7 @@ class Webhooks(JobApplication):
         topics: Sequence[str] = (),
         policy: DeliveryPolicy | None = None,
         table: str = DEFAULT_TABLE,
+        keep_ids: KeepIds = None,
         start: Start = "earliest",
         expired: Expired = "stop",
         record: RecordLayout | str = "outbox",
@@ -89,7 +91,7 @@ class Webhooks(JobApplication):
             )
         self._policy = policy or DeliveryPolicy()
         database = Database(Secret(dsn), CONSUMER, table, idle_timeout=0)
-        super().__init__(name, database, grace=self._policy.timeout + RECORD_SECONDS)
+        super().__init__(name, database, self._policy.timeout + RECORD_SECONDS, keep_ids)
         self._lease, self._keep = Lease(lease), keep
         self._resolve, self._clock = resolve, clock
         self._counts = DeliveryCounts(self.counters)
@@ -101,6 +103,7 @@ class Webhooks(JobApplication):
                 topics=topics,
                 dsn=dsn,
                 table=table,
+                keep_ids=keep_ids,
                 start=start,
                 expired=expired,
                 record=record,

@@ -134,7 +134,7 @@ def list_(selection: _Selection) -> CommandResult:
 @_selecting
 @pass_invocation
 def show(invocation: Invocation, selection: _Selection) -> CommandResult:
-    """Show dead letters in full: record, error, headers and payload."""
+    """Show dead letters in full: record, error, payload, headers and traceback."""
     return selection.shown(invocation)
 
 
@@ -193,7 +193,7 @@ def list_parked(selection: _Selection) -> CommandResult:
 @_selecting
 @pass_invocation
 def show_parked(invocation: Invocation, selection: _Selection) -> CommandResult:
-    """Show parked events in full, with headers and payload."""
+    """Show parked events in full, with payload, headers and traceback."""
     return selection.shown(invocation)
 
 
@@ -252,16 +252,19 @@ def _session(dsn: str, command: str, table: str) -> Iterator[Connection]:
 def _whole_lines(letters: Iterable[dict[str, Any]]) -> Lines:
     for letter in letters:
         for name, value in letter.items():
-            if name != "headers":
+            if name not in ("headers", "traceback"):
                 yield f"{name:>16}  {value if value is not None else '-'}"
         for name, value in letter["headers"]:
             yield f"{'header':>16}  {name}: {value if value is not None else '-'}"
+        if letter["traceback"] is not None:
+            yield f"{'traceback':>16}"
+            yield from letter["traceback"].split("\n")
         yield ""
 
 
 def _summary(letter: dict[str, Any]) -> dict[str, Any]:
     whole = _whole(letter)
-    return {name: whole[name] for name in whole if name not in ("headers", "payload")}
+    return {name: whole[name] for name in whole if name not in ("headers", "payload", "traceback")}
 
 
 def _whole(letter: dict[str, Any]) -> dict[str, Any]:
@@ -279,6 +282,7 @@ def _whole(letter: dict[str, Any]) -> dict[str, Any]:
         "cursor": str(letter["cursor"]),
         "headers": letter["headers"],
         "payload": _text(letter["payload"]),
+        "traceback": letter["traceback"],
     }
 
 

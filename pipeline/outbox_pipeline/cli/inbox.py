@@ -201,7 +201,8 @@ def maintain(reference: str, keep: str | None, also: tuple[str, ...], dry_run: b
 
     A partition expires when its events are too old for Kafka to deliver them again. By default, event ids are
     kept one day longer than retention.ms plus segment.ms of the topics that APP reads. The ids of other
-    consumers are kept. Run this command once a day for each consumer, as the owner of the inbox.
+    consumers are kept. Running consumers do this by themselves, as far as their role may. Run this command as
+    the owner of the inbox.
     """
     app = consumer_database.load_application(reference)
     window = app.window(_duration(keep) if keep else None)

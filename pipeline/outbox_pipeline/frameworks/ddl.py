@@ -42,7 +42,7 @@ def outbox_script(definition: Definition) -> str:
 def inbox_script(table: str = DEFAULT_TABLE, *, webhooks: bool = False) -> str:
     """Return the script for the tables of Consumer and DurableInbox, and optionally of Webhooks.
 
-    Daily partitions are left to `outboxctl inbox maintain`; until then ids go to the default partition.
+    Daily partitions are left to the inbox's maintenance; until then ids go to the default partition.
     """
     steps = (_guarded(table, step) for step in _inbox_steps(table, webhooks=webhooks))
     return _script(inbox_statements.table(table), steps)

@@ -176,7 +176,7 @@ def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(database: D
         conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
         claim(busy, "billing", ids)
         done = pool.submit(expire, conn)
-        waits = "SELECT FROM pg_locks WHERE NOT granted AND relation = 'inbox'::regclass"
+        waits = "SELECT FROM pg_locks WHERE NOT granted AND locktype = 'relation'"
         until(lambda: busy.execute(waits).rowcount, "maintenance waiting for the inbox")
         busy.commit()
         done.result()
@@ -186,7 +186,7 @@ def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(database: D
 def test_a_running_consumer_knows_at_once_what_was_forgotten(bench: Bench) -> None:
     old = bench.send({"n": 1}, id=id_of(NOW - 20 * DAY))
     bench.flush()
-    with running(bench.applying()) as app, bench.database.connect() as conn:
+    with running(bench.applying(keep_ids="forever")) as app, bench.database.connect() as conn:
         until(lambda: app.counters.processed == 1)
         conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
         assert expire(conn) == 1
@@ -388,7 +388,7 @@ def test_an_inbox_of_the_earlier_layout_is_recognised(
 
 def test_maintenance_gives_way_to_a_busy_inbox(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0)
-    todo = retention.RetentionPlan(((NOW + 30 * DAY).date(),), (), (), NOW, ())
+    todo = retention.RetentionPlan(((NOW + 30 * DAY).date(),), (), NOW, ())
     with psycopg.connect(bench.dsn) as busy, bench.database.connect() as conn:
         claim(busy, "billing", [uuid7()])
         with pytest.raises(table_locks.TableBusy, match=f"pid {busy.info.backend_pid} "):

@@ -70,6 +70,7 @@ def test_a_restricted_role_reaches_no_row_of_another_consumer(role: str, databas
             "TABLE inbox_default",
             "TRUNCATE inbox",
             "INSERT INTO inbox_journal (action, before_id, detail) VALUES ('dropped', gen_random_uuid(), '')",
+            "INSERT INTO inbox_journal (action, consumer, detail) VALUES ('dropped', 'mail', '')",
             "INSERT INTO inbox_journal (action, by, detail) VALUES ('forgotten', 'mail', '')",
             "INSERT INTO inbox_journal (action, at, detail) VALUES ('forgotten', '2020-01-01', '')",
         ):

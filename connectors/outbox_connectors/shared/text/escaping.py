@@ -6,6 +6,7 @@ import json
 import logging
 import re
 import traceback
+from types import TracebackType
 from typing import Final
 
 MAX_LOGGED_BYTES: Final = 8000
@@ -55,17 +56,17 @@ def escape_log_record(record: logging.LogRecord) -> bool:
     if (safe := excerpt(message)) != message:
         record.msg, record.args = safe, ()
     if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
-        record.exc_text = _traceback_text(record.exc_info[1])
+        record.exc_text = traceback_text(record.exc_info[1], record.exc_info[2])
     return True
 
 
-def _traceback_text(error: BaseException) -> str:
-    """Format a traceback with each exception message on a single line.
+def traceback_text(error: BaseException, trace: TracebackType | None, limit: int = MAX_LOGGED_BYTES) -> str:
+    """Format a traceback with each exception message on a single line of at most `limit` bytes.
 
     Every line is indented, so that it cannot be mistaken for a log entry.
     """
     lines: list[str] = []
-    for part in traceback.format_exception(error):
+    for part in traceback.format_exception(type(error), error, trace):
         is_frame = part.lstrip(" |").startswith('File "')
         lines += part.splitlines() if is_frame else [part.strip("\n")]
-    return "\n".join(f"  {excerpt(line)}" for line in lines)
+    return "\n".join(f"  {excerpt(line, limit)}" for line in lines)

@@ -1,0 +1,42 @@
+"""The traceback of a failed event, for the log and for its row in a table."""
+
+from __future__ import annotations
+
+import traceback
+from pathlib import Path
+from types import TracebackType
+from typing import Final, TypeAlias
+
+from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.text.escaping import traceback_text
+from outbox_consumers.errors import Reject
+
+MAX_STORED_CHARACTERS: Final = 16_384
+_LINE_BYTES: Final = 1000  # in a stored traceback, so that a long message leaves room for the frames
+_PACKAGE: Final = Path(__file__).parents[1]
+
+ExcInfo: TypeAlias = tuple[type[BaseException], BaseException, TracebackType | None]
+
+
+def exc_info(error: BaseException) -> ExcInfo | None:
+    """Return what a log line about a failure passes as `exc_info`: the traceback from the handler on.
+
+    Returns None for an error that the consumer raised on purpose, such as the rejection of a stale event.
+    """
+    trace = error.__traceback__
+    for frame in traceback.extract_tb(trace):
+        if trace is not None and Path(frame.filename).is_relative_to(_PACKAGE):
+            trace = trace.tb_next
+        else:
+            return type(error), error, trace
+    if error.__traceback__ is None or (isinstance(error, Reject | OutboxError) and error.__cause__ is None):
+        return None
+    return type(error), error, error.__traceback__
+
+
+def stored_traceback(error: BaseException) -> str | None:
+    """Return the same traceback as text. A long one loses its beginning."""
+    shown = exc_info(error)
+    if shown is None:
+        return None
+    return traceback_text(error, shown[2], _LINE_BYTES)[-MAX_STORED_CHARACTERS:]

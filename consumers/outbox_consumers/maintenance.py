@@ -1,0 +1,245 @@
+"""Maintain the inbox while its consumers run: prepare the coming days, and remove the ids that have expired.
+
+Each process does it on a thread and a connection of its own, soon after its start and then about hourly. Each
+step is a transaction with an advisory lock, so one process works at a time, also behind a pooler.
+
+Partitions are created and dropped only if the role owns the inbox and gets its lock at once. Otherwise the
+ids go to the default partition and are deleted in small batches, for which no handler waits.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import threading
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from functools import partial
+from typing import Any, Final, Literal, TypeAlias, TypeVar
+
+import confluent_kafka
+import psycopg
+from psycopg import errors
+
+from outbox_connectors.errors import OutboxError
+from outbox_consumers import sql
+from outbox_consumers.errors import Failed, UsageError
+from outbox_consumers.failures.dead_letter import describe
+from outbox_consumers.handlers.session import Database
+from outbox_consumers.inbox import retention
+from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.inbox.retention import MARGIN, Partition, RetentionPlan
+from outbox_consumers.loop.kafka_settings import connection_settings
+from outbox_consumers.loop.topic_listing import RETENTION_SECONDS, TopicListing, retentions
+from outbox_consumers.records.subscription import includes_topic
+
+log = logging.getLogger("outbox_consumers")
+
+KeepIds: TypeAlias = timedelta | Literal["forever"] | None
+T = TypeVar("T")
+
+FIRST_RUN_SECONDS = 2.0
+PAUSE_SECONDS = 3600.0
+TURN_SECONDS: Final = 1.0  # between two tries to get the advisory lock
+STOP_SECONDS: Final = 1.0
+LOCK_TIMEOUT: Final = "50ms"  # claims queue behind a statement that waits for the inbox's lock
+# To create a day, PostgreSQL reads the default partition while claims wait. Today's ids are moved out of it,
+# too. These sizes of that partition keep the wait at some tens of milliseconds.
+MAX_BYTES_TO_READ: Final = 32_000_000
+MAX_BYTES_TO_MOVE: Final = 1_000_000
+_BUSY: Final = (errors.LockNotAvailable, errors.DeadlockDetected)
+_CENTURY: Final = timedelta(days=36_500)
+
+
+class _StopRequested(Exception):
+    """The process stops, so the rest of the run is left for the next one."""
+
+
+@dataclass(frozen=True, slots=True)
+class InboxMaintenance:
+    """Decides how long the ids of one consumer are kept, and removes the others."""
+
+    consumer: str
+    kafka: Mapping[str, Any]
+    topics: Sequence[str]
+    keep_ids: KeepIds
+
+    def __post_init__(self) -> None:
+        is_span = isinstance(self.keep_ids, timedelta) and timedelta(0) < self.keep_ids <= _CENTURY
+        if not is_span and self.keep_ids not in (None, "forever"):
+            raise UsageError(
+                f"keep_ids={self.keep_ids!r} is not valid", remedy='write timedelta(days=30) or "forever"'
+            )
+
+    def window(self, keep: timedelta | None = None) -> timedelta | None:
+        """Return how long ids must be kept, or None if forever. See `Consumer.window`."""
+        if not self.topics:
+            return self._window_of({}, keep)
+        listing = TopicListing(self.kafka, RETENTION_SECONDS)
+        return self._window_of(retentions(listing, self._existing(listing, self.topics)), keep)
+
+    @contextmanager
+    def running(self, database: Database) -> Iterator[None]:
+        """Maintain the inbox in the background during the block. A failure is logged, never raised."""
+        stopped = threading.Event()
+        thread = threading.Thread(
+            target=self._repeat, args=(database, stopped), name="outbox maintenance", daemon=True
+        )
+        thread.start()
+        try:
+            yield
+        finally:
+            stopped.set()
+            thread.join(STOP_SECONDS)
+
+    def _repeat(self, database: Database, stopped: threading.Event) -> None:
+        if self.keep_ids == "forever" or not (self.topics or self.keep_ids):
+            return
+        pause = FIRST_RUN_SECONDS
+        while not stopped.wait(pause):
+            pause = PAUSE_SECONDS * random.uniform(0.75, 1.25)
+            try:
+                settings = database.connection_settings("outbox maintenance")
+                with psycopg.connect("", autocommit=True, prepare_threshold=None, **settings) as conn:
+                    self._maintain(_Steps(conn, database.table, stopped))
+            except Exception as error:
+                if not stopped.is_set():
+                    log.warning("%s: old ids stay in the inbox for now: %s", self.consumer, _reason(error))
+
+    def _maintain(self, steps: _Steps) -> None:
+        conn, table = steps.conn, steps.table
+        values = {"inbox": sql.table(table).as_string(None), "consumer": self.consumer, "age": MARGIN}
+        ((seconds, owner, has_old_rows),) = cursor_of(conn).execute(
+            sql.of(table)["read_maintenance_facts"], values
+        )
+        now = datetime.fromtimestamp(seconds, UTC)
+        partitions = retention.partitions(conn, table) if owner else ()
+        at_most = retention.plan(partitions, now, MARGIN, [self.consumer])
+        days = days_to_create(at_most, partitions, now.date())
+        if not (has_old_rows or days or at_most.drop):
+            return
+        window = self._proven_window(conn, table, now)
+        if window is None:  # daily partitions would only pile up
+            return
+        with suppress(*_BUSY):
+            for day in days:
+                steps.run(partial(conn.execute, retention.create_day(table, day)))
+        self._remove_expired(steps, retention.plan(partitions, now, window, [self.consumer]))
+
+    def _remove_expired(self, steps: _Steps, todo: RetentionPlan) -> None:
+        conn, table = steps.conn, steps.table
+        steps.run(partial(retention.renew_claims, conn, table, self.consumer))
+        with suppress(*_BUSY, errors.UndefinedTable):  # the latter: another process has dropped the day
+            for partition in retention.sparing_others(conn, table, todo).drop:
+                steps.run(partial(retention.drop_day, conn, table, partition, todo))
+                log.info("%s: dropped the expired partition %s", self.consumer, partition.name)
+        total = 0
+        while deleted := steps.run(partial(retention.prune, conn, table, self.consumer, todo.before)):
+            total += deleted
+        if total:
+            log.info("%s: deleted %d expired ids from the inbox", self.consumer, total)
+
+    def _proven_window(self, conn: psycopg.Connection[Any], table: str, now: datetime) -> timedelta | None:
+        """Return the window for all topics that any process of this name has read, not only this one.
+
+        Raises Failed unless Kafka shows that none of them has a record from before the window.
+        """
+        statement = sql.of(table)["read_topics_of_consumer"]
+        known = cursor_of(conn).execute(statement, {"consumer": self.consumer}).fetchall()
+        remedy = f"if it no longer does, delete those rows of {table}_group"
+        if not self.topics:
+            if known:
+                raise Failed("another application of this name reads from Kafka", remedy=remedy)
+            return self._window_of({}, None)
+        listing = TopicListing(self.kafka, RETENTION_SECONDS)
+        names = self._existing(listing, [*self.topics, *(topic for _, topic in known)])
+        for cluster, _ in known:
+            if cluster != listing.cluster_id:
+                raise Failed(f"this consumer has also read from the Kafka cluster {cluster}", remedy=remedy)
+        window = self._window_of(retentions(listing, names), None)
+        if window is not None:
+            self._refuse_older_records(listing, names, now - window + MARGIN / 2)
+        return window
+
+    def _refuse_older_records(self, listing: TopicListing, names: Collection[str], moment: datetime) -> None:
+        """Raise Failed if a partition begins with a record from before `moment`.
+
+        Kafka deletes a segment by its newest timestamp, and none behind one that stays. So a single record
+        with a time in the future keeps records far beyond retention.ms.
+        """
+        described = listing.described(names, RETENTION_SECONDS)
+        partitions = [(name, number) for name, (_, count) in described.items() for number in range(count)]
+        # This client joins no group. The same request of AdminClient can crash the process.
+        settings = connection_settings(self.kafka) | {"group.id": self.kafka["group.id"], "log_level": 0}
+        with closing(confluent_kafka.Consumer(settings)) as client:
+            oldest = _offsets_at(client, partitions, 0)
+            recent = _offsets_at(client, partitions, int(moment.timestamp() * 1000))
+        for (topic, number), offset in oldest.items():
+            if offset >= 0 and offset != recent[topic, number]:
+                raise Failed(
+                    f"{topic}/{number} still has records from before {moment:%Y-%m-%d}, "
+                    "which its retention.ms should have removed",
+                    remedy="set keep_ids to more than the age of its oldest record",
+                )
+
+    def _existing(self, listing: TopicListing, wanted: Sequence[str]) -> list[str]:
+        names = [name for name in sorted(listing.names(wanted)) if includes_topic(wanted, name)]
+        if not names:
+            raise Failed(f"no such topic: {', '.join(self.topics)}")
+        return names
+
+    def _window_of(self, kept: Mapping[str, timedelta | None], keep: timedelta | None) -> timedelta | None:
+        if keep is not None:
+            return retention.window_of(kept, keep)
+        needed = retention.window_of(kept, None)
+        if isinstance(self.keep_ids, timedelta) and needed is not None:
+            return max(needed, self.keep_ids)
+        return needed if kept and self.keep_ids is None else None
+
+
+@dataclass(frozen=True, slots=True)
+class _Steps:
+    """Runs the steps of one maintenance run, in turn with other processes."""
+
+    conn: psycopg.Connection[Any]
+    table: str
+    stopped: threading.Event
+
+    def run(self, step: Callable[[], T]) -> T:
+        values = {"inbox": sql.table(self.table).as_string(None), "lock_timeout": LOCK_TIMEOUT}
+        while not self.stopped.is_set():
+            with self.conn.transaction():
+                ((our_turn, _),) = cursor_of(self.conn).execute(sql.get("lock_maintenance"), values)
+                if our_turn:
+                    return step()
+            self.stopped.wait(TURN_SECONDS)
+        raise _StopRequested
+
+
+def days_to_create(todo: RetentionPlan, partitions: Sequence[Partition], today: date) -> list[date]:
+    """Return the missing days that can be created without making claims wait for long."""
+    default = next((partition for partition in partitions if partition.day is None), None)
+    if default is None or default.bytes > MAX_BYTES_TO_READ:
+        return []
+    return [day for day in todo.create if day > today or default.bytes <= MAX_BYTES_TO_MOVE]
+
+
+def _offsets_at(
+    client: confluent_kafka.Consumer, partitions: Sequence[tuple[str, int]], milliseconds: int
+) -> dict[tuple[str, int], int]:
+    """Return the offset of each partition's first record from a time on; negative if there is none."""
+    asked = [confluent_kafka.TopicPartition(topic, number, milliseconds) for topic, number in partitions]
+    offsets = {}
+    for place in client.offsets_for_times(asked, RETENTION_SECONDS):
+        if place.error is not None:
+            raise confluent_kafka.KafkaException(place.error)
+        offsets[place.topic, place.partition] = place.offset
+    return offsets
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, errors.InsufficientPrivilege):
+        return f"{error.diag.message_primary}; run outboxctl inbox init again, with this role's --grant"
+    return str(error) if isinstance(error, OutboxError) else describe(error)

@@ -1,0 +1,49 @@
+"""Count the events without a handler by type, and warn of each type that nobody declared as ignored."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Collection
+from typing import Final
+
+from confluent_kafka import Message
+
+from outbox_connectors.shared.text.escaping import excerpt
+
+log = logging.getLogger("outbox_consumers")
+
+# Whoever writes to a topic chooses its types, so their number and length are limited.
+MAX_TYPES: Final = 100
+MAX_NAME_BYTES: Final = 200
+OTHER_TYPES: Final = "(other types)"
+
+
+class SkippedTypes:
+    """The numbers of skipped events since the consumer started. One thread writes; `counts` needs no lock."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[tuple[str, bool]] = Counter()
+
+    def counts(self) -> dict[tuple[str, bool], int]:
+        """Return the number of events for each pair of type and whether that type is declared as ignored."""
+        return dict(self._counts)
+
+    def note(self, record: Message, event_type: bytes, ignored: Collection[bytes]) -> None:
+        """Count a record that is skipped for good."""
+        name = excerpt(event_type.decode("utf-8", "backslashreplace"), MAX_NAME_BYTES)
+        declared = event_type in ignored
+        if not declared and (name, False) not in self._counts:
+            if len(self._counts) >= MAX_TYPES + len(ignored):
+                name = OTHER_TYPES
+            if (name, False) not in self._counts:
+                _warn(name, record)
+        self._counts[name, declared] += 1
+
+
+def _warn(name: str, record: Message) -> None:
+    log.warning(
+        "no handler for %s: skipping such events, from record %s/%s/%s on; if that is meant, name the type "
+        "in ignore=[...], otherwise add a handler and let Kafka deliver them again (outboxctl replay)",
+        name, record.topic(), record.partition(), record.offset(),
+    )  # fmt: skip

@@ -1,0 +1,191 @@
+"""Running consumers maintain their inbox: with any role, in several processes, and never too early."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from uuid import UUID, uuid4
+
+import psycopg
+import pytest
+from confluent_kafka.admin import NewTopic
+from psycopg.conninfo import make_conninfo
+from uuid_utils.compat import uuid7
+
+from fixtures.consumer import Bench, running
+from outbox_consumers import DurableInbox, claim, maintenance
+from outbox_consumers.errors import UsageError
+from outbox_consumers.inbox import job_tables, retention, row_security, schema
+from support.kafka_admin import administrator
+from support.waiting import PATIENCE_SECONDS, until
+
+NOW = datetime.now(UTC)
+DAY = timedelta(days=1)
+AGES = (40, 20, 10, 0)  # in days; with Kafka's defaults the window is 15
+
+
+@pytest.fixture(autouse=True)
+def frequent_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "FIRST_RUN_SECONDS", 0.0)
+    monkeypatch.setattr(maintenance, "PAUSE_SECONDS", 0.3)
+
+
+@pytest.fixture
+def role(bench: Bench) -> Iterator[str]:
+    name = f"role_{uuid4().hex[:12]}"
+    bench.run(f"CREATE ROLE {name} LOGIN PASSWORD 'secret'")
+    yield name
+    bench.run(f"DROP OWNED BY {name}; DROP ROLE {name}")
+
+
+def id_of(moment: datetime) -> UUID:
+    return UUID(int=retention.first_id(moment).int | 7 << 76 | 2 << 62)
+
+
+def age_inbox(bench: Bench, *consumers: str) -> None:
+    """Give the inbox a past: for each age a day with a UUIDv7 and a random id, and no coming days."""
+    with bench.database.connect() as conn:
+        for days in range(2, 8):
+            conn.execute(f"DROP TABLE inbox_p{NOW + days * DAY:%Y%m%d}".encode())
+        for age in AGES:
+            then = NOW - age * DAY
+            conn.execute(retention.create_day("inbox", then.date()))
+            for consumer in consumers or ["billing"]:
+                rows = [(id_of(then), consumer, then), (uuid4(), consumer, then)]
+                conn.cursor().executemany("INSERT INTO inbox VALUES (%s, %s, %s)", rows)
+
+
+def ages(bench: Bench, consumer: str = "billing") -> list[int]:
+    query = "SELECT DISTINCT (now() - received_at) FROM inbox WHERE consumer = %s"
+    return sorted({age.days for (age,) in bench.query(query, consumer)}, reverse=True)
+
+
+def days(bench: Bench) -> set[int]:
+    with bench.database.connect() as conn:
+        return {(p.day - NOW.date()).days for p in retention.partitions(conn, "inbox") if p.day is not None}
+
+
+def test_several_processes_drop_the_expired_days_and_create_the_coming_ones(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
+    age_inbox(bench, "billing", "ledger")
+    with ExitStack() as stack:
+        for _ in range(3):
+            stack.enter_context(running(bench.applying()))
+        until(lambda: ages(bench) == [10, 0] and min(days(bench)) == -10 and max(days(bench)) >= 7)
+    assert ages(bench, "ledger") == list(AGES)
+    assert "old ids stay" not in caplog.text
+
+
+@pytest.mark.parametrize("restricted", [False, True])
+def test_a_role_that_does_not_own_the_inbox_deletes_its_rows(
+    bench: Bench, role: str, restricted: bool
+) -> None:
+    age_inbox(bench, "billing", "ledger")
+    with bench.database.connect() as conn:
+        policies = row_security.steps("inbox", [role], ["billing"] if restricted else [], jobs=False)
+        schema.apply(conn, schema.without_days(schema.steps(roles=[role])) + policies)
+    bench.run(f"GRANT INSERT ON effect TO {role}")
+    before = days(bench)
+    forgotten = id_of(NOW - 20 * DAY)
+    with running(bench.applying(dsn=make_conninfo(bench.dsn, user=role, password="secret"))) as app:
+        until(lambda: ages(bench) == [10, 0])
+        bench.send({"n": 1}, id=forgotten)
+        bench.flush()
+        until(lambda: app.counters.dead_letters == 1)
+    assert (bench.effects(), ages(bench, "ledger"), days(bench)) == ([], list(AGES), before)
+
+
+def test_an_open_transaction_on_the_inbox_holds_up_neither_the_deletion_nor_the_handlers(
+    bench: Bench,
+) -> None:
+    age_inbox(bench)
+    before = days(bench)
+    with ExitStack() as stack:
+        busy = stack.enter_context(psycopg.connect(bench.dsn))
+        claim(busy, "other", [uuid7()])
+        app = stack.enter_context(running(bench.applying(lock_timeout=0.7)))
+        for number in range(20):
+            bench.send({"n": number})
+            bench.flush()
+            until(lambda: app.counters.processed == len(bench.sent))
+        until(lambda: ages(bench) == [10, 0])
+        assert app.counters.transient == 0
+        busy.commit()
+        until(lambda: days(bench) > before - {-40, -20} and min(days(bench)) == -10)
+
+
+@pytest.mark.parametrize(("keep_ids", "kept"), [(30 * DAY, [20, 10, 0]), (2 * DAY, [10, 0])])
+def test_keep_ids_lengthens_the_window_and_never_shortens_it(
+    bench: Bench, keep_ids: timedelta, kept: list[int]
+) -> None:
+    age_inbox(bench)
+    with running(bench.applying(keep_ids=keep_ids)):
+        until(lambda: ages(bench) == kept)
+    assert ages(bench) == kept
+
+
+def test_a_topic_that_another_process_of_the_same_name_reads_counts_too(bench: Bench) -> None:
+    archive = f"{bench.topic}.archive"
+    admin = administrator({"bootstrap.servers": bench.server.kafka})
+    longer = NewTopic(archive, 1, 1, config={"retention.ms": str(20 * 86_400_000)})
+    admin.create_topics([longer])[archive].result(PATIENCE_SECONDS)
+    until(lambda: archive in admin.list_topics(timeout=PATIENCE_SECONDS).topics)
+    with running(bench.applying(topics=[archive], kafka={"group.id": archive}, keep_ids="forever")):
+        until(lambda: bench.query("SELECT FROM inbox_group"))
+    age_inbox(bench)
+    with running(bench.applying()):
+        until(lambda: 40 not in ages(bench))
+    assert ages(bench) == [20, 10, 0]
+
+
+def test_nothing_is_forgotten_while_kafka_has_a_record_beyond_its_retention(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
+    age_inbox(bench)
+    for moment in NOW - 20 * DAY, NOW:  # the second keeps the segment
+        headers: Any = {"id": str(uuid4()), "event_type": "Other"}
+        bench.producer.produce(
+            bench.topic, b"{}", headers=headers, partition=1, timestamp=int(moment.timestamp() * 1000)
+        )
+    bench.flush()
+    with running(bench.applying()):
+        until(lambda: f"{bench.topic}/1 still has records from before" in caplog.text)
+    assert ages(bench) == list(AGES)
+
+
+def test_nothing_is_forgotten_if_the_consumer_has_read_from_another_cluster(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
+    age_inbox(bench)
+    bench.run("""INSERT INTO inbox_group VALUES ('billing', 'elsewhere', 'billing', '{"orders": []}')""")
+    with running(bench.applying()):
+        until(lambda: "has also read from the Kafka cluster elsewhere" in caplog.text)
+        assert ages(bench) == list(AGES)
+        bench.run("DELETE FROM inbox_group WHERE cluster_id = 'elsewhere'")
+        until(lambda: ages(bench) == [10, 0])
+
+
+def test_the_workers_of_a_job_queue_forget_ids_only_if_asked_to(bench: Bench) -> None:
+    age_inbox(bench, "billing", "mail")
+    with bench.database.connect() as conn:
+        schema.apply(conn, job_tables.steps())
+    queues = [DurableInbox("mail", dsn=bench.dsn), DurableInbox("billing", dsn=bench.dsn, keep_ids=5 * DAY)]
+    with ExitStack() as stack:
+        for queue in queues:
+            queue.handler("Job")(lambda conn, event: None)
+            worker = threading.Thread(target=queue.work)
+            worker.start()
+            stack.callback(worker.join)
+            stack.callback(queue.stop)
+        until(lambda: ages(bench) == [0])
+    assert ages(bench, "mail") == list(AGES)
+
+
+@pytest.mark.parametrize("keep_ids", [30, "30 days", timedelta(0), timedelta.max])
+def test_a_wrong_keep_ids_is_refused(keep_ids: Any) -> None:
+    with pytest.raises(UsageError, match="keep_ids="):
+        DurableInbox("billing", keep_ids=keep_ids)

@@ -1,0 +1,111 @@
+"""Every failure logs where it happened, and the table that holds its event keeps the last traceback."""
+
+from __future__ import annotations
+
+import json
+import threading
+from typing import Any
+
+import psycopg
+import pytest
+
+from fixtures.consumer import QUICK, Bench, running
+from outbox_consumers import DurableInbox, Event, Reject, RetryStrategy
+from outbox_consumers.inbox import job_tables, schema
+from outbox_pipeline.cli import main
+from support.secret_files import from_file
+from support.waiting import until
+
+TWICE = RetryStrategy(wait=0.05, exponential_wait=0, max_attempts=2)
+
+
+def failing(conn: object, event: Event) -> None:
+    if event.attempt == 1:
+        raise KeyError("first")
+    read_total(event)
+
+
+def read_total(event: Event) -> None:
+    raise ValueError("later\0\ud800" + "x" * 100_000)
+
+
+def printed(bench: Bench, capsys: pytest.CaptureFixture[str], *words: str) -> str:
+    with pytest.raises(SystemExit):
+        main([*words, "--dsn", from_file(bench.dsn)])
+    return capsys.readouterr().out
+
+
+def check_traceback(
+    bench: Bench, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, group: str
+) -> None:
+    failures = [record for record in caplog.records if hasattr(record, "event_id")]
+    assert len(failures) >= 2
+    assert all(record.exc_info for record in failures)
+    (shown,) = json.loads(printed(bench, capsys, group, "show", "--json"))
+    assert shown["error"].startswith("ValueError: later")
+    assert "in read_total" in shown["traceback"]
+    assert "outbox_consumers" not in shown["traceback"]
+    assert any(line.endswith("in failing") for line in printed(bench, capsys, group, "show").splitlines())
+    assert "Traceback" not in printed(bench, capsys, group, "list", "--json")
+    assert printed(bench, capsys, group, "list", "--json", "--error", "read_total") == "[]\n"
+
+
+@pytest.mark.parametrize(
+    ("on_failure", "retry", "group"),
+    [("dead_letter", TWICE, "dead-letters"), ("park", TWICE, "dead-letters"), ("park", QUICK, "parked")],
+)
+def test_dead_letters_and_parked_events(
+    bench: Bench,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    on_failure: Any,
+    retry: RetryStrategy,
+    group: str,
+) -> None:
+    app = bench.app(retry=retry)
+    app.handler("Placed", on_failure=on_failure)(failing)
+    bench.send({})
+    bench.flush()
+    with running(app):
+        until(lambda: app.counters.dead_letters or (group == "parked" and app.counters.failures > 1))
+    check_traceback(bench, capsys, caplog, group)
+
+
+def test_dead_jobs(
+    bench: Bench, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    queue = DurableInbox("billing", dsn=bench.dsn, retry=TWICE)
+    queue.handler("Placed")(failing)
+    with psycopg.connect(bench.dsn, autocommit=True) as conn:
+        schema.apply(conn, job_tables.steps())
+        queue.put(conn, "Placed", {}, allow_autocommit=True)
+        worker = threading.Thread(target=queue.work)
+        worker.start()
+        try:
+            until(lambda: queue.counters.dead)
+        finally:
+            queue.stop()
+            worker.join()
+        assert "in read_total" in (queue.dead(conn)[0].traceback or "")
+    check_traceback(bench, capsys, caplog, "dead-letters")
+
+
+def test_a_rejection_keeps_its_cause_and_one_by_the_consumer_has_no_traceback(bench: Bench) -> None:
+    app = bench.app(unknown="dead_letter")
+
+    @app.handler("Placed")
+    def placed(conn: object, event: Event) -> None:
+        try:
+            read_total(event)
+        except ValueError as error:
+            raise Reject("no total") from error
+
+    bench.send({})
+    bench.send({}, kind="Unknown")
+    bench.flush()
+    with running(app):
+        until(lambda: app.counters.dead_letters == 2)
+    (rejected,), (unknown,) = bench.query("SELECT error FROM inbox_dead_letter ORDER BY position")
+    assert rejected.startswith("Reject: no total\n")
+    assert "in read_total" in rejected
+    assert unknown == "Reject: no handler for this event type"

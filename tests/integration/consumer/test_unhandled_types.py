@@ -1,0 +1,79 @@
+"""An event without a handler is never passed over in silence."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from prometheus_client.exposition import generate_latest
+
+from fixtures.consumer import Bench, running
+from outbox_consumers import Consumer, DurableInbox, Event
+from outbox_consumers.errors import UsageError
+from outbox_consumers.processes.skipped_types import MAX_TYPES, OTHER_TYPES
+from support.waiting import until
+
+
+@dataclass
+class Viewed:
+    n: int
+
+
+def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_each_undeclared_type_gets_one_warning_and_all_are_counted(
+    bench: Bench, caplog: pytest.LogCaptureFixture, concurrency: int
+) -> None:
+    for kind in ["Refunded", "Viewed", "Placed", "Shipped", "Refunded", "Viewed", "Refunded"]:
+        bench.send({"n": 1}, kind=kind, partition=0)
+    bench.flush()
+    with running(bench.applying(ignore=[Viewed], concurrency=concurrency)) as app:
+        until(lambda: app.counters.skipped == 6)
+    refunded, shipped = warnings_in(caplog)
+    assert f"no handler for Refunded: skipping such events, from record {bench.topic}/0/0 on" in refunded
+    assert "no handler for Shipped" in shipped
+    metrics = generate_latest(app.watched).decode()
+    for kind, ignored, count in ("Refunded", "false", 3), ("Shipped", "false", 1), ("Viewed", "true", 2):
+        assert (
+            f'skipped_events_total{{consumer="billing",ignored="{ignored}",type="{kind}"}} {count}' in metrics
+        )
+
+
+def test_an_ignored_type_is_no_dead_letter(bench: Bench) -> None:
+    bench.send({}, kind="Viewed")
+    unknown = bench.send({}, kind="Refunded")
+    bench.flush()
+    with running(bench.applying(ignore=["Viewed"], unknown="dead_letter")) as app:
+        until(lambda: (app.counters.skipped, app.counters.dead_letters) == (1, 1))
+    assert bench.query("SELECT event_id FROM inbox") == [(unknown,)]
+
+
+def test_a_stranger_s_types_fill_neither_the_log_nor_the_metrics(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
+    for number in range(2 * MAX_TYPES):
+        bench.send({}, kind=f"{number}\n" + "x" * 5000)
+    bench.flush()
+    with running(bench.applying()) as app:
+        until(lambda: app.counters.skipped == 2 * MAX_TYPES)
+    assert app.counters.skipped_types.counts()[OTHER_TYPES, False] == MAX_TYPES
+    assert len(warnings_in(caplog)) == MAX_TYPES + 1
+    assert all(len(line) < 500 and line.isprintable() for line in warnings_in(caplog))
+
+
+def test_a_decorator_without_parentheses_is_refused() -> None:
+    app = Consumer("billing", kafka={"bootstrap.servers": "nowhere"}, topics=["orders"], ignore=["Placed"])
+
+    def viewed(conn: object, event: Event[Viewed]) -> None: ...
+
+    decorators: list[Any] = [app.handler, app.batch_handler, DurableInbox("billing").handler]
+    for decorator in decorators:
+        with pytest.raises(UsageError, match="the decorator of viewed names no event type"):
+            decorator(viewed)
+    with pytest.raises(UsageError, match="Placed has a handler and is in ignore="):
+        app.handler("Placed")(lambda conn, event: None)
