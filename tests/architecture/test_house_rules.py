@@ -179,3 +179,15 @@ def test_a_class_name_means_one_thing() -> None:
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
     )
     assert {name for name, count in names.items() if count > 1} == set()
+
+
+def test_no_statement_of_a_command_gets_around_the_check_of_tables() -> None:
+    """Only the cursors of a connection from `servers.postgres` check a table before they use it."""
+    unchecked = re.compile(r"psycopg\.(connect|\w*Cursor|\w*Connection\.connect)|(Client|Raw|Server)?Cursor")
+    found = [
+        f"{path.relative_to(ROOT)}:{call.lineno}"
+        for path in PACKAGES["outbox_pipeline"].rglob("*.py")
+        for call in nodes_of(path)
+        if isinstance(call, ast.Call) and unchecked.fullmatch(ast.unparse(call.func))
+    ]
+    assert found == [], "use postgres.as_admin and conn.cursor()"

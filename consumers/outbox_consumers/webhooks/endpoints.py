@@ -13,6 +13,7 @@ from uuid import UUID
 
 import psycopg
 
+from outbox_connectors.shared.text import shell
 from outbox_consumers.errors import UsageError
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.webhooks import webhook_tables
@@ -199,7 +200,7 @@ class Endpoints:
         if unknown := set(ids) - {row["event_id"] for row in found}:
             raise UsageError(
                 f"event {min(unknown)} is still waiting, no longer kept, or was never queued for {name}",
-                remedy=f"see outboxctl webhooks deliveries {name}",
+                remedy="see " + shell.command("outboxctl webhooks deliveries {}", name),
             )
         return self._execute("webhook_redeliver", positions=[row["position"] for row in found]).rowcount
 

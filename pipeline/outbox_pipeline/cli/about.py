@@ -11,6 +11,7 @@ from functools import partial
 import click
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
 
+from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.masking import HIDDEN, Secret, is_secret, shown
 from outbox_pipeline.cli import Invocation, cli, output, pass_invocation
 from outbox_pipeline.cli.output import CommandResult
@@ -67,7 +68,7 @@ def support_bundle(invocation: Invocation, offline: bool) -> CommandResult:
     }
     if not offline:
         for name, command in _REPORTS.items():
-            output.progress(f"running outboxctl {' '.join(command)}")
+            output.progress("running " + shell.command("outboxctl {}", command))
             bundle[name] = _result_or_error(partial(_document, "--file", str(invocation.file), *command))
     note = "secrets are masked, but host, role and topic names are not: read the output before sharing it"
     return CommandResult(

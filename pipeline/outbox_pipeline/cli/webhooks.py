@@ -10,7 +10,7 @@ from uuid import UUID
 import click
 
 from outbox_connectors.errors import ExitCode, UsageError
-from outbox_connectors.shared.text import quantities
+from outbox_connectors.shared.text import quantities, shell
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.webhooks import Endpoints, Webhooks
 from outbox_pipeline.cli import Invocation, consumer_database, options, output, pass_invocation
@@ -106,7 +106,8 @@ def send_test(name: str, reference: str, dry_run: bool) -> CommandResult:
         state = next((row["state"] for row in endpoints.status() if row["name"] == name), "active")
     if state != "active":
         lost = ", and collects no events" if state == "gone" else ""
-        output.warning(f"endpoint {name} is {state}{lost}: run outboxctl webhooks resume {name}")
+        resume = shell.command("outboxctl webhooks resume {}", name)
+        output.warning(f"endpoint {name} is {state}{lost}: run {resume}")
     if dry_run:
         return _changed(name, f"send a test event to {url}", dry_run)
     result = app.send_test(name)

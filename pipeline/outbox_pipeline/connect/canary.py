@@ -17,6 +17,7 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused
 from outbox_connectors.findings import Severity
+from outbox_connectors.shared.text import shell
 from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
@@ -202,7 +203,8 @@ def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:
             "fix the cause, then run outboxctl connectors restart --failed",
         )
     if seen.connector.state != "RUNNING":
-        return f"connector {name} is {seen.connector.state}", f"see outboxctl connectors status {name}"
+        status = shell.command("outboxctl connectors status {}", name)
+        return f"connector {name} is {seen.connector.state}", f"see {status}"
     return None
 
 

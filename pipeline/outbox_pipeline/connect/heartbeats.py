@@ -50,7 +50,7 @@ def write(conn: psycopg.Connection[Any], shard: Definition) -> Heartbeat:
     """
     table = sql.Identifier(shard.heartbeat_table.schema, shard.heartbeat_table.name)
     query = statements.compose("heartbeat_write", table=table)
-    with psycopg.Cursor(conn, row_factory=tuple_row) as cursor:
+    with conn.cursor(row_factory=tuple_row) as cursor:
         for _ in range(2):
             cursor.execute(query, {"shard": shard.heartbeat_shard})
         row = cursor.fetchone()

@@ -27,13 +27,13 @@ import psycopg
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, Version
 from outbox_connectors.errors import Refused
+from outbox_connectors.shared.text import shell
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.catalog import OpenTransaction
 from outbox_pipeline.servers.positions import publication_of
 from outbox_pipeline.servers.postgres import read_rows
-from outbox_pipeline.servers.shell_commands import shell_word
 
 DROPS_SLOT = "with slot.drop.on.stop=true the task drops its slot whenever it stops"
 
@@ -178,12 +178,12 @@ def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
     position = step_back(offset)
     if position is None:
         return "--force skips this check"
-    command, name = "outboxctl connectors", shell_word(name)
-    back = f"{command} offsets set {lsn.text(position)} {name} --yes && {command} resume {name}"
+    set_offset = shell.command("outboxctl connectors offsets set {} {} --yes", lsn.text(position), name)
+    back = f"{set_offset} && {shell.command('outboxctl connectors resume {}', name)}"
     if stopped:
         why = "Debezium can skip rows only if it resumes exactly at a row, and no row begins at that byte"
         return f"{back}  # resumes one byte before the stored offset; no row is skipped or repeated. {why}"
     return (
         "wait until the stored offset has advanced and repeat the command; if the offset does not advance: "
-        f"{command} stop {name} --force && {back}"
+        f"{shell.command('outboxctl connectors stop {} --force', name)} && {back}"
     )

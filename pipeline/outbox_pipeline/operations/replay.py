@@ -108,7 +108,9 @@ def replay(
     names = relay_names(definition)
     rows = row_format.read(conn, definition)
     if selection.since or selection.until:
-        rows.shape.require(f"outboxctl replay --{'since' if selection.since else 'until'}", "occurred_at")
+        rows.shape.require(
+            "outboxctl replay --since" if selection.since else "outboxctl replay --until", "occurred_at"
+        )
     types = _preflight(conn, definition, names, selection)
     if selection.until and (keyed := compacted(definition, map(definition.kafka.topic_of, types))):
         pipeline.say(

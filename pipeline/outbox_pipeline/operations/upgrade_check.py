@@ -25,6 +25,7 @@ from outbox_connectors import checks
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import offsets, registration
 from outbox_pipeline.handle import Pipeline
@@ -35,7 +36,7 @@ from outbox_pipeline.servers.plan import on_one_line
 from outbox_pipeline.servers.positions import APPLY, SlotAndOffset, judge
 from outbox_pipeline.servers.postgres import read_rows
 from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.shell_commands import psql, shell_word
+from outbox_pipeline.servers.shell_commands import psql
 
 _BEYOND_EVERY_COMMIT = 2**63 - 1
 KEEPS_SLOTS = 17  # the oldest major version whose logical slots pg_upgrade keeps
@@ -71,7 +72,7 @@ class UpgradeConnector:
     undelivered: int | None
 
     def command(self, words: str) -> str:
-        return f"outboxctl connectors {words} {shell_word(self.name)}"
+        return shell.command("outboxctl connectors {} {}", words.split(), self.name)
 
 
 def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,6 +12,7 @@ from outbox_connectors.checks import CapturedTable
 from outbox_connectors.connector import profile
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Refused
+from outbox_connectors.shared.text import shell
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.registration import Registration
@@ -116,9 +116,7 @@ def store(
         target.protect("the update")
     if before is not None:
         kept = registration.save_copy(backup_dir, target.name, before, datetime.now(UTC))
-        back = shlex.join(
-            ("outboxctl", "connectors", "register", target.name, "--file", str(kept), "--force")
-        )
+        back = shell.command("outboxctl connectors register {} --file {} --force", target.name, kept)
         say(f"the previous configuration is saved in {kept}; to restore it: {back}")
     had_failed = plan.exists and target.status().failed
     target.client.put_config(target.name, config)

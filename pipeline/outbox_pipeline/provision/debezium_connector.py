@@ -21,6 +21,7 @@ from outbox_connectors.connector.profile import render
 from outbox_connectors.definition import Definition, ManagedBy
 from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
+from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect import offsets, restart_guard
 from outbox_pipeline.connect.client import (
@@ -86,7 +87,7 @@ def plan(
             KIND,
             name,
             f"is {status.state} because somebody requested it",
-            f"outboxctl connectors resume {name}",
+            shell.command("outboxctl connectors resume {}", name),
             changes=(*changes, FieldChange("state", status.state, "RUNNING")),
         )
     if status is not None and status.failed:
@@ -159,8 +160,8 @@ def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
         state=State.BLOCKED,
         why=f"works, but was not created from this definition: changing {keys[0]}{others} would change "
         "its source or its records",
-        remedy=f"compare: outboxctl connectors register {planned.name} --dry-run; to replace the "
-        "configuration, use --force instead of --dry-run (the old one is saved in a file)",
+        remedy=f"compare: {shell.command('outboxctl connectors register {} --dry-run', planned.name)}; "
+        "to replace the configuration, use --force instead of --dry-run (the old one is saved in a file)",
         guarded=True,
     )
 
@@ -265,7 +266,7 @@ def refuse_undone(pipeline: Pipeline, wanted: Mapping[str, str]) -> dict[str, st
 
 
 def _connect_as_admin(definition: Definition, database: str) -> Connection:
-    return postgres.connect(definition.postgres.admin, application_name="outboxctl", dbname=database)
+    return postgres.admin_session(definition.postgres.admin, database)
 
 
 def _changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> tuple[FieldChange, ...]:

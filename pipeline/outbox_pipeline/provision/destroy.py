@@ -17,6 +17,7 @@ from outbox_connectors.connector.ownership import heartbeat_topics
 from outbox_connectors.definition import DESTINATIONS, Definition, TableName
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
@@ -210,7 +211,8 @@ def _unless_skipped(
         try:
             return step.plan()
         except Unreachable as error:
-            remedy = f"{error.remedy}; if it is gone permanently: outboxctl destroy --skip {system}"
+            without = shell.command("outboxctl destroy --skip {}", system)
+            remedy = f"{error.remedy}; if it is gone permanently: {without}"
             raise Unreachable(error.problem, where=error.where, remedy=remedy) from error
 
     return RemovalStep(plan, step.remove)

@@ -20,12 +20,12 @@ from outbox_connectors.definition import Definition, Kafka, TopicSpec
 from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
+from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.relay_names import RelayNames
-from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.servers.topic_reader import Reader, topic_pattern
 from outbox_pipeline.servers.topics import TopicState
 
@@ -78,14 +78,17 @@ def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = Fal
             )
     if narrowing:
         first = narrowing[0]
+        alter = shell.command(
+            "kafka-configs.sh --bootstrap-server {} --alter --topic {} --add-config {}",
+            shell.ShellVariable("KAFKA_SERVERS", "set it to the address of a broker"),
+            spec.name,
+            f"{first.field}={first.want}",
+        )
         return blocked(
             KIND,
             spec.name,
             f"{first.field} is {first.have}, and changing it to {first.want} could delete or refuse events",
-            'kafka-configs.sh --bootstrap-server "${KAFKA_SERVERS:?set it to the address of a broker}" '
-            f"--alter --topic {spec.name} "
-            f"--add-config {shell_word(f'{first.field}={first.want}')}, "
-            f"or write {first.have} in the definition",
+            f"{alter}, or write {first.have} in the definition",
             changes=changes,
         )
     warnings = tuple(_warnings(live, spec))

@@ -458,7 +458,9 @@ def _plan_server(conn: Connection, definition: Definition) -> ObjectPlan:
 
 
 def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
-    if found := trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner):
+    if found := trust.find_untrusted_of_outbox(
+        conn, definition.outbox.table, trust.TrustPolicy(definition.outbox.owner)
+    ):
         return tables.block_untrusted(definition.outbox, found[0])
     live, today = tables.read(conn, definition.outbox.table), datetime.now(UTC).date()
     if live is None and (renamed := tables.block_renamed(conn, definition)):

@@ -18,6 +18,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, OutboxError, Refused, Unreachable
+from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision.tables import identifier
@@ -25,7 +26,6 @@ from outbox_pipeline.servers import Connection, catalog, outbox_shape, topic_rea
 from outbox_pipeline.servers.kafka import Administrator, administrator
 from outbox_pipeline.servers.offset_reader import OffsetReader
 from outbox_pipeline.servers.outbox_shape import OutboxShape
-from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.servers.topics import TopicNames
 
 ANSWER_SECONDS: Final = 15.0
@@ -132,12 +132,18 @@ def event_topics(definition: Definition, types: Iterable[str] = (), *, creates: 
     allowed = _allowed(admin, sorted(existing_topics(admin, definition) | written | named))
     missing = sorted(name for name in written if allowed[name] is None)
     if missing and not (creates or _creates_topics(admin)):
-        servers = shell_word(definition.kafka.client.get("bootstrap.servers", "localhost:9092"))
+        create = shell.command(
+            "kafka-topics.sh --bootstrap-server {} --create --topic {} "
+            "--partitions {} --replication-factor {}",
+            definition.kafka.client.get("bootstrap.servers", "localhost:9092"),
+            missing[0],
+            defaults.partitions,
+            defaults.replication_factor,
+        )
         raise Refused(
             f"topic {missing[0]} does not exist, and the broker does not create topics automatically",
             where=admin.servers,
-            remedy=f"kafka-topics.sh --bootstrap-server {servers} --create --topic {missing[0]} "
-            f"--partitions {defaults.partitions} --replication-factor {defaults.replication_factor}",
+            remedy=create,
         )
     for name, operations in allowed.items():
         wanted = [AclOperation.READ, *([AclOperation.WRITE] if name in written else [])]

@@ -23,8 +23,8 @@ from hashlib import sha256
 from typing import Final, LiteralString, Self
 from uuid import UUID
 
-import psycopg
 from psycopg import sql
+from psycopg.rows import tuple_row
 
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.wire_form import header_names
@@ -262,7 +262,7 @@ def read_table(conn: Connection, table: TableName, columns: OutboxColumns | None
 def read_columns(conn: Connection, table: TableName) -> dict[str, TableColumn]:
     """Return a table's columns in order, or an empty dict if the table does not exist. One catalog query."""
     name = sql.Identifier(table.schema, table.name).as_string(conn)
-    found = psycopg.Cursor(conn).execute(statements.get("read_column_types"), {"table": name})
+    found = conn.cursor(row_factory=tuple_row).execute(statements.get("read_column_types"), {"table": name})
     return {row[0]: TableColumn(*row) for row in found}
 
 

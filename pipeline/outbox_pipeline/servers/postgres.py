@@ -17,6 +17,7 @@ from outbox_connectors.shared.clients.postgres_connection import kept_alive, sha
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, time_limits, trust
+from outbox_pipeline.servers.guarded_connection import GuardedConnection
 
 # SQLSTATEs of a session terminated by a shutdown, administrator or time-out (PostgreSQL docs, appendix A).
 _SESSION_ENDED: Final = frozenset({"25P03", "25P04", "57P01", "57P02", "57P03", "57P05"})
@@ -31,81 +32,101 @@ def connect(
     replication: bool = False,
     pooler: bool = False,
 ) -> Connection:
-    """Open a PostgreSQL session in autocommit mode.
+    """Open a PostgreSQL session in autocommit mode, with the `search_path` that the server gives it.
 
     If `conninfo` is empty, libpq uses the PG* environment variables. `replication` opens a logical
     replication session, which accepts only simple queries. The time-out is time_limits.POSTGRES_CONNECT per
     address, unless `conninfo` or PGCONNECT_TIMEOUT sets one.
 
     Transactions always use READ COMMITTED, so that a query that follows a lock wait sees what was committed
-    during the wait. DateStyle is forced to ISO, the only style that psycopg can parse.
+    during the wait. DateStyle is forced to ISO, the only style that psycopg can parse. Every table is checked
+    before a statement uses it; see `GuardedConnection`.
 
     A connection pooler in transaction mode is rejected, because it would leak our settings, prepared
     statements and locks to other clients. A caller that keeps no state between transactions can allow such a
     pooler with `pooler=True`, which also disables prepared statements.
 
-    Raises Refused for a pooler, DefinitionError if libpq cannot parse `conninfo`, and Unreachable for any
+    Raises Refused for a pooler, and if an untrusted role overloads one of PostgreSQL's functions or operators
+    in the `search_path`. Raises DefinitionError if libpq cannot parse `conninfo`, and Unreachable for any
     other failure. The message omits `conninfo`, which may contain a password.
     """
-    settings = _settings(conninfo, os.environ)
-    settings["application_name"] = application_name
-    if dbname is not None:
-        settings["dbname"] = dbname
+    settings = _settings(conninfo, os.environ, application_name, dbname)
     if replication:
-        settings["replication"] = "database"
-    conn = _open(settings)
-    with _closed_on_failure(conn):
-        if pooler:
-            conn.prepare_threshold = None
-        elif not replication:
-            _refuse_pooler(conn, settings)
-        conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
-        if not replication and not (conn.info.parameter_status("DateStyle") or "").startswith("ISO"):
-            conn.execute(statements.get("set_iso_dates"))
+        return _open(settings | {"replication": "database"})
+    with _opening(settings, pooler=pooler) as conn:
+        trust.refuse_overloads(conn)
     return conn
 
 
 def as_admin(definition: Definition, application_name: str, *, only_look: bool = False) -> Connection:
-    """Open an autocommit session in the outbox's database, using the `postgres.admin` setting.
+    """Open an `admin_session` in the outbox's database, using the `postgres.admin` setting.
 
-    The session has no idle time-out, because a caller may hold a lock for as long as it reads Kafka.
-
-    Two safeguards keep other roles from running code with the administrator's privileges:
-
-    1. Names of functions, operators and types resolve only to PostgreSQL's built-ins.
-    2. The outbox and its auxiliary tables are checked for code of untrusted roles, such as a trigger.
-       If any is found, this function raises Refused.
-
-    Pass `only_look=True` to skip that check if you only read catalogs, or if you run the check yourself
-    with the `trust` module.
+    Raises Refused at once if the outbox or one of its auxiliary tables would run code of an untrusted role,
+    so that a command does not stop halfway. With `only_look=True`, and for somebody else's connector, only
+    a statement that uses such a table is refused.
     """
-    conn = admin_session(definition.postgres.admin, definition.postgres.database, application_name)
-    if not only_look:
+    conn = admin_session(
+        definition.postgres.admin,
+        definition.postgres.database,
+        application_name,
+        policy=trust.TrustPolicy.of(definition),
+        answer_seconds=time_limits.FOREIGN_ANSWER if definition.observed else None,
+    )
+    if not (only_look or definition.observed):
         with _closed_on_failure(conn):
             trust.refuse_untrusted(conn, definition.outbox)
     return conn
 
 
-def admin_session(conninfo: Secret, database: str | None, application_name: str = "outboxctl") -> Connection:
-    """Open a session as `connect` does, and `administer` it. Without `database`, libpq chooses one."""
-    conn = connect(conninfo, application_name=application_name, dbname=database or None)
-    administer(conn)
+def admin_session(
+    conninfo: Secret,
+    database: str | None,
+    application_name: str = "outboxctl",
+    *,
+    policy: trust.TrustPolicy = trust.NAMED_BY_CONNECTOR,
+    answer_seconds: float | None = time_limits.FOREIGN_ANSWER,
+) -> Connection:
+    """Open a session as `connect` does, and `administer` it. Without `database`, libpq chooses one.
+
+    The session is closed, with psycopg.OperationalError, if an answer takes longer than `answer_seconds`.
+    """
+    with _opening(_settings(conninfo, os.environ, application_name, database or None)) as conn:
+        administer(conn)
+    conn.policy = policy
+    conn.answer_seconds = answer_seconds
     return conn
 
 
 def administer(conn: Connection) -> None:
     """Prepare a database session for administrative work.
 
-    Sets `search_path` so that only built-in functions and operators are found, and turns off
-    `idle_session_timeout`.
+    Sets `search_path` so that only built-in functions and operators are found. Turns off
+    `idle_session_timeout`, because a caller may hold a lock for as long as it reads Kafka.
     """
     with _closed_on_failure(conn):
         conn.execute(statements.get("set_admin_session"))
 
 
-def _open(settings: Mapping[str, str]) -> Connection:
+@contextmanager
+def _opening(settings: Mapping[str, str], *, pooler: bool = False) -> Iterator[GuardedConnection]:
+    """Open a session. Until the block ends, a server that has accepted the login must answer in time."""
+    conn = _open(settings)
+    conn.answer_seconds = time_limits.POSTGRES_FIRST_ANSWER
+    with _closed_on_failure(conn):
+        if pooler:
+            conn.prepare_threshold = None
+        else:
+            _refuse_pooler(conn, settings)
+        conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
+        if not (conn.info.parameter_status("DateStyle") or "").startswith("ISO"):
+            conn.execute(statements.get("set_iso_dates"))
+        yield conn
+    conn.answer_seconds = None
+
+
+def _open(settings: Mapping[str, str]) -> GuardedConnection:
     try:
-        return psycopg.connect(libpq.make_conninfo(**settings), autocommit=True)
+        return GuardedConnection.connect(libpq.make_conninfo(**settings), autocommit=True)
     except psycopg.OperationalError as error:
         raise unreachable(
             str(error),
@@ -116,7 +137,7 @@ def _open(settings: Mapping[str, str]) -> Connection:
 
 
 def _refuse_pooler(conn: Connection, settings: Mapping[str, str]) -> None:
-    if shares_sessions(conn, lambda: _open(settings)):
+    if shares_sessions(conn, lambda: _open(settings), time_limits.POSTGRES_FIRST_ANSWER):
         raise Refused(
             "a connection pooler gives the server session to other clients between transactions",
             where=_place(settings, os.environ),
@@ -175,7 +196,12 @@ def failure(error: psycopg.Error) -> OutboxError:
     return Failed(problem, where="PostgreSQL", remedy="--debug shows where it came from")
 
 
-def _settings(conninfo: Secret, environ: Mapping[str, str]) -> dict[str, str]:
+def _settings(
+    conninfo: Secret, environ: Mapping[str, str], application_name: str, dbname: str | None
+) -> dict[str, str]:
+    # libpq reads a string up to its first NUL, and takes what was cut off from the environment.
+    if "\0" in conninfo.value + application_name + (dbname or ""):
+        raise DefinitionError("the login or the name of the database contains a NUL", remedy="remove it")
     try:
         parsed = libpq.conninfo_to_dict(conninfo.value)
     except psycopg.ProgrammingError:
@@ -185,6 +211,9 @@ def _settings(conninfo: Secret, environ: Mapping[str, str]) -> dict[str, str]:
             remedy="write host=… port=… user=… or postgresql://user@host:port/database",
         ) from None
     settings = {name: str(value) for name, value in parsed.items() if value is not None}
+    settings["application_name"] = application_name
+    if dbname is not None:
+        settings["dbname"] = dbname
     if "PGCONNECT_TIMEOUT" not in environ:
         settings.setdefault("connect_timeout", str(time_limits.POSTGRES_CONNECT))
     return kept_alive(settings) | {"client_encoding": "UTF8"}  # with SQL_ASCII, psycopg returns text as bytes

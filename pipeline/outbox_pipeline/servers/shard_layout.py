@@ -30,6 +30,7 @@ from psycopg import sql
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.catalog import Slot, read_slots
 
@@ -121,20 +122,22 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
     if layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED):
         cause = f"a reshard to {live} is running or was interrupted; new events wait until it is finished"
-        step = NextStep("finish it, unless it is still running", (f"outboxctl reshard {live}",))
+        step = NextStep(
+            "finish it, unless it is still running", (shell.command("outboxctl reshard {}", live),)
+        )
         return Finding(RESHARD_UNFINISHED, Severity.CRITICAL, cause, step)
     if prepared := layout.counts(ShardPhase.PREPARED):
         cause = f"a reshard to {prepared[0]} is running or was interrupted; its new slots keep WAL"
         step = NextStep(
             f"finish it, unless it is still running; a reshard to {live} would cancel it",
-            (f"outboxctl reshard {prepared[0]}",),
+            (shell.command("outboxctl reshard {}", prepared[0]),),
         )
         return Finding(RESHARD_UNFINISHED, Severity.WARNING, cause, step)
     if live != count:
         cause = f"postgres.shards is {count}, but the live pipeline has {live}"
         step = NextStep(
             f"set postgres.shards: {live}; or, to change the live pipeline, reshard without --dry-run",
-            (f"outboxctl reshard {count} --dry-run",),
+            (shell.command("outboxctl reshard {} --dry-run", count),),
         )
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
     return None

@@ -1,8 +1,8 @@
-"""Build safely quoted shell commands to suggest to the user in messages."""
+"""Make suggested commands act on the pipeline and the server that the user asked about."""
 
 from __future__ import annotations
 
-import shlex
+import re
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Final, Self
@@ -12,6 +12,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.findings import NextStep
+from outbox_connectors.shared.text import shell
+from outbox_pipeline.servers import logins
 
 # The commands of outboxctl that work with --connector instead of a definition file.
 WITHOUT_FILE: Final = (
@@ -40,22 +42,9 @@ _ADDRESS: Final = (
     *("service", "host", "hostaddr", "port", "user", "target_session_attrs"),
     *("sslmode", "sslrootcert", "sslcert", "sslkey", "channel_binding"),
 )
-
-
-def shell_word(text: str) -> str:
-    """Quote a string as a single shell argument.
-
-    A string with control characters is written in the $'...' syntax of bash and zsh. Any quote character in
-    such a string becomes an octal escape. A shell that lacks this syntax then gets the wrong text, but cannot
-    mistake any of it for a command.
-    """
-    if text.isprintable():
-        return text if shlex.quote(text) == text else "'" + text.replace("'", r"'\''") + "'"
-    return "$'" + "".join(_octal_if_special(byte) for byte in text.encode(errors="replace")) + "'"
-
-
-def _octal_if_special(byte: int) -> str:
-    return chr(byte) if 0x20 <= byte < 0x7F and byte not in b"'\\" else f"\\{byte:03o}"
+_SERVER: Final = shell.ShellVariable(
+    "PG_SERVER", "set it to host=HOST port=PORT of the server that the connector reads"
+)
 
 
 def psql(*statements: str) -> str:
@@ -63,7 +52,7 @@ def psql(*statements: str) -> str:
 
     `CommandTarget.address` adds the server and the database.
     """
-    return " ".join(("psql", *(f"-c {shell_word(statement)}" for statement in statements)))
+    return shell.command("psql {}", [word for statement in statements for word in ("-c", statement)])
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,12 +60,15 @@ class CommandTarget:
     """The pipeline that suggested commands must act on.
 
     `options` are the global options of outboxctl that select it. `conninfo` leads psql to its database.
+    `server_named` is False if only a connector names the server. psql would offer the user's password to it,
+    so the command then leaves it to the user to name the server.
     """
 
     options: tuple[str, ...] = ()
     conninfo: str = ""
     capture: Capture = Capture.OUTBOX
     external: bool = False  # `outboxctl connectors` cannot reach the connector
+    server_named: bool = True
 
     @classmethod
     def of(cls, definition: Definition) -> Self:
@@ -85,12 +77,14 @@ class CommandTarget:
             admin = conninfo_to_dict(definition.postgres.admin.value)
         except ProgrammingError:  # the attempt to connect reports it
             admin = {}
-        address = {key: admin[key] for key in _ADDRESS if key in admin}
+        server_named = not logins.is_connectors_own(admin)
+        address = {key: admin[key] for key in _ADDRESS if key in admin and server_named}
         return cls(
             definition.selected_by,
             make_conninfo("", **address, dbname=definition.postgres.database or None),
             definition.ownership.capture,
             external=not definition.connect.has_api,
+            server_named=server_named,
         )
 
     def address(self, step: NextStep) -> NextStep:
@@ -109,8 +103,8 @@ class CommandTarget:
             return replace(step, commands=commands)
         if self.capture is not Capture.OUTBOX:
             return _without_outbox(step, {command.split()[1] for command in step.commands})
-        file = f"{self.options[1]}.yaml"
-        adopt = " ".join(map(shell_word, ("outboxctl", "-f", file, "adopt", *self.options)))
+        file = re.sub(r"[^\w-]", "_", self.options[1]) + ".yaml"  # a connector's name may be a path
+        adopt = shell.command("outboxctl -f {} adopt {}", file, self.options)
         advice = (
             f"the repair needs a definition file, which adopt writes without changing any server: review "
             f"{file}, then ask for the status with -f instead of --connector"
@@ -125,8 +119,13 @@ class CommandTarget:
 
     def _addressed(self, command: str) -> str:
         program, _, rest = command.partition(" ")
-        options = {"outboxctl": self.options, "psql": ("-d", self.conninfo) if self.conninfo else ()}
-        return " ".join((program, *map(shell_word, options.get(program, ())), rest))
+        if program == "outboxctl":
+            program = shell.command("outboxctl {}", self.options)
+        elif program == "psql" and not self.server_named:
+            program = shell.command("psql -d {}", replace(_SERVER, suffix=f" {self.conninfo}"))
+        elif program == "psql" and self.conninfo:
+            program = shell.command("psql -d {}", self.conninfo)
+        return f"{program} {rest}"
 
 
 def _without_outbox(step: NextStep, commands: set[str]) -> NextStep:

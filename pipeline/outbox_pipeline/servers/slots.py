@@ -16,6 +16,7 @@ from psycopg.pq import DiagnosticField, ExecStatus
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed
 from outbox_connectors.findings import Finding
+from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, lsn, postgres, shard_layout, time_limits
 from outbox_pipeline.servers.catalog import Rights, Sender, Slot, read_slot
@@ -285,12 +286,14 @@ def steps_past_publication(definition: Definition) -> str:
 
     The commands advance the slot to the end of the WAL. This skips all rows that have not been delivered yet.
     """
-    name = f" {definition.connect.connector}" if definition.shard else ""
-    return (
-        f"outboxctl connectors stop{name}; "
-        f"SELECT pg_replication_slot_advance({_literal(definition.postgres.slot)}, pg_current_wal_lsn()); "
-        f"outboxctl connectors offsets reset{name}; outboxctl connectors resume{name}"
+    name = [definition.connect.connector] if definition.shard else []
+    steps = (
+        shell.command("outboxctl connectors stop {}", name),
+        f"SELECT pg_replication_slot_advance({_literal(definition.postgres.slot)}, pg_current_wal_lsn())",
+        shell.command("outboxctl connectors offsets reset {}", name),
+        shell.command("outboxctl connectors resume {}", name),
     )
+    return "; ".join(steps)
 
 
 def _plan_active(sender: Sender, found: Finding, definition: Definition) -> ObjectPlan:

@@ -5,23 +5,44 @@ trigger then runs with the privileges of whoever writes to the table. Existing t
 therefore used only if they, and everything they call, are owned by a trusted role.
 
 The trusted roles are superusers, the database owner, the owner of the table's schema, the session's own role,
-and any role whose privileges the session inherits.
+and any role whose privileges the session inherits. `GuardedConnection` applies the check to every statement;
+call it yourself only to refuse early, or to do without a table.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final, Self
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import class_row
+from psycopg.rows import class_row, tuple_row
 
-from outbox_connectors.definition import Outbox, TableName
+from outbox_connectors.definition import Definition, Outbox, TableName
 from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.auxiliary_tables import SUFFIXES
+
+
+@dataclass(frozen=True, slots=True)
+class TrustPolicy:
+    """Whom a session trusts. `owner` is one more trusted role, from `outbox.owner`.
+
+    `named_by_operator` is False if a connector's configuration chose database and table. Its author may own
+    both, so their owners are then trusted with plain tables only, and with no code that reading would run.
+    """
+
+    owner: str = ""
+    named_by_operator: bool = True
+
+    @classmethod
+    def of(cls, definition: Definition) -> Self:
+        return cls(named_by_operator=False) if definition.observed else cls(definition.outbox.owner)
+
+
+NAMED_BY_OPERATOR: Final = TrustPolicy()
+NAMED_BY_CONNECTOR: Final = TrustPolicy(named_by_operator=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,29 +64,50 @@ class Untrusted:
         return "review its code, then drop it or transfer it to the owner of the database or schema"
 
 
+@dataclass(frozen=True, slots=True)
+class CheckedTables:
+    """Which of some tables exist, and what is untrusted about them."""
+
+    existing: list[str]
+    untrusted: list[Untrusted]
+
+
 def find_untrusted(
-    conn: psycopg.Connection[Any], tables: Sequence[str], functions: Sequence[str] = ()
+    conn: psycopg.Connection[Any],
+    tables: Sequence[str],
+    policy: TrustPolicy = NAMED_BY_OPERATOR,
+    functions: Sequence[str] = (),
 ) -> list[Untrusted]:
     """Find the tables and functions that belong to an untrusted role or would run its code.
 
     `tables` and `functions` must be quoted as in SQL, and are ignored if they do not exist. The check is a
     single catalog query. It takes no lock and does not run code owned by other roles.
     """
-    wanted = {"tables": list(tables), "functions": list(functions)}
-    with psycopg.Cursor(conn, row_factory=class_row(Untrusted)) as cursor:
-        return cursor.execute(statements.get("read_untrusted_objects"), wanted).fetchall()
+    return check(conn, tables, policy, functions).untrusted
+
+
+def check(
+    conn: psycopg.Connection[Any], tables: Sequence[str], policy: TrustPolicy, functions: Sequence[str] = ()
+) -> CheckedTables:
+    """Do what `find_untrusted` does, and tell from the same snapshot which of the tables exist."""
+    wanted = {
+        "tables": list(tables),
+        "functions": list(functions),
+        "named_by_operator": policy.named_by_operator,
+    }
+    with conn.cursor(row_factory=tuple_row) as cursor:
+        ((existing, untrusted),) = cursor.execute(statements.get("read_untrusted_objects"), wanted).fetchall()
+    return CheckedTables(existing, [Untrusted(*row) for row in untrusted if row[1] != policy.owner])
 
 
 def find_untrusted_of_outbox(
-    conn: psycopg.Connection[Any], table: TableName, owner: str = ""
+    conn: psycopg.Connection[Any], table: TableName, policy: TrustPolicy = NAMED_BY_OPERATOR
 ) -> list[Untrusted]:
     """Return the outbox's database objects that could run code written by an untrusted role."""
     names = (table.name, *(f"{table.name}_{suffix}" for suffix in SUFFIXES))
+    tables = [sql.Identifier(table.schema, name).as_string(None) for name in names]
     wake = sql.Identifier(table.schema, f"{table.name}_wake_relay").as_string(None)
-    found = find_untrusted(
-        conn, [sql.Identifier(table.schema, name).as_string(None) for name in names], [f"{wake}()"]
-    )
-    return [one for one in found if one.owner != owner]
+    return find_untrusted(conn, tables, policy, [f"{wake}()"] if policy.named_by_operator else [])
 
 
 def refuse_first(found: Sequence[Untrusted]) -> None:
@@ -76,4 +118,13 @@ def refuse_first(found: Sequence[Untrusted]) -> None:
 
 def refuse_untrusted(conn: psycopg.Connection[Any], outbox: Outbox) -> None:
     """Raise Refused if `find_untrusted_of_outbox` finds anything."""
-    refuse_first(find_untrusted_of_outbox(conn, outbox.table, outbox.owner))
+    refuse_first(find_untrusted_of_outbox(conn, outbox.table, TrustPolicy(outbox.owner)))
+
+
+def refuse_overloads(conn: psycopg.Connection[Any]) -> None:
+    """Raise Refused if an untrusted role has a function or operator in `search_path` with a built-in name.
+
+    PostgreSQL prefers it to its own if the types of the arguments match better (CVE-2018-1058).
+    """
+    with conn.cursor(row_factory=class_row(Untrusted)) as cursor:
+        refuse_first(cursor.execute(statements.get("read_untrusted_overloads")).fetchall())

@@ -38,27 +38,37 @@ _PATIENCE_SECONDS: Final = 3.0
 
 
 def shares_sessions(
-    conn: psycopg.Connection[Any], connect_again: Callable[[], psycopg.Connection[Any]]
+    conn: psycopg.Connection[Any],
+    connect_again: Callable[[], psycopg.Connection[Any]],
+    answer_seconds: float | None = None,
 ) -> bool:
     """Return whether `conn` goes through a pooler in transaction or statement mode.
 
     `conn` must be a fresh connection in autocommit mode. The check takes one round trip if there is no pooler
     or proxy. Otherwise it calls `connect_again` to open a temporary second connection to the same server. It
-    changes no settings, prepares no statements and takes no locks. Raises psycopg.Error.
+    changes no settings, prepares no statements and takes no locks. Raises psycopg.Error, also if `conn` is
+    silent for `answer_seconds`.
 
     A pooler reports a process id at login that differs from `pg_backend_pid()` (observed with PgBouncer
     1.18). In session mode, which is as safe as a direct connection, each open connection keeps a backend to
     itself. A backend that is shared or that changes therefore proves transaction mode.
     """
-    serving = _serving(conn, None)
-    if serving is None or serving == conn.info.backend_pid:
+
+    def backend() -> int:
+        pid = _serving(conn, answer_seconds)
+        if pid is None:
+            raise psycopg.OperationalError(f"no answer within {answer_seconds:g} s of the login")
+        return pid
+
+    serving = backend()
+    if serving == conn.info.backend_pid:
         return False
     with closing(connect_again()) as second:
         for _ in range(_ATTEMPTS):
             other = _serving(second, _PATIENCE_SECONDS)
             if other is None:  # the second client is waiting for a backend, which implies session mode
                 return False
-            if other == serving or _serving(conn, None) != serving:
+            if other == serving or backend() != serving:
                 return True
     return False
 

@@ -13,7 +13,6 @@ from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations.adopt import corrections, polled_table, report, survey
 from outbox_pipeline.operations.adopt.description import (
-    ADMIN_VARIABLE,
     AdoptionChoices,
     Description,
     ServerAccess,
@@ -22,6 +21,7 @@ from outbox_pipeline.operations.adopt.description import (
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
 from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.logins import ADMIN_VARIABLE
 
 
 def of_connector(

@@ -43,6 +43,7 @@ from outbox_connectors.shared.text.masking import (
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.corrections import Correction
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, Survey
+from outbox_pipeline.servers.logins import ADMIN_VARIABLE
 from outbox_pipeline.servers.topic_reader import topic_pattern
 
 Tree = dict[str, Any]
@@ -188,7 +189,6 @@ def _read_properties(path: Path) -> dict[str, str]:
     return {key.strip(): value.strip() for key, _, value in pairs}
 
 
-ADMIN_VARIABLE: Final = "OUTBOX_PG_ADMIN"
 # Common names for columns that the Event Router's options do not identify, lowercase and without separators.
 TYPE_COLUMNS: Final = ("eventtype", "type", "messagetype", "eventname")
 TIME_COLUMNS: Final = (

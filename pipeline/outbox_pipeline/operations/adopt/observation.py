@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
-from psycopg.conninfo import make_conninfo
+import psycopg
 
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.definition_file import loading
 from outbox_connectors.definition_file.loading import DefinitionSet
-from outbox_connectors.errors import OutboxError, Unreachable, UsageError
+from outbox_connectors.errors import Failed, OutboxError, Unreachable, UsageError
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.operations.adopt import survey
 from outbox_pipeline.operations.adopt.description import (
-    ADMIN_VARIABLE,
     AdoptionChoices,
     ServerAccess,
     access_from,
@@ -31,14 +31,10 @@ from outbox_pipeline.operations.adopt.description import (
     pipeline_name,
 )
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import Say, catalog, postgres, time_limits
+from outbox_pipeline.servers import Connection, Say, catalog, logins, postgres, time_limits
+from outbox_pipeline.servers.logins import ADMIN_VARIABLE, LoginSource
 from outbox_pipeline.servers.shell_commands import POSSIBLE
 
-# A query of the outbox can run code of the table's owner, whom nobody has declared to be trusted here.
-_READ_ROWS: Final = ("status", "watch", "slots", "audit", "trace")
-_PASS_LOGIN: Final = (
-    f"set PGHOST, PGPORT, PGUSER and PGPASSWORD, or {ADMIN_VARIABLE}, to a role with pg_monitor"
-)
 _DEFAULTS: Final = {
     "pipeline": "observed",
     "postgres": {"connector": {"host": "-", "database": "-", "user": "-", "password": "${env:UNUSED}"}},
@@ -93,11 +89,14 @@ class Observer:
             )
             for name, config in configs.items()
         }
+        pending = set(asked.values())
+        while finished := wait(pending, time_limits.FLEET_LOOKUP, FIRST_COMPLETED).done:
+            pending -= finished
         definitions: dict[str, Definition] = {}
         rejected = {}
         for name, answer in asked.items():
             try:
-                found = answer.result()
+                found = _result(answer)
             except OutboxError as error:
                 rejected[f"connector {name}"] = error
                 continue
@@ -131,7 +130,7 @@ class Observer:
         needs_outbox = self.command not in POSSIBLE[Capture.TABLES]
         found = None
         if needs_outbox or (connector.view.routers and connector.uses_pgoutput):
-            with suppress(*(() if needs_outbox else (OutboxError,))):
+            with suppress(*(() if needs_outbox else (OutboxError, psycopg.Error))):
                 found = self._of_outbox(access, name, stored, admin)
         found = found or self._of_tables(access, connector, admin)
         # An address from the environment may contain a password, and need not be repeated.
@@ -146,11 +145,9 @@ class Observer:
         connector = survey.existing_connector(name, stored, {})
         with (
             ConnectClient(access.connect, timeout=time_limits.SAMPLE_ANSWER) as client,
-            postgres.admin_session(Secret(admin), connector.config["database.dbname"]) as conn,
+            _session(Secret(admin), connector.config["database.dbname"]) as conn,
         ):
             found = survey.read(conn, client, connector)
-        if self.command in _READ_ROWS:
-            found = replace(found, untrusted_owner="")
         environ = {**self.environ, **access.secrets, ADMIN_VARIABLE: admin}
         return describe(found, AdoptionChoices(access.keys, correct=False), environ).definition
 
@@ -181,26 +178,24 @@ class Observer:
         )
 
     def _login(self, connector: ExistingConnector, access: ServerAccess, one_server: bool) -> str:
-        """Return the conninfo from the environment, or else the connector's own, if it works from here.
-
-        The environment names one server, so it comes last if the connectors read several.
-        """
-        given = self.environ.get(ADMIN_VARIABLE, "")
-        named = bool(given or self.environ.get("PGHOST") or self.environ.get("PGSERVICE"))
-        if named and one_server:
-            return given
+        """Return the first login that leads to the connector's server, else the environment's."""
         view, why = connector.view, "only Kafka Connect can resolve its login"
-        for place, login in enumerate(_own_logins(connector, urlsplit(access.connect.url).hostname or "")):
+        connect_host = urlsplit(access.connect.url).hostname or ""
+        for login in logins.candidates(view, self.environ, connect_host, one_server=one_server):
+            if not login.is_connectors_own:
+                return login.conninfo.value
+            at_its_host = login.source is LoginSource.CONNECTOR
             try:
-                with postgres.admin_session(Secret(login), view.get("database.dbname")) as conn:
-                    if place == 0 or catalog.read_slot(conn, view.get("slot.name")):
+                with _session(login.conninfo, view.get("database.dbname")) as conn:
+                    if at_its_host or catalog.read_slot(conn, view.get("slot.name")):
                         self.say(f"{connector.name}: using the connector's own login, at {conn.info.host}")
-                        return login
-            except OutboxError as error:
-                why = f"its own login does not work from here ({error.problem})" if place == 0 else why
-        if not named:
-            self.say(f"{connector.name}: {why}; {_PASS_LOGIN}")
-        return given
+                        return login.conninfo.value
+            except (OutboxError, psycopg.Error) as error:
+                if at_its_host:
+                    problem = error.problem if isinstance(error, OutboxError) else error
+                    why = f"its own login does not work from here ({problem})"
+        self.say(f"{connector.name}: {why}; {logins.remedy(view)}")
+        return self.environ.get(ADMIN_VARIABLE, "")
 
     def _kafka(self, access: ServerAccess, name: str) -> Mapping[str, str]:
         """Return the settings of Kafka's clients; none if the address was guessed, and wrongly.
@@ -226,22 +221,29 @@ def _reads_postgres(config: Mapping[str, str]) -> bool:
     return config.get("connector.class", "").rpartition(".")[2] in ("PostgresConnector", "Postgres")
 
 
-def _own_logins(connector: ExistingConnector, connect_host: str) -> Iterator[str]:
-    """Yield the connector's login at its database's host, then at Connect's, where containers publish ports.
+def _session(conninfo: Secret, database: str | None) -> Connection:
+    return postgres.admin_session(conninfo, database, answer_seconds=time_limits.POSTGRES_FIRST_ANSWER)
 
-    Yields nothing without a literal password: libpq would take one that is stored on this machine, and send
-    it to whatever host the connector names.
-    """
-    view = connector.view
-    login = {name: view.get(f"database.{name}") for name in ("port", "user", "password")}
-    if all(login.values()) and view.get("database.hostname"):
-        for host in dict.fromkeys((view.get("database.hostname"), connect_host)):
-            yield make_conninfo("", host=host, **login, sslmode=view.get("database.sslmode") or "prefer")
+
+def _result(answer: Future[Definition]) -> Definition:
+    """Return a connector's definition. Raises OutboxError, whatever its server has answered."""
+    try:
+        return answer.result(timeout=0)
+    except OutboxError:
+        raise
+    except TimeoutError:
+        problem = f"its servers did not answer within {time_limits.FLEET_LOOKUP:g} s"
+        raise Unreachable(problem, remedy="look at it alone, with --connector") from None
+    except psycopg.Error as error:
+        raise postgres.failure(error) from error
+    except Exception as error:
+        problem = f"it cannot be read: {type(error).__name__}: {error}"
+        raise Failed(problem, remedy="look at it alone, with --connector and --debug") from error
 
 
 def _locate(admin: str, slot: str) -> tuple[str, str]:
     """Return the slot's server and database; the session's database if the slot has none."""
-    with postgres.admin_session(Secret(admin), None) as conn:
+    with _session(Secret(admin), None) as conn:
         live = catalog.read_slot(conn, slot)
         return f"{conn.info.host}:{conn.info.port}", (live and live.database) or conn.info.dbname
 

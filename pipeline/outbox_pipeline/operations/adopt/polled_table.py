@@ -13,7 +13,6 @@ from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import COLUMNS
 from outbox_pipeline.operations.adopt.description import (
-    ADMIN_VARIABLE,
     TIME_COLUMNS,
     TYPE_COLUMNS,
     AdoptionChoices,
@@ -30,6 +29,7 @@ from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, untrusted_owner
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection, outbox_shape
+from outbox_pipeline.servers.logins import ADMIN_VARIABLE
 from outbox_pipeline.servers.topic_reader import Reader, topic_pattern
 
 GUIDE: Final = "docs/how-to/replace-a-poller.md"

@@ -155,7 +155,7 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
     """
     equal, reasons = 0, [str(one) for one in deviations(profile.render_for_oldest(definition), definition)]
     # Reading a table can run code written by the table's owner, who may not be trusted yet.
-    readable = not trust.find_untrusted_of_outbox(conn, survey.table_name)
+    readable = not trust.find_untrusted_of_outbox(conn, survey.table_name, trust.NAMED_BY_CONNECTOR)
     try:
         rows = row_format.read(conn, definition)
         if readable and not reasons:

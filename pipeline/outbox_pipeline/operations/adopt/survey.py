@@ -12,6 +12,7 @@ from outbox_connectors.connector.record_format import COLUMN_OPTIONS
 from outbox_connectors.connector.wire_form import topic_template
 from outbox_connectors.definition import CaptureShard, Kafka, TableName
 from outbox_connectors.errors import Refused, UsageError
+from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.provision import captured_table
@@ -111,11 +112,11 @@ def existing_connector(
         raise Refused(f"has no outbox that can be adopted: {problem}", where=where, remedy=remedy)
     router = f"transforms.{found.view.routers[0]}."
     if unknown := [key for key in found.view.references if key in _RESOLVED or key.startswith(router)]:
+        options = [word for key in unknown for word in ("--resolve", f"{key}=VALUE")]
         raise UsageError(
             "some properties contain ${...} references that only the Connect worker can resolve",
             where=where,
-            remedy="provide their values: outboxctl adopt "
-            + " ".join(f"--resolve {key}=VALUE" for key in unknown),
+            remedy="provide their values: " + shell.command("outboxctl adopt {}", options),
         )
     return found
 
@@ -190,11 +191,8 @@ def _outbox_among(
         )
     if len(found) > 1:
         problem = f"it captures several outboxes: {', '.join(map(str, found))}"
-        raise Refused(
-            problem,
-            where=where,
-            remedy=f"choose one: outboxctl adopt --connector {connector.name} --table SCHEMA.TABLE",
-        )
+        adopt = shell.command("outboxctl adopt --connector {} --table SCHEMA.TABLE", connector.name)
+        raise Refused(problem, where=where, remedy=f"choose one: {adopt}")
     return found[0]
 
 

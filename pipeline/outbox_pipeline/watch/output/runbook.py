@@ -6,6 +6,7 @@ from difflib import get_close_matches
 from importlib import resources
 
 from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.text import shell
 
 _FOLDER = resources.files(__package__) / "runbooks"
 
@@ -40,4 +41,4 @@ def summary(name: str) -> str:
 
 def command(name: str) -> str:
     """Return the command that prints a runbook."""
-    return f"outboxctl runbook {name}"
+    return shell.command("outboxctl runbook {}", name)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from itertools import pairwise
 
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text import shell
 from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
 from outbox_pipeline.servers.gap_table import described
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
-from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.estimates.facts import Facts, lasted, standing_since
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind, slot
 from outbox_pipeline.watch.rules.formatting import count, duration
@@ -262,7 +262,7 @@ def restore(facts: Facts, *, lost: bool) -> NextStep:
     """
     name = facts.names.connector
     guarded = facts.sample.drift_guarded
-    first = f"outboxctl connectors register {shell_word(name)} --force" if guarded else APPLY
+    first = shell.command("outboxctl connectors register {} --force", name) if guarded else APPLY
     advice = "give the connector the configuration of the definition again"
     if lost:
         return NextStep(f"{advice}, then publish the events that did not arrive", (first, RECOVER))

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC
 
 from outbox_connectors.findings import NextStep, Severity
+from outbox_connectors.shared.text import shell
 from outbox_pipeline.servers.expired_records import Expired
-from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartition
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
 from outbox_pipeline.watch.rules.formatting import count, duration
@@ -44,12 +44,12 @@ def records_expired(facts: Facts) -> Diagnosis | None:
 
 
 def _replay(expired: Expired) -> str:
-    words = ["outboxctl", "replay", "--for-group", expired.group]
+    words = ["--for-group", expired.group]
     if expired.aggregate_type:
         words += ["--aggregate-type", expired.aggregate_type]
     if expired.until:
         words += ["--until", f"{expired.until.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"]
-    return " ".join(map(shell_word, [*words, "--reason", "expired unread"]))
+    return shell.command("outboxctl replay {} --reason {}", words, "expired unread")
 
 
 @VerdictKind(
@@ -150,11 +150,13 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
 
     The command is read-only and does not join any of the application's groups.
     """
-    servers = shell_word(facts.names.kafka_servers or "localhost:9092")
-    show = (
-        f"kafka-console-consumer.sh --bootstrap-server {servers} "
-        f"--topic {stuck.topic} --partition {stuck.number} --offset {stuck.unread.offset} --max-messages 1 "
-        "--property print.key=true --property print.headers=true"
+    show = shell.command(
+        "kafka-console-consumer.sh --bootstrap-server {} --topic {} --partition {} --offset {} "
+        "--max-messages 1 --property print.key=true --property print.headers=true",
+        facts.names.kafka_servers or "localhost:9092",
+        stuck.topic,
+        stuck.number,
+        stuck.unread.offset,
     )
     return NextStep(
         "look at the record, and in the consumer's log for why its handler fails or does not return. The "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text import shell
 from outbox_pipeline.watch.estimates.facts import SECOND_LOOK_SECONDS, Facts, rate
 from outbox_pipeline.watch.rules import Diagnosis, Effect, Setup, VerdictKind, delivery, rule_of, since
 from outbox_pipeline.watch.rules.formatting import count, duration, number
@@ -70,7 +71,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     return Diagnosis(
         f"a switch of the outbox to the {publisher} was interrupted, so nothing is being published"
         f"{longest_wait(relay)}",
-        NextStep("finish the switch", (f"outboxctl switch --to {to}",)),
+        NextStep("finish the switch", (shell.command("outboxctl switch --to {}", to),)),
         evidence={"slot": facts.slot is not None, "stored": relay.stored.publisher if relay.stored else None},
     )
 

@@ -15,8 +15,9 @@ from enum import StrEnum
 
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep
+from outbox_connectors.shared.text import shell
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
-from outbox_pipeline.servers.shell_commands import psql, shell_word
+from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.rules.next_steps import add_table, identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
 
@@ -235,11 +236,13 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
 }
 
 
-def _right(cause: FailureCause, names: WatchedNames) -> str:
+def _right(cause: FailureCause, names: WatchedNames) -> list[object]:
     if cause is FailureCause.CLUSTER_RIGHT:
-        return "--operation IdempotentWrite --operation Create --cluster"
-    group = '"${CONNECT_GROUP:?set it to group.id of the workers}"'
-    return f"--operation Write --transactional-id {group}{shell_word(f'-{names.connector}-0')}"
+        return ["--operation", "IdempotentWrite", "--operation", "Create", "--cluster"]
+    transactional_id = shell.ShellVariable(
+        "CONNECT_GROUP", "set it to group.id of the workers", suffix=f"-{names.connector}-0"
+    )
+    return ["--operation", "Write", "--transactional-id", transactional_id]
 
 
 def _column_list(names: WatchedNames) -> tuple[str, NextStep]:
@@ -271,23 +274,28 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
     known = [name.strip() for name in found[1].split(",")] if found else []
     topics = known or list(names.topics)
     which = f"topic {topics[0]}" if len(topics) == 1 else f"one of the topics {', '.join(topics)}"
-    options = " ".join(f"--topic {shell_word(topic)}" for topic in topics) or "--topic ${TOPIC:?set it}"
+    options = [
+        word for topic in topics or [shell.ShellVariable("TOPIC", "set it")] for word in ("--topic", topic)
+    ]
     return (
         f"the user of the connector's producer may not write to {which}",
-        _grant(context, f"{_WRITE} {options}"),
+        _grant(context, [*_WRITE.split(), *options]),
     )
 
 
-def _grant(context: FailureContext, right: str) -> NextStep:
+def _grant(context: FailureContext, right: Sequence[object]) -> NextStep:
     """Return the command that grants an ACL to the connector's producer and restarts the task.
 
     The principal is left as a shell variable, because only the broker knows its name.
     """
-    user = '"User:${CONNECT_USER:?}"'
-    servers = shell_word(context.names.kafka_servers or "localhost:9092")
+    grant = shell.command(
+        'kafka-acls.sh --bootstrap-server {} --add --allow-principal "User:${CONNECT_USER:?}" {}',
+        context.names.kafka_servers or "localhost:9092",
+        right,
+    )
     return NextStep(
         "first set CONNECT_USER to the user that the producer logs in as; the broker's log names it",
-        (f"kafka-acls.sh --bootstrap-server {servers} --add --allow-principal {user} {right}", RESTART),
+        (grant, RESTART),
     )
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from outbox_connectors.findings import NextStep, Severity
+from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.escaping import excerpt
-from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
 from outbox_pipeline.watch.rules.formatting import count, duration
@@ -91,5 +91,10 @@ def _waiting(endpoint: EndpointSample) -> str:
 
 
 def _command(sample: WebhooksSample, verb: str, endpoint: EndpointSample) -> str:
-    options = f"--table {shell_word(sample.inbox)} --dsn {shell_word(sample.conninfo)}"
-    return f"outboxctl webhooks {verb} {shell_word(endpoint.name)} {options}"
+    return shell.command(
+        "outboxctl webhooks {} {} --table {} --dsn {}",
+        verb.split(),
+        endpoint.name,
+        sample.inbox,
+        sample.conninfo,
+    )

@@ -98,9 +98,10 @@ class PostgresSource(_Session):
         names: WatchedNames,
         table: TableName,
         columns: OutboxColumns | None = None,
-        owner: str = "",
+        policy: trust.TrustPolicy = trust.NAMED_BY_OPERATOR,
     ) -> None:
-        self._connect, self._owner = connect, owner
+        self._connect = connect
+        self._policy = policy
         self._table, self._columns = table, columns
         self._shape = OutboxShape(table)
         self._parameters = {
@@ -132,7 +133,7 @@ class PostgresSource(_Session):
             sample = self._look(self._conn)
             if self._look_again:  # a relay was set up, or a switch has stored a publisher
                 self._has_events = self._read_shape(self._conn)  # `relay --init` may have added a column
-                self._trusted = not trust.find_untrusted_of_outbox(self._conn, self._table, self._owner)
+                self._trusted = not trust.find_untrusted_of_outbox(self._conn, self._table, self._policy)
                 sample = self._look(self._conn)
             return sample
         except psycopg.Error as error:
@@ -143,11 +144,11 @@ class PostgresSource(_Session):
     def _open(self) -> psycopg.Connection[Any]:
         conn = self._connect()
         try:
-            psycopg.Cursor(conn).execute(sql.get("watch_session"), TIMEOUTS)
+            conn.cursor().execute(sql.get("watch_session"), TIMEOUTS)
             self._has_events = self._read_shape(conn)
             conn.prepare_threshold = 0  # the trust check runs again for the gap table, and is slow to plan
             # Reading a view, or a table with a policy, runs code of its owner.
-            self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._owner)
+            self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._policy)
         except BaseException:
             conn.close()
             raise
@@ -170,7 +171,7 @@ class PostgresSource(_Session):
         wrongly believes that the statement has been prepared.
         """
         major = conn.info.server_version // 10000
-        main, publication, found, wal, gaps, oldest, row_filter = (psycopg.Cursor(conn) for _ in range(7))
+        main, publication, found, wal, gaps, oldest, row_filter = (conn.cursor() for _ in range(7))
         try:
             with conn.pipeline() as pipeline:
                 main.execute(sample_statement(), self._parameters, prepare=True)
@@ -196,7 +197,9 @@ class PostgresSource(_Session):
                 if self._readable and (self._has_events or not self._shape.live):
                     query = self._shape.statement(self._shape.variant("watch_oldest_event"))
                     oldest.execute(outbox_shape.without_parameters(query), prepare=True)
-        except HARMLESS as error:
+        except (*HARMLESS, Refused) as error:
+            if isinstance(error, Refused):  # a table has become untrusted
+                self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._policy)
             self._may_list_wal = self._readable = False
             self._relay.forget()
             if gaps.description is None:  # otherwise the gaps were read before another statement failed
@@ -239,7 +242,7 @@ class PostgresSource(_Session):
             self._gap_oid = None
             return None
         if found["oid"] != self._gap_oid:
-            trusted = found["readable"] and not trust.find_untrusted(conn, [name])
+            trusted = found["readable"] and not trust.find_untrusted(conn, [name], self._policy)
             self._gap_oid, gaps = (found["oid"] if trusted else None), None
         known = tuple(read_gap(raw) for raw in gaps or ())
         writable = found["writable"] and self._gap_oid is not None
@@ -358,7 +361,6 @@ class WebhooksSource(_Session):
         conn = self._conn = self._conn or postgres.connect(
             self._dsn, application_name="outboxctl watch webhooks", dbname=self._database, pooler=True
         )
-        trust.refuse_first(trust.find_untrusted(conn, [self._view.as_string(None)]))
         rows = conn.execute(
             composed.SQL(sql.get("watch_webhook_endpoints")).format(webhook_status=self._view)
         )

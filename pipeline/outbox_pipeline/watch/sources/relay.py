@@ -52,7 +52,7 @@ class RelaySource:
 
         The query succeeds even if the relay has not been set up.
         """
-        self._objects = psycopg.Cursor(conn)
+        self._objects = conn.cursor()
         self._objects.execute(sql.get("watch_relay_objects"), self._parameters, prepare=True)
 
     def send_contents(
@@ -64,7 +64,7 @@ class RelaySource:
         have a row-security policy or may really be a view. Reading it would then run its owner's code with
         the current role's privileges.
         """
-        self._contents = {name: psycopg.Cursor(conn) for name in self._wanted(trusted, readable)}
+        self._contents = {name: conn.cursor() for name in self._wanted(trusted, readable)}
         for name, cursor in self._contents.items():
             cursor.execute(*self._statement(name, shape), prepare=True)
 

@@ -27,6 +27,7 @@ from outbox_pipeline.servers import postgres, shard_layout, slots, time_limits
 from outbox_pipeline.servers.destination import DestinationSample, destination_of
 from outbox_pipeline.servers.expired_records import Expiries, ExpiryMemory
 from outbox_pipeline.servers.shell_commands import CommandTarget
+from outbox_pipeline.servers.trust import TrustPolicy
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource, WebhooksSource
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
@@ -202,10 +203,15 @@ class Sampler:
         that expired unread are not remembered.
         """
         names = names_of(definition)
+        policy = TrustPolicy.of(definition)
 
         def connect() -> psycopg.Connection[TupleRow]:
-            return postgres.connect(
-                definition.postgres.admin, application_name=APPLICATION_NAME, dbname=names.database
+            return postgres.admin_session(
+                definition.postgres.admin,
+                names.database,
+                APPLICATION_NAME,
+                policy=policy,
+                answer_seconds=time_limits.POSTGRES_SAMPLE,
             )
 
         if not definition.ownership.has_outbox:
@@ -222,7 +228,7 @@ class Sampler:
             login = len(names.groups) + 3.0 if "oauth_cb" in definition.kafka.client else 0.0
         return cls(
             names,
-            PostgresSource(connect, names, outbox.table, outbox.columns, outbox.owner),
+            PostgresSource(connect, names, outbox.table, outbox.columns, policy),
             of_connect,
             of_kafka,
             destination=None if only_postgres else destination_of(definition).source(),

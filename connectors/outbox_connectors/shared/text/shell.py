@@ -1,0 +1,74 @@
+"""Build the commands that messages suggest. This is the only way to put a value into one."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+from typing import Final, LiteralString
+
+_PLACE: Final = "{}"
+
+
+@dataclass(frozen=True, slots=True)
+class ShellVariable:
+    """A value that the user must put into a variable first. Without it, the shell stops and shows `hint`.
+
+    `prefix` and `suffix` become part of the same argument.
+    """
+
+    name: LiteralString
+    hint: LiteralString = ""
+    prefix: str = ""
+    suffix: str = ""
+
+
+def command(template: LiteralString, *values: object) -> str:
+    """Return `template` with each word `{}` replaced by the next value, quoted for bash and zsh.
+
+    A value becomes one argument, a list or tuple one argument for each item. A name that begins with a hyphen
+    would be read as an option, so unless it follows an option, it is moved to the end, behind `--`.
+
+    >>> command("outboxctl connectors stop {} --force", "$(orders)")
+    "outboxctl connectors stop '$(orders)' --force"
+    """
+    if template.split().count(_PLACE) != len(values):
+        raise TypeError(f"{len(values)} values do not fit the template {template!r}")
+    remaining = iter(values)
+    words: list[str] = []
+    operands: list[str] = []
+    for word in template.split():
+        if word != _PLACE:
+            words.append(word)
+            continue
+        value = next(remaining)
+        if isinstance(value, list | tuple):
+            words += map(_argument, value)
+        elif isinstance(value, str) and value.startswith("-") and not (words and words[-1].startswith("-")):
+            operands.append(_argument(value))
+        else:
+            words.append(_argument(value))
+    return " ".join([*words, "--", *operands] if operands else words)
+
+
+def _argument(value: object) -> str:
+    if not isinstance(value, ShellVariable):
+        return _quoted(str(value))
+    prefix = _quoted(value.prefix) if value.prefix else ""
+    suffix = _quoted(value.suffix) if value.suffix else ""
+    return f'{prefix}"${{{value.name}:?{value.hint}}}"{suffix}'
+
+
+def _quoted(text: str) -> str:
+    """Quote a string as a single shell argument.
+
+    A string with control characters is written in the $'...' syntax of bash and zsh. Any quote character in
+    such a string becomes an octal escape. A shell that lacks this syntax then gets the wrong text, but cannot
+    mistake any of it for a command.
+    """
+    if text.isprintable():
+        return text if shlex.quote(text) == text else "'" + text.replace("'", r"'\''") + "'"
+    return "$'" + "".join(_octal_if_special(byte) for byte in text.encode(errors="replace")) + "'"
+
+
+def _octal_if_special(byte: int) -> str:
+    return chr(byte) if 0x20 <= byte < 0x7F and byte not in b"'\\" else f"\\{byte:03o}"

@@ -1,0 +1,161 @@
+"""The connection of every command: it checks a table before using it, and gives up on a silent server.
+
+Sessions find no table by `search_path`, so a statement names each with `sql.Identifier`, which always quotes.
+The cursors read these names from the statement itself. A reader therefore has nothing to remember.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Generator, Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import lru_cache
+from math import inf
+from typing import Any, Final, Self, TypeVar
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import TupleRow
+
+from outbox_pipeline.servers import trust
+
+# Only a trusted role, or one that it has granted TRIGGER, can change a table that has passed the check.
+RECHECK_SECONDS: Final = 10.0
+_QUOTED: Final = r'"(?:[^"]|"")+"'
+_TOKEN: Final = re.compile(
+    rf"--[^\n]*|/\*.*?\*/|[Ee]'(?:[^'\\]|''|\\.)*'|'(?:[^']|'')*'|(?P<end>;)"
+    rf"|(?P<qualified>{_QUOTED}\.{_QUOTED})|(?P<bare>{_QUOTED})|(?P<word>\w+)|\S",
+    re.DOTALL,
+)
+_BEFORE_TABLE: Final = frozenset({"FROM", "JOIN", "INTO", "UPDATE", "TABLE", "ONLY", "COPY"})
+_USES_ROWS: Final = frozenset({"SELECT", "WITH", "INSERT", "UPDATE", "DELETE", "TABLE", "COPY"})
+# These evaluate nothing that belongs to a table. LOCK must also precede the query that takes the snapshot.
+_RUNS_NO_CODE: Final = re.compile(r"LOCK|GRANT|REVOKE|COMMENT|DROP|(CREATE|ALTER) PUBLICATION")
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True, slots=True)
+class NamedTables:
+    """The quoted names in a statement that may be tables, and those of them that it cannot run without."""
+
+    possible: tuple[str, ...]
+    required: tuple[str, ...]
+
+
+@lru_cache(maxsize=256)
+def tables_in(statement: str) -> NamedTables:
+    """Return the tables whose code a statement could run. Comments and string literals are passed over."""
+    possible: list[str] = []
+    required: list[str] = []
+    words: list[str] = []
+    previous = ""
+    is_script = False
+    for token in _TOKEN.finditer(statement):
+        if token["end"]:
+            is_script = True
+        elif token["word"]:
+            words.append(token["word"].upper())
+        elif token["qualified"] or (token["bare"] and previous in _BEFORE_TABLE):
+            possible.append(token[0])
+            if token["qualified"] and previous in _BEFORE_TABLE:
+                required.append(token[0])
+        previous = token[0].upper()
+    if not is_script and _RUNS_NO_CODE.match(" ".join(words[:2])):
+        return NamedTables((), ())
+    uses_rows = not is_script and bool(words) and words[0] in _USES_ROWS
+    return NamedTables(tuple(dict.fromkeys(possible)), tuple(required) if uses_rows else ())
+
+
+class _NoAnswer(Exception):
+    pass
+
+
+class GuardedConnection(psycopg.Connection[TupleRow]):
+    """A connection whose cursors raise Refused instead of sending a statement that could run untrusted code.
+
+    A table is checked at its first use, and again after RECHECK_SECONDS; before every statement if a
+    connector named it. If an answer takes longer than `answer_seconds`, the connection is closed and
+    psycopg.OperationalError is raised. TCP keepalives do not help there, since the host's kernel answers.
+    """
+
+    policy: trust.TrustPolicy = trust.NAMED_BY_OPERATOR
+    answer_seconds: float | None = None
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.cursor_factory = _Cursor
+        self.server_cursor_factory = _ServerCursor
+        self._checked_at: dict[str, float] = {}
+
+    def checked(self, query: Any) -> Any:
+        """Check the tables of a statement, and return it ready to be sent."""
+        text = query.as_string(self) if isinstance(query, sql.Composable) else query
+        tables = tables_in(text.decode(self.info.encoding) if isinstance(text, bytes) else text)
+        now = time.monotonic()
+        due = [name for name in tables.possible if now - self._checked_at.get(name, -inf) > RECHECK_SECONDS]
+        if not due:
+            return text
+        result = trust.check(self, due, self.policy)
+        trust.refuse_first(result.untrusted)
+        for name in tables.required:
+            if name in due and name not in result.existing:  # anybody might create it before it is read
+                raise psycopg.errors.UndefinedTable(f"relation {_unquoted(name)} does not exist")
+        if self.policy.named_by_operator:
+            self._checked_at.update(dict.fromkeys(result.existing, now))
+        return text
+
+    def wait(self, gen: Generator[Any, Any, Result], *args: Any, **kwargs: Any) -> Result:
+        """Wait for an answer. psycopg sends every operation through this method."""
+        if self.answer_seconds is None:
+            return super().wait(gen, *args, **kwargs)
+        try:
+            return super().wait(_until(time.monotonic() + self.answer_seconds, gen), *args, **kwargs)
+        except _NoAnswer:
+            self.close()
+            raise psycopg.OperationalError(f"no answer within {self.answer_seconds:g} s") from None
+
+
+def _unquoted(name: str) -> str:
+    """Return a qualified name as PostgreSQL's messages show it: "public.outbox"."""
+    return name.replace('"."', ".")
+
+
+def _until(deadline: float, operation: Generator[Any, Any, Result]) -> Generator[Any, Any, Result]:
+    """Run one of psycopg's operations, which is resumed ten times a second even if nothing arrives."""
+    try:
+        awaited = next(operation)
+        while True:
+            ready = yield awaited
+            awaited = operation.send(ready)
+            if time.monotonic() > deadline:
+                raise _NoAnswer
+    except StopIteration as finished:
+        result: Result = finished.value
+        return result
+
+
+def _checked(cursor: psycopg.Cursor[Any], query: Any) -> Any:
+    conn = cursor.connection
+    assert isinstance(conn, GuardedConnection)
+    return conn.checked(query)
+
+
+class _Cursor(psycopg.Cursor[Any]):
+    def execute(self, query: Any, *args: Any, **kwargs: Any) -> Self:
+        return super().execute(_checked(self, query), *args, **kwargs)
+
+    def executemany(self, query: Any, *args: Any, **kwargs: Any) -> None:
+        super().executemany(_checked(self, query), *args, **kwargs)
+
+    def stream(self, query: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        return super().stream(_checked(self, query), *args, **kwargs)
+
+    def copy(self, statement: Any, *args: Any, **kwargs: Any) -> AbstractContextManager[psycopg.Copy]:
+        return super().copy(_checked(self, statement), *args, **kwargs)
+
+
+class _ServerCursor(psycopg.ServerCursor[Any]):
+    def execute(self, query: Any, *args: Any, **kwargs: Any) -> Self:
+        return super().execute(_checked(self, query), *args, **kwargs)

@@ -1,0 +1,127 @@
+"""Choose the logins to try for the database of somebody else's connector.
+
+Whoever can register a connector writes its `database.*` properties. So the operator's credentials go only to
+servers that the operator named, and a login made of those properties carries none of them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from psycopg import ProgrammingError, pq
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from outbox_connectors.connector.config_view import View
+from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.text.masking import Secret
+
+ADMIN_VARIABLE: Final = "OUTBOX_PG_ADMIN"
+_NO_FILE: Final = "/dev/null/none"  # libpq passes over a certificate or password file that cannot exist
+# libpq fills each parameter that a connection string lacks from a service file, the environment or the home
+# directory (PostgreSQL documentation, 32.15 to 32.19). These values leave it nothing to fill.
+_NO_CREDENTIALS: Final = {
+    "passfile": _NO_FILE,
+    "sslcert": _NO_FILE,
+    "sslkey": _NO_FILE,
+    "gssencmode": "disable",
+    "krbsrvname": "none",  # no Kerberos ticket is issued for this service
+    "hostaddr": "",
+    "options": "",
+}
+_SINCE_LIBPQ_16: Final = {"require_auth": "none,password,md5,scram-sha-256", "sslcertmode": "disable"}
+# Not a list of hosts, and not a Unix socket, at which the operator's account would be the credential.
+_HOST: Final = re.compile(r"[A-Za-z0-9_:][A-Za-z0-9_.:-]*")
+_PORT: Final = re.compile(r"[0-9]{1,5}")
+
+
+class LoginSource(Enum):
+    """Where a login comes from."""
+
+    FOR_SERVER = auto()  # the operator gave it for the connectors that name this host and port
+    ENVIRONMENT = auto()  # the operator gave it for no server in particular
+    CONNECTOR = auto()  # the connector's own, at its database's host
+    CONNECTOR_AT_CONNECT = auto()  # the same at the host of Kafka Connect, where containers publish ports
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """A libpq connection string, without the database. If it is empty, libpq's own variables apply."""
+
+    conninfo: Secret
+    source: LoginSource
+
+    @property
+    def is_connectors_own(self) -> bool:
+        return self.source in (LoginSource.CONNECTOR, LoginSource.CONNECTOR_AT_CONNECT)
+
+
+def candidates(view: View, environ: Mapping[str, str], connect_host: str, *, one_server: bool) -> list[Login]:
+    """Return the logins that may lead to a connector's server, the most likely first. Opens no connection.
+
+    A login that the operator gave for this server is the only candidate. The environment's general login
+    names one server, so it comes last unless all connectors read `one_server`. Raises UsageError.
+    """
+    if login := for_server(view, environ):
+        return [login]
+    own = _own_logins(view, connect_host)
+    given = environ.get(ADMIN_VARIABLE, "")
+    if not (given or any(environ.get(name) for name in ("PGHOST", "PGHOSTADDR", "PGSERVICE"))):
+        return own
+    general = Login(Secret(given), LoginSource.ENVIRONMENT)
+    return [general, *own] if one_server else [*own, general]
+
+
+def variable(view: View) -> str:
+    """Return the variable for a connector's server: OUTBOX_PG_ADMIN_DB_EU_5432 for db.eu:5432."""
+    address = f"{view.config.get('database.hostname', '')}_{view.config.get('database.port') or 5432}"
+    return f"{ADMIN_VARIABLE}_{re.sub('[^A-Za-z0-9]', '_', address).upper()}"
+
+
+def remedy(view: View) -> str:
+    """Return how to give a login for a connector's server."""
+    return f"set {variable(view)} to host=… port=… user=… password=… of a role with pg_monitor on its server"
+
+
+def for_server(view: View, environ: Mapping[str, str]) -> Login | None:
+    """Return the login that the operator gave for a connector's server, if any.
+
+    Raises UsageError unless it names its host: neither the connector nor PGHOST may choose one for it.
+    """
+    name = variable(view)
+    given = environ.get(name)
+    if not given:
+        return None
+    try:
+        settings = conninfo_to_dict(given)
+    except (ProgrammingError, UnicodeError):
+        settings = {}
+    if not any(settings.get(key) for key in ("host", "hostaddr", "service")):
+        raise UsageError(
+            f"{name} is not a connection string that names a server",
+            remedy="write host=… port=… user=…, service=… or postgresql://user@host:port",
+        )
+    return Login(Secret(given), LoginSource.FOR_SERVER)
+
+
+def is_connectors_own(settings: Mapping[str, object]) -> bool:
+    """Return whether a parsed connection string is a connector's own login, not one of the operator."""
+    return settings.get("passfile") == _NO_FILE
+
+
+def _own_logins(view: View, connect_host: str) -> list[Login]:
+    """Return none unless host, port, user and password are all literal: libpq would add the operator's."""
+    host = view.get("database.hostname").strip("[]")
+    login = {name: view.get(f"database.{name}") for name in ("port", "user", "password")}
+    login["sslmode"] = view.get("database.sslmode") or "prefer"
+    is_complete = all(value and value.isprintable() for value in login.values())
+    if not (is_complete and _HOST.fullmatch(host) and _PORT.fullmatch(login["port"])):
+        return []
+    settings = login | _NO_CREDENTIALS | (_SINCE_LIBPQ_16 if pq.version() >= 160000 else {})
+    hosts = {host: LoginSource.CONNECTOR}
+    if connect_host:
+        hosts.setdefault(connect_host, LoginSource.CONNECTOR_AT_CONNECT)
+    return [Login(Secret(make_conninfo("", host=at, **settings)), source) for at, source in hosts.items()]
