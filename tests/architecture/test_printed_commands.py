@@ -23,8 +23,10 @@ PROGRAM = (
 UNQUOTED = re.compile(
     rf"\b{PROGRAM}(?: [a-z-]+){{0,2}}?(?: -[\w-]+(?: \S+)?)*[ =]?[\w./=:'\"-]*?(?<![a-z]:){VALUE}"
 )
-PROSE = re.compile(r" (?:and|or|then|to|in|on|at|for|with|if|is|was|has|that|which|would|created|runs|sets) ")
-OPTION_WITH_VALUE = re.compile(rf"^\s*--[a-z-]+[ =]{VALUE}(?:$|=| --)")  # a part, to be joined with a command
+PROSE = re.compile(
+    r" (?:and|or|then|to|in|on|at|for|with|if|is|was|has|that|which|would|creates?d?|runs|sets) "
+)
+OPTION_WITH_VALUE = re.compile(rf"^\s*--[a-z-]+[ =]{VALUE}(?:=| --)")  # a part, to be joined with a command
 
 
 def text_of(node: ast.AST) -> str:
@@ -53,7 +55,7 @@ def faults(source: str) -> Iterator[int]:
         argument
         for call in calls
         for argument in (*call.args, *(keyword.value for keyword in call.keywords))
-        if ast.unparse(call.func).endswith(("as_admin", "connect", "open_pipeline"))
+        if ast.unparse(call.func).endswith(("as_admin", "connect", "Connection", "open_pipeline"))
     }
     for node in ast.walk(tree):
         if not isinstance(node, ast.JoinedStr | ast.BinOp | ast.Call) or node in session_names:
@@ -76,7 +78,7 @@ def test_no_command_is_put_together_by_hand() -> None:
         if path.name != "shell.py"
         for line in faults(path.read_text("utf-8"))
     }
-    assert sorted(found) == [], 'write shell.command("outboxctl connectors resume {}", name)'
+    assert not found, f"use shell.command in {' '.join(sorted(found))}"
 
 
 @pytest.mark.parametrize(

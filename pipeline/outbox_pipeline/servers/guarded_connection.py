@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Generator, Iterator
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import lru_cache
 from math import inf
@@ -152,7 +151,7 @@ class _Cursor(psycopg.Cursor[Any]):
     def stream(self, query: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
         return super().stream(_checked(self, query), *args, **kwargs)
 
-    def copy(self, statement: Any, *args: Any, **kwargs: Any) -> AbstractContextManager[psycopg.Copy]:
+    def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Any:
         return super().copy(_checked(self, statement), *args, **kwargs)
 
 
