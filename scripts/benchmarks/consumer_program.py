@@ -10,7 +10,6 @@ import sys
 import time
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
 from typing import Any
 
 import psycopg
@@ -86,15 +85,13 @@ BATCH_WRITES = {"bulk": _insert_all, "timed": _insert_timed}
 
 
 def _by_hand(style: str, topic: str) -> None:
-    write = _insert_once if style == "alone" else _insert
     with psycopg.connect(DSN, autocommit=True) as conn:
-        for batch in batches(topic, 1 if style == "alone" else BATCH):
-            with conn.transaction(), conn.pipeline() if style == "pipelined" else nullcontext():
+        for batch in batches(topic, BATCH if style in BATCH_WRITES else 1):
+            with conn.transaction():
                 if style in BATCH_WRITES:
                     BATCH_WRITES[style](conn, batch)
                 else:
-                    for message in batch:
-                        write(conn, message)
+                    _insert_once(conn, batch[0])
 
 
 def _library(style: str, topic: str) -> None:
@@ -104,7 +101,7 @@ def _library(style: str, topic: str) -> None:
     def all_placed(conn: Connection, events: Sequence[Event]) -> None:
         BATCH_WRITES[style](conn, [event.message for event in events])
 
-    if style == "alone":
+    if style == "durable":
         durable = DurableInbox(NAME, kafka=kafka(), dsn=DSN, topics=[topic])
         durable.handler("OrderPlaced")(placed)
         durable.run(workers=1)
@@ -112,8 +109,6 @@ def _library(style: str, topic: str) -> None:
     app = Consumer(NAME, kafka=kafka(), dsn=DSN, topics=[topic])
     if style in BATCH_WRITES:
         app.batch_handler("OrderPlaced")(all_placed)
-    elif style == "pipelined":
-        app.handler("OrderPlaced", pipeline=True)(placed)
     else:
         app.handler("OrderPlaced")(placed)
     app.run()

@@ -1,4 +1,4 @@
-"""How fast a consumer writes a row for each record, with the inbox and without."""
+"""How fast a consumer writes a row for each record, beside loops that are written by hand."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from benchmarks.servers import Servers, value, wait_until
 PROGRAM, DATABASE = "benchmarks.consumer_program", "billing"
 TURN_SECONDS = 2.5  # at most, because the rate depends on the disk
 PLAIN = "the same loop without an inbox"
+USUAL = "a transaction for each event"  # which records its id, too
 BULK = Work("consumer: an INSERT for each batch", "events/s")
 SINGLE = Work("consumer: an INSERT for each event", "events/s")
-PIPELINED = Work("consumer: INSERTs in a pipeline", "events/s")
-GOALS = (Goal(BULK, PLAIN, at_least=0.7), Goal(SINGLE, PLAIN, at_least=0.9), Goal(PIPELINED, PLAIN))
+GOALS = (Goal(BULK, PLAIN, at_least=0.7), Goal(SINGLE, USUAL, at_least=1.2))
 TABLES = """
 DROP SCHEMA public CASCADE;
 CREATE SCHEMA public;
@@ -36,8 +36,8 @@ FROM commits, (SELECT min(at) AS first FROM commits) AS start WHERE at > first
 
 
 def measure(bench: Bench) -> list[Figure]:
-    plan = ((BULK, "bulk", 80_000), (SINGLE, "single", 15_000), (PIPELINED, "pipelined", 20_000))
-    return [one for work, style, events in plan for one in beside_a_loop(bench, work, style, events, PLAIN)]
+    in_bulk = beside_a_loop(bench, BULK, "bulk", 80_000, PLAIN)
+    return in_bulk + beside_a_loop(bench, SINGLE, "single", 6000, USUAL)
 
 
 def beside_a_loop(bench: Bench, work: Work, style: str, events: int, loop: str) -> list[Figure]:

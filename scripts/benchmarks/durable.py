@@ -12,4 +12,4 @@ GOALS = (Goal(SPEED, PLAIN, at_least=0.9),)
 
 
 def measure(bench: Bench) -> list[Figure]:
-    return consumers.beside_a_loop(bench, SPEED, "alone", 6000, PLAIN)
+    return consumers.beside_a_loop(bench, SPEED, "durable", 6000, PLAIN)

@@ -32,8 +32,11 @@ Rounds = Mapping[Work, Mapping[str, Sequence[float]]]  # of all runs, by variant
 
 
 def regenerate(files: Sequence[Path]) -> None:
-    """Replace the stored runs with those in `files`, if there are any, and write page and charts."""
-    joined = ",\n".join(file.read_text().strip() for file in files)
+    """Replace the stored runs with those in `files`, if there are any, and write page and charts.
+
+    To add a run, name the file of the stored runs too.
+    """
+    joined = ",\n".join(file.read_text().strip().strip("[]\n") for file in files)
     stored = f"[\n{joined}\n]\n" if files else RUNS.read_text()
     for path, text in {RUNS: stored, **generated(stored)}.items():
         path.write_text(text, "utf-8")
