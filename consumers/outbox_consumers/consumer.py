@@ -52,14 +52,21 @@ from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import Lane, Loop, LoopParts, LoopSettings
+from outbox_consumers.loop.maintenance import InboxMaintenance, KeepIds
 from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.transaction import EventTransaction
 from outbox_consumers.loop.trial import Result
 from outbox_consumers.loop.unpark import Unparker
-from outbox_consumers.maintenance import InboxMaintenance, KeepIds
 from outbox_consumers.processes.counters import ConsumerCounters
-from outbox_consumers.processes.fleet import Address, Fleet, Role, fill, rare_collections
+from outbox_consumers.processes.fleet import (
+    Address,
+    Fleet,
+    Role,
+    fill,
+    rare_collections,
+    require_real_threads,
+)
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 from outbox_consumers.records.subscription import Subscription
@@ -339,6 +346,7 @@ class Consumer:
         return Role(lambda name: self._consume_alone(self._stop), self.stop, self.watched)
 
     def _check(self) -> None:
+        require_real_threads()
         if not self._routes.by_type:
             raise UsageError(f"{self!r} has no handlers", remedy='add one with @app.handler("OrderPlaced")')
 

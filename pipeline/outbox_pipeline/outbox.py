@@ -220,7 +220,8 @@ def add(
     its column, or the table of dedup keys is missing; the transaction is then aborted.
     """
     steps = _one(event(payload, event_id=event_id, occurred_at=occurred_at, **fields), dedup_key, keep, table)
-    return run(transaction_of(conn, "outbox.add()", allow_autocommit=allow_autocommit), steps)
+    transaction = transaction_of(conn, "outbox.add()", allow_autocommit=allow_autocommit, expect_commit=True)
+    return run(transaction, steps)
 
 
 @overload
@@ -265,7 +266,9 @@ async def add_async(
 ) -> UUID | None:
     """Write one event in the transaction of an asynchronous connection or session; see `add`."""
     steps = _one(event(payload, event_id=event_id, occurred_at=occurred_at, **fields), dedup_key, keep, table)
-    transaction = await async_transaction_of(conn, "outbox.add_async()", allow_autocommit=allow_autocommit)
+    transaction = await async_transaction_of(
+        conn, "outbox.add_async()", allow_autocommit=allow_autocommit, expect_commit=True
+    )
     return await run_async(transaction, steps)
 
 
@@ -285,7 +288,10 @@ def add_many(
     Raises EventError for the first invalid event. Raises UsageError in the same cases as `add`.
     """
     steps = _many(events, keep, table)
-    return run(transaction_of(conn, "outbox.add_many()", allow_autocommit=allow_autocommit), steps)
+    transaction = transaction_of(
+        conn, "outbox.add_many()", allow_autocommit=allow_autocommit, expect_commit=True
+    )
+    return run(transaction, steps)
 
 
 @must_be_awaited
@@ -300,7 +306,7 @@ async def add_many_async(
     """Write events in the transaction of an asynchronous connection or session; see `add_many`."""
     steps = _many(events, keep, table)
     transaction = await async_transaction_of(
-        conn, "outbox.add_many_async()", allow_autocommit=allow_autocommit
+        conn, "outbox.add_many_async()", allow_autocommit=allow_autocommit, expect_commit=True
     )
     return await run_async(transaction, steps)
 

@@ -49,8 +49,8 @@ from outbox_consumers.handlers.routes import (
 from outbox_consumers.handlers.session import Database, located
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claiming, cursor_of, giving_back
+from outbox_consumers.loop.maintenance import KeepIds
 from outbox_consumers.loop.offsets import Expired, Start
-from outbox_consumers.maintenance import KeepIds
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
@@ -235,7 +235,7 @@ class DurableInbox(JobApplication):
         `stale` is "process" or "skip".
         """
         jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
-        transaction = transaction_of(conn, "put()", allow_autocommit=allow_autocommit)
+        transaction = transaction_of(conn, "put()", allow_autocommit=allow_autocommit, expect_commit=True)
         return bool(run(transaction, self._putting(transaction, jobs)))
 
     @must_be_awaited
@@ -254,12 +254,16 @@ class DurableInbox(JobApplication):
     ) -> bool:
         """Do as `put` on an asynchronous connection or session."""
         jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
-        transaction = await async_transaction_of(conn, "put_async()", allow_autocommit=allow_autocommit)
+        transaction = await async_transaction_of(
+            conn, "put_async()", allow_autocommit=allow_autocommit, expect_commit=True
+        )
         return bool(await run_async(transaction, self._putting(transaction, jobs)))
 
     def put_many(self, conn: object, jobs: Sequence[Job], *, allow_autocommit: bool = False) -> int:
         """Add jobs to the queue in order, with one statement; return how many were new. See `put`."""
-        transaction = transaction_of(conn, "put_many()", allow_autocommit=allow_autocommit)
+        transaction = transaction_of(
+            conn, "put_many()", allow_autocommit=allow_autocommit, expect_commit=True
+        )
         return run(transaction, self._putting(transaction, jobs))
 
     @must_be_awaited
@@ -267,7 +271,9 @@ class DurableInbox(JobApplication):
         self, conn: object, jobs: Sequence[Job], *, allow_autocommit: bool = False
     ) -> int:
         """Do as `put_many` on an asynchronous connection or session."""
-        transaction = await async_transaction_of(conn, "put_many_async()", allow_autocommit=allow_autocommit)
+        transaction = await async_transaction_of(
+            conn, "put_many_async()", allow_autocommit=allow_autocommit, expect_commit=True
+        )
         return await run_async(transaction, self._putting(transaction, jobs))
 
     def _putting(self, transaction: Joined, jobs: Sequence[Job]) -> Steps[int]:

@@ -28,8 +28,8 @@ from outbox_consumers.handlers.orm import Orm, handler_session
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Embedded, Host, Part, StopRequest
-from outbox_consumers.maintenance import InboxMaintenance, KeepIds
-from outbox_consumers.processes.fleet import Address, Fleet, Role
+from outbox_consumers.loop.maintenance import InboxMaintenance, KeepIds
+from outbox_consumers.processes.fleet import Address, Fleet, Role, require_real_threads
 from outbox_consumers.records.subscription import Subscription
 
 
@@ -105,7 +105,7 @@ class JobApplication(ABC):
 
         Raises Unreachable, ReadOnlyDatabase, InboxUnusable or Failed if startup fails.
         """
-        _check_number(workers)
+        _check_process(workers)
         self._check()
         worker = Role(self._run_worker, self.stop, self._monitored())
         roles = {f"worker-{number}": worker for number in range(1, workers + 1)}
@@ -138,6 +138,7 @@ class JobApplication(ABC):
 
     def work(self) -> None:
         """Run one worker in this thread until SIGTERM, SIGINT or `stop`. Raises the same errors as `run`."""
+        require_real_threads()
         with self._stop.run(), Stopping(self._stop.set):
             self._work("", Host(None, self._stop.is_set))
 
@@ -207,7 +208,7 @@ class JobApplication(ABC):
             yield session.connection()
 
     def _embedded(self, workers: int) -> Embedded:
-        _check_number(workers)
+        _check_process(workers)
         parts: list[Part] = [partial(self._work, f"/{number}") for number in range(1, workers + 1)]
         if self._receiver is not None:
             parts.append(self._receiver._consume)
@@ -232,6 +233,7 @@ class JobApplication(ABC):
             session.commit()
 
 
-def _check_number(workers: int) -> None:
+def _check_process(workers: int) -> None:
+    require_real_threads()
     if workers < 1:
         raise UsageError(f"workers={workers}: must be at least one")

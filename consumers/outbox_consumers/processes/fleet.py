@@ -23,7 +23,7 @@ from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service.health_port import Monitored, serving
 from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping, trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
-from outbox_consumers.errors import Failed, ReadOnlyDatabase, Unreachable
+from outbox_consumers.errors import Failed, ReadOnlyDatabase, Unreachable, UsageError
 
 log = logging.getLogger("outbox_consumers")
 
@@ -139,6 +139,19 @@ class Fleet:
                 name,
                 " ".join(str(error).split()),
             )
+
+
+def require_real_threads() -> None:
+    """Raise UsageError if threads are greenlets, as after gevent's `monkey.patch_all()`.
+
+    Kafka's client would block them all, and a busy handler the renewal of a worker's lease.
+    """
+    patched_by = threading.get_ident.__module__.partition(".")[0]
+    if patched_by in ("gevent", "eventlet"):
+        raise UsageError(
+            f"{patched_by} has replaced the threads of this process; consumers and workers need real ones",
+            remedy="run them in a process of their own that is not patched",
+        )
 
 
 def fill(role: Role, name: str, listen: Address | None) -> None:

@@ -26,8 +26,8 @@ from outbox_consumers.event import Event
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import Database, Status, located
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
+from outbox_consumers.loop.maintenance import KeepIds
 from outbox_consumers.loop.offsets import Expired, Start
-from outbox_consumers.maintenance import KeepIds
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
 from outbox_consumers.webhooks.addresses import Resolve, resolve_host

@@ -16,9 +16,10 @@ from psycopg.conninfo import make_conninfo
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running
-from outbox_consumers import DurableInbox, claim, maintenance
+from outbox_consumers import DurableInbox, claim
 from outbox_consumers.errors import UsageError
 from outbox_consumers.inbox import job_tables, retention, row_security, schema
+from outbox_consumers.loop import maintenance
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

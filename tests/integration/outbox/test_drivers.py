@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, date, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -237,6 +241,93 @@ def test_a_listener_of_the_flush_may_write_events(shop: Database) -> None:
             sa.event.listen(session, "after_flush", lambda session, _: outbox.add(session, {}, **FIELDS))
             app.held.add(Order(id=number))
     assert counts(shop)[0] == 2
+
+
+FIRST_COMMIT = """
+import sys
+import psycopg, sqlalchemy as sa
+from sqlalchemy.orm import sessionmaker
+from outbox_pipeline import outbox
+
+sessions = sessionmaker(sa.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(dsn)))
+dsn = sys.stdin.read()
+
+@sa.event.listens_for(sessions, "before_commit")
+def publish(session):
+    outbox.add(session, {}, aggregate_type="order", aggregate_id=1, event_type="Placed")
+
+with sessions.begin():
+    pass
+"""
+PATCHED = """
+from gevent import monkey; monkey.patch_all()
+import sys
+import psycopg
+from outbox_consumers import Consumer, DurableInbox
+from outbox_connectors.errors import UsageError
+from outbox_pipeline import outbox
+
+with psycopg.connect(sys.stdin.read()) as conn:
+    outbox.add(conn, {}, aggregate_type="order", aggregate_id=1, event_type="Placed")
+app = Consumer("billing", kafka={"bootstrap.servers": "unused:1"}, topics=["orders"])
+jobs = DurableInbox("mail")
+for application in app, jobs:
+    application.handler("Placed")(lambda conn, event: None)
+for start in app.run, jobs.run, jobs.work:
+    try:
+        start()
+    except UsageError as error:
+        print(error)
+"""
+
+
+def in_a_new_process(program: str, shop: Database) -> str:
+    done = subprocess.run(
+        [sys.executable, "-c", program], input=shop.conninfo, capture_output=True, text=True
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+def test_the_first_event_of_a_process_may_be_written_by_a_listener_of_the_commit(shop: Database) -> None:
+    in_a_new_process(FIRST_COMMIT, shop)
+    assert counts(shop)[0] == 1
+
+
+def test_under_gevent_events_are_written_and_consumers_refused(shop: Database) -> None:
+    assert in_a_new_process(PATCHED, shop).count("gevent has replaced the threads") == 3
+    assert counts(shop)[0] == 1
+
+
+@pytest.mark.parametrize("kind", SESSIONS)
+def test_a_session_that_closes_without_a_decision_warns_of_its_event(
+    shop: Database, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with application(kind, shop.conninfo) as app:
+        session = app.held
+        for end, warnings in ("commit", 0), ("rollback", 0), ("close", 2), ("commit", 0):
+            caplog.clear()
+            for write in (
+                partial(app.call, outbox, "add", {}, **FIELDS),
+                partial(app.call, JOBS, "put", "Mail"),
+            ):
+                app.wait(session.execute(sa.text("SELECT 1")))
+                write()
+                app.wait(app.wait(session.begin_nested()).commit())  # savepoints decide nothing
+                app.wait(app.wait(session.begin_nested()).rollback())
+                app.wait(getattr(session, end)())
+                app.wait(session.close())
+            assert caplog.text.count("was closed without a commit") == warnings
+
+
+def test_an_exception_that_closes_a_session_is_a_rollback(
+    shop: Database, caplog: pytest.LogCaptureFixture
+) -> None:
+    with application("Session on psycopg", shop.conninfo) as app, suppress(LookupError), app.held as session:
+        session.add(Order(id=1))
+        outbox.add(session, {}, **FIELDS)
+        raise LookupError
+    assert caplog.text == ""
 
 
 def test_a_session_does_not_commit_after_a_forgotten_await(shop: Database) -> None:

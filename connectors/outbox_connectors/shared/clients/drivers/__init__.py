@@ -71,12 +71,15 @@ _KINDS: Final = {
 }
 
 
-def transaction_of(held: object, caller: str, *, allow_autocommit: bool = False) -> UserTransaction:
+def transaction_of(
+    held: object, caller: str, *, allow_autocommit: bool = False, expect_commit: bool = False
+) -> UserTransaction:
     """Return the transaction of a connection or session, after flushing the ORM's pending changes.
 
     The result is valid until that transaction ends. `caller`, such as "claim()", is named in errors. Raises
     UsageError if `held` is of another kind, asynchronous, closed, not on PostgreSQL or, unless
-    `allow_autocommit` is set, in autocommit mode outside a transaction.
+    `allow_autocommit` is set, in autocommit mode outside a transaction. With `expect_commit`, a SQLAlchemy
+    session logs a warning if it is closed with neither a commit nor a rollback.
     """
     kind = _kind_of(held, caller, asynchronous=False)
     try:
@@ -86,11 +89,13 @@ def transaction_of(held: object, caller: str, *, allow_autocommit: bool = False)
         raise
     if transaction.autocommit and not allow_autocommit:
         raise _outside_transaction(caller, kind)
+    if expect_commit and kind.adapter == "sqlalchemy" and not transaction.autocommit:
+        _adapter(kind.adapter).expect_commit(held, caller)
     return transaction
 
 
 async def async_transaction_of(
-    held: object, caller: str, *, allow_autocommit: bool = False
+    held: object, caller: str, *, allow_autocommit: bool = False, expect_commit: bool = False
 ) -> AsyncUserTransaction:
     """Return the transaction of an asynchronous connection or session; see `transaction_of`."""
     kind = _kind_of(held, caller, asynchronous=True)
@@ -101,6 +106,8 @@ async def async_transaction_of(
         raise
     if transaction.autocommit and not allow_autocommit:
         raise _outside_transaction(caller, kind)
+    if expect_commit and kind.adapter == "sqlalchemy" and not transaction.autocommit:
+        _adapter(kind.adapter).expect_commit(held, caller)
     return transaction
 
 

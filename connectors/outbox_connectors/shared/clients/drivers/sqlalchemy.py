@@ -2,11 +2,16 @@
 
 Statements go through SQLAlchemy's connection, so it begins the transaction, logs them, prepares them as it
 was told to for PgBouncer, and raises its own errors.
+
+Our listeners are added to single sessions, not to the class: SQLAlchemy fails if a list of listeners changes
+while it calls them, and this module is first imported wherever an application first writes an event.
 """
 
 from __future__ import annotations
 
 import inspect
+import logging
+import sys
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -25,7 +30,11 @@ from outbox_connectors.shared.clients.drivers.protocol import (
     pyformat,
 )
 
-_CALLS: Final = "outbox_calls"  # in Session.info: our coroutines of this transaction
+log = logging.getLogger("outbox_connectors")
+
+# Keys of Session.info.
+_CALLS: Final = "outbox_calls"  # our coroutines of this transaction
+_UNCOMMITTED: Final = "outbox_uncommitted"  # the function that wrote in this transaction; None after its end
 
 
 @dataclass
@@ -102,10 +111,19 @@ async def join_async(held: Any) -> _Asynchronous:
 
 def expect_await(held: Any, coroutine: Any) -> None:
     """Note a coroutine that must have started before the session commits."""
-    session = held() if callable(held) else held
-    if not isinstance(session := getattr(session, "sync_session", session), Session):
+    session = _session_of(held)
+    if session is None:
         return
+    if _CALLS not in session.info:
+        event.listen(session, "before_commit", refuse_commit_without_await)
+        event.listen(session, "after_transaction_end", _forget_calls)
     session.info[_CALLS] = [*_not_started(session), coroutine]
+
+
+def _session_of(held: Any) -> Session | None:
+    session = held() if callable(held) else held
+    session = getattr(session, "sync_session", session)
+    return session if isinstance(session, Session) else None
 
 
 def _not_started(session: Session) -> list[Any]:
@@ -123,12 +141,38 @@ def refuse_commit_without_await(session: Session) -> None:
 
 
 def _forget_calls(session: Session, transaction: SessionTransaction) -> None:
-    if transaction.parent is None and _CALLS in session.info:
-        session.info.pop(_CALLS)  # Python then warns of those that were never awaited
+    if transaction.parent is None:
+        session.info[_CALLS] = []  # Python then warns of those that were never awaited
 
 
-event.listen(Session, "before_commit", refuse_commit_without_await)
-event.listen(Session, "after_transaction_end", _forget_calls)
+def expect_commit(held: Any, caller: str) -> None:
+    """Log a warning if the session is closed before this transaction is committed or rolled back."""
+    session = _session_of(held)
+    if session is None or isinstance(session.get_bind(), Connection):  # whose owner ends the transaction
+        return
+    if _UNCOMMITTED not in session.info:
+        event.listen(session, "after_commit", _note_decision)
+        event.listen(session, "after_rollback", _note_decision)
+        event.listen(session, "after_transaction_end", _warn_if_undecided)
+    session.info[_UNCOMMITTED] = caller
+
+
+def _note_decision(session: Session) -> None:
+    if not session.in_nested_transaction():
+        session.info[_UNCOMMITTED] = None
+
+
+def _warn_if_undecided(session: Session, transaction: SessionTransaction) -> None:
+    caller = session.info.get(_UNCOMMITTED)
+    if transaction.parent is not None or caller is None:
+        return
+    session.info[_UNCOMMITTED] = None
+    if sys.exception() is None:  # an exception that leaves the session's block is as good as a rollback
+        log.warning(
+            "what %s wrote is lost: its session was closed without a commit; call it before the commit "
+            "of your data, or call rollback() if it is meant to be discarded",
+            caller,
+        )
 
 
 def _connection_of(session: Session) -> Connection:
