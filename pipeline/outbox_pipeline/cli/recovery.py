@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import os
+from dataclasses import replace
+
 import click
 
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Failed, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import audit_lines, id_lines
 from outbox_pipeline.cli.cutover import delivered_until_option
@@ -11,6 +16,9 @@ from outbox_pipeline.cli.options import FiniteRange, dry_run_option, moment, sin
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.operations import missing_rows, recover
 from outbox_pipeline.operations.audit import MAX_LISTED
+from outbox_pipeline.servers.gap_table import Gap
+from outbox_pipeline.watch.past.gap_files import GapFiles
+from outbox_pipeline.watch.rules.formatting import count
 
 
 @click.command("recover")
@@ -84,9 +92,40 @@ def write_off_(
 
     Writes off every event that is missing or unknown, and every gap. They are no longer reported, outboxctl
     recover does not publish them, and outboxctl prune removes their rows when they are old enough.
+
+    With --connector or --slot nothing is written to the database: only the gaps that status and watch have
+    stored on this machine are written off.
     """
-    with invocation.pipeline() as pipeline:
-        done = missing_rows.write_off(pipeline, reason, ids=ids, only_unknown=only_unknown, dry_run=dry_run)
-    title = f"{done.events:,} events {'would be ' if dry_run else ''}written off"
+    if not reason.strip():
+        raise UsageError("a write-off needs a reason", remedy="give --reason")
+    if invocation.observes and (ids or only_unknown):
+        raise UsageError("--id and --only-unknown need a definition file", remedy="leave them out")
+    shards = () if ids or only_unknown else invocation.definition().shards
+    local_gaps = tuple(gap for shard in shards for gap in _write_off_here(shard, reason, dry_run))
+    if invocation.observes:
+        done = missing_rows.WriteOff(0, (), local_gaps)
+        what = count(len(local_gaps), "gap")
+    else:
+        with invocation.pipeline() as pipeline:
+            done = missing_rows.write_off(
+                pipeline, reason, ids=ids, only_unknown=only_unknown, dry_run=dry_run
+            )
+        done = replace(done, gaps=(*done.gaps, *local_gaps))
+        what = f"{done.events:,} events"
+    title = f"{what} {'would be ' if dry_run else ''}written off"
     lines = [title, *id_lines("event", done.ids, done.events), *(f"gap: {gap}" for gap in done.gaps)]
     return CommandResult({**done.document(), "dry_run": dry_run}, lines)
+
+
+def _write_off_here(definition: Definition, reason: str, dry_run: bool) -> tuple[Gap, ...]:
+    files = GapFiles.of(os.environ, definition)
+    gaps = tuple(gap for gap in files.read() if definition.observed or not gap.needs_repair)
+    if not dry_run and (gaps or definition.observed):
+        try:
+            files.write_off(gaps, reason)
+        except OSError as error:
+            remedy = "run it as the user of the watch, with the same XDG_STATE_HOME"
+            raise Failed(
+                f"cannot be written: {error.strerror}", where=str(files.folder), remedy=remedy
+            ) from error
+    return gaps

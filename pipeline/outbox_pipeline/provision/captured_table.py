@@ -18,13 +18,14 @@ from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import Connection, catalog
-from outbox_pipeline.servers.captured_tables import CapturedTables, SourceTable
+from outbox_pipeline.servers.captured_tables import CapturedTables, SkippedTables, SourceTable
 from outbox_pipeline.servers.positions import publication_of
 from outbox_pipeline.servers.shell_commands import psql
 
 HEARTBEAT: Final = "public.debezium_heartbeat"
 _SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE
 _MOST_TABLES: Final = 20  # in one command
+_OF_POSTGIS: Final = ".spatial_ref_sys"  # Debezium never captures it (PostgresConnectorConfig)
 _SOURCE: Final = "measured on Debezium 3.7.1.Final"
 
 
@@ -96,11 +97,33 @@ def findings(live: CapturedTables) -> Iterator[Finding]:
     yield from _replica_identity(live)
     if "ReselectColumnsPostProcessor" not in "".join(live.config.values()):
         yield from _toast(live)
-    if not any(key.startswith(("table.", "schema.")) for key in view.references):
-        yield from _include_list(live, view)
-        yield from _partitions(live)
+    yield from (one.finding if isinstance(one, SkippedTables) else one for one in _of_filters(live, view))
     if not any(key.startswith("heartbeat.") for key in view.references):
         yield from _heartbeat(live, view)
+
+
+def skipped(live: CapturedTables) -> tuple[SkippedTables, ...]:
+    """Return those of `findings` by which a change that is made now never becomes a record."""
+    return tuple(one for one in _of_filters(live, View(live.config)) if isinstance(one, SkippedTables))
+
+
+def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTables]:
+    if any(key.startswith(("table.", "schema.", "publication.")) for key in view.references):
+        return []
+    results = [*_include_list(live, view), *_publication(live, view), *_partitions(live)]
+    explained = any(isinstance(result, SkippedTables) for result in results)
+    sends = live.publication is None or live.publication_exists
+    if live.tables and sends and not live.captured and not explained:
+        cause = "no table both passes the connector's filters and is published: no change arrives"
+        step = NextStep("compare the connector's include and exclude lists with the publication's tables")
+        finding = Finding("nothing_captured", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.STOPS)
+        results.append(SkippedTables(finding, ()))
+    return results
+
+
+def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]) -> SkippedTables:
+    finding = Finding(code, Severity.CRITICAL, cause, step, _SOURCE, kind=FindingKind.LOSES_EVENTS)
+    return SkippedTables(finding, tuple(table.name for table in tables if table.may_have_rows))
 
 
 def _replica_identity(live: CapturedTables) -> Iterator[Finding]:
@@ -145,12 +168,27 @@ def _toast(live: CapturedTables) -> Iterator[Finding]:
         )
 
 
-def _include_list(live: CapturedTables, view: View) -> Iterator[Finding]:
+def _include_list(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTables]:
     for entry in view.names("table.include.list"):
-        if not any(passes_filters({"table.include.list": entry}, one.name) for one in live.tables):
+        only_entry = {"table.include.list": entry}
+        if any(passes_filters(only_entry, one.name) for one in live.tables):
+            continue
+        step = NextStep("correct it: an entry is a regular expression for the whole of schema.table")
+        meant = [one for one in live.tables if one.name.partition(".")[2].lower() == entry.lower()]
+        if meant := [one for one in meant if not live.is_wanted(one)]:
+            cause = f"table.include.list has {entry} without a schema: no change of {_names(meant)} arrives"
+            yield _losing("no_such_table", cause, step, meant)
+        else:
             cause = f"table.include.list has {entry}, which matches no logged table"
-            step = NextStep("correct it: an entry is a regular expression for the whole of schema.table")
             yield Finding("no_such_table", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.STOPS)
+
+
+def _publication(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTables]:
+    if not live.sends_inserts and "c" not in view.names("skipped.operations"):
+        cause = f"publication {live.publication} does not publish inserts: no new row arrives"
+        operations = "insert, update, delete, truncate" if live.sends_old_rows else "insert"
+        advice = f"set publish = '{operations}' with ALTER PUBLICATION; earlier rows need a snapshot"
+        yield _losing("not_published", cause, NextStep(advice), live.captured)
     if live.publication is None or live.all_tables:
         return
     if not live.publication_exists:
@@ -158,23 +196,17 @@ def _include_list(live: CapturedTables, view: View) -> Iterator[Finding]:
         step = NextStep("create it for the captured tables; changes made without it need a new snapshot")
         yield Finding("publication_missing", Severity.CRITICAL, cause, step, _SOURCE, kind=FindingKind.STOPS)
         return
-    listed = view.get("table.include.list") not in ("", ".*") or view.get("schema.include.list")
-    absent = [one for one in live.tables if not one.published and passes_filters(live.config, one.name)]
-    absent = [one for one in absent if one.root == one.name or one.root not in {o.name for o in absent}]
-    absent = [one for one in absent if not all(leaf.published for leaf in _leaves(live, one))][:_MOST_TABLES]
-    if listed and absent:
+    if absent := _unpublished(live, view):
         # Publishing a table without a replica identity would make its UPDATEs fail.
         lacking = [leaf for one in absent for leaf in _leaves(live, one) if not leaf.has_identity]
         add = f"{_alter(live)} ADD TABLE {', '.join(one.quoted for one in absent)}"
         together = "; ".join((*_full_identity(lacking), add))
-        yield Finding(
+        yield _losing(
             "not_published",
-            Severity.CRITICAL,
             f"the connector asks for {_names(absent)}, but publication {live.publication} lacks that: no "
             "change arrives, and no error is reported",
             NextStep("publish it; earlier changes need a snapshot", (psql(_SHORT_WAIT, together),)),
-            _SOURCE,
-            kind=FindingKind.LOSES_EVENTS,
+            [leaf for one in absent for leaf in _leaves(live, one) if not leaf.published],
         )
     unwanted = [one for one in live.tables if one.published and one.root == one.name and one.holds_rows]
     if unwanted := [one for one in unwanted if not live.is_wanted(one) and one.name != HEARTBEAT]:
@@ -185,7 +217,22 @@ def _include_list(live: CapturedTables, view: View) -> Iterator[Finding]:
         yield Finding("not_included", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.SLOW)
 
 
-def _partitions(live: CapturedTables) -> Iterator[Finding]:
+def _unpublished(live: CapturedTables, view: View) -> list[SourceTable]:
+    """List some tables that the connector asks for in vain. Without a list, the publication is the filter."""
+    listed = view.get("table.include.list") not in ("", ".*") or view.get("schema.include.list")
+    if not listed and view.get("publication.autocreate.mode") != "filtered":
+        return []
+    incomplete = {
+        name for one in live.tables if one.holds_rows and not one.published for name in (one.name, one.root)
+    }
+    absent = [one for one in live.tables if one.name in incomplete and not one.name.endswith(_OF_POSTGIS)]
+    absent = [one for one in absent if passes_filters(live.config, one.name)]
+    names = {one.name for one in absent}
+    absent = [one for one in absent if one.root == one.name or one.root not in names]
+    return sorted(absent, key=lambda one: not one.may_have_rows)[:_MOST_TABLES]
+
+
+def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
     if live.via_root:
         return
     by_own_name = [one for one in live.captured if one.root != one.name]
@@ -193,7 +240,7 @@ def _partitions(live: CapturedTables) -> Iterator[Finding]:
         leaves = [one for one in _leaves(live, root) if live.is_sent(one)]
         if not leaves or not passes_filters(live.config, root.name):
             continue
-        lost = not all(map(live.is_wanted, leaves))
+        lost = [leaf for leaf in leaves if not live.is_wanted(leaf)]
         effect = "the connector discards them" if lost else "each partition has a topic of its own"
         step = NextStep(
             "let table.include.list match the partitions, and route them with ByLogicalTableRouter"
@@ -203,15 +250,14 @@ def _partitions(live: CapturedTables) -> Iterator[Finding]:
             step = NextStep(
                 "unless others read this publication, send them under the root's name", (command,)
             )
-        yield Finding(
-            "partition_root",
-            Severity.CRITICAL if lost else Severity.WARNING,
+        cause = (
             f"changes of {root.name} are sent under the names of its partitions, without "
-            f"publish_via_partition_root: {effect}",
-            step,
-            _SOURCE,
-            kind=FindingKind.LOSES_EVENTS if lost else None,
+            f"publish_via_partition_root: {effect}"
         )
+        if lost:
+            yield _losing("partition_root", cause, step, lost)
+        else:
+            yield Finding("partition_root", Severity.WARNING, cause, step, _SOURCE)
 
 
 def _heartbeat(live: CapturedTables, view: View) -> Iterator[Finding]:

@@ -9,6 +9,7 @@ from typing import Any
 import psycopg
 
 from outbox_connectors.connector.config_view import passes_filters
+from outbox_connectors.findings import Finding
 from outbox_pipeline.servers import catalog
 from outbox_pipeline.servers.positions import publication_of
 from outbox_pipeline.servers.postgres import read_rows
@@ -26,6 +27,7 @@ class SourceTable:
     full_identity: bool
     has_identity: bool
     has_toasted_values: bool
+    may_have_rows: bool  # False: by the statistics, no row was ever written
     published: bool
 
 
@@ -43,6 +45,7 @@ class CapturedTables:
     all_tables: bool = False
     via_root: bool = False
     sends_old_rows: bool = True  # updates or deletes are published
+    sends_inserts: bool = True
 
     def is_sent(self, table: SourceTable) -> bool:
         """Return whether the slot sends the table's changes."""
@@ -58,6 +61,14 @@ class CapturedTables:
         return [one for one in self.tables if one.holds_rows and self.is_sent(one) and self.is_wanted(one)]
 
 
+@dataclass(frozen=True, slots=True)
+class SkippedTables:
+    """A finding of `doctor` by which changes never become records, and those of its tables that have rows."""
+
+    finding: Finding
+    written: tuple[str, ...]
+
+
 def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTables:
     """Read the catalogs for a connector's configuration; an empty one stands for all tables."""
     name = publication_of(config)
@@ -67,4 +78,5 @@ def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTa
     if live is None:
         return CapturedTables(config, tables, name)
     old_rows = "update" in live.operations or "delete" in live.operations
-    return CapturedTables(config, tables, name, True, live.all_tables, live.via_root, old_rows)
+    inserts = "insert" in live.operations
+    return CapturedTables(config, tables, name, True, live.all_tables, live.via_root, old_rows, inserts)

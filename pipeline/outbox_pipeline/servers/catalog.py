@@ -75,6 +75,7 @@ class Slot:
     synced: bool = False  # PostgreSQL 17
     spill_bytes: int = 0
     total_txns: int = 0
+    stats_reset_at: float | None = None  # epoch; None: the statistics are as old as the slot
 
     @property
     def active(self) -> bool:

@@ -28,8 +28,18 @@ WITHOUT_FILE: Final = (
     "runbook",
     "connectors",
     "adopt",
+    "write-off",
 )
-_ON_ANY_SLOT: Final = ("status", "watch", "failover-check", "slots", "doctor", "alerts", "runbook")
+_ON_ANY_SLOT: Final = (
+    "status",
+    "watch",
+    "failover-check",
+    "slots",
+    "doctor",
+    "alerts",
+    "runbook",
+    "write-off",
+)
 # The commands that work without an outbox.
 POSSIBLE: Final = {Capture.TABLES: (*_ON_ANY_SLOT, "connectors"), Capture.UNKNOWN: _ON_ANY_SLOT}
 NEW_SNAPSHOT: Final = NextStep(
@@ -115,6 +125,8 @@ class CommandTarget:
         program, name, *_ = command.split()
         if program != "outboxctl" or self.options[:1] not in (("--connector",), ("--slot",)):
             return True
+        if name == "write-off" and self.capture is Capture.OUTBOX:
+            return False  # without a definition file it does not reach the rows
         return name in POSSIBLE.get(self.capture, WITHOUT_FILE) and "connectors register" not in command
 
     def _addressed(self, command: str) -> str:

@@ -52,6 +52,7 @@ SELECT
             AND (c.relreplident = 'd' AND i.indisprimary OR c.relreplident = 'i' AND i.indisreplident)
     ) AS has_identity,
     coalesce(t.relpages > 0 OR pg_stat_get_tuples_inserted(t.oid) > 0, FALSE) AS has_toasted_values,
+    c.relpages > 0 OR pg_stat_get_tuples_inserted(c.oid) > 0 OR pg_is_in_recovery() AS may_have_rows,
     EXISTS (
         SELECT FROM publication AS p
         WHERE p.puballtables OR EXISTS (

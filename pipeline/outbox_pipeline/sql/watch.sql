@@ -152,6 +152,7 @@ SELECT jsonb_build_object(
             SELECT coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), FALSE)
             FROM pg_stat_archiver
         ),
+        'stats_reset_at', (SELECT extract(epoch FROM stats_reset) FROM pg_stat_archiver),
         'monitor', pg_has_role('pg_monitor', 'USAGE')
     ),
     'may_list_wal', has_function_privilege('pg_ls_waldir()', 'EXECUTE'),
@@ -175,6 +176,12 @@ SELECT jsonb_build_object(
             'bytes', coalesce(t.pages, 0) * 8192,
             'estimated_rows', coalesce(CAST(t.tuples AS bigint), 0),
             'unlogged', (SELECT relpersistence = 'u' FROM pg_class WHERE oid = o.oid),
+            'partitions', ARRAY(
+                SELECT n.nspname || '.' || c.relname
+                FROM tree JOIN pg_class AS c USING (oid) JOIN pg_namespace AS n ON n.oid = c.relnamespace
+                WHERE c.relispartition AND c.relkind = 'r' AND c.oid <> o.oid
+                ORDER BY c.oid DESC LIMIT 20
+            ),
             'readable', has_table_privilege(o.oid, 'SELECT')
                 AND has_schema_privilege(CAST(%(schema)s AS text), 'USAGE'),
             'stats_reset_at', (

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
@@ -132,9 +132,9 @@ def _said_once(findings: list[Finding], clause: str) -> list[Finding]:
 
 
 def _in_order(facts: Facts) -> Finding:
-    postgres = facts.postgres
-    if postgres is not None and postgres.server.in_recovery:
-        return Finding("healthy", Severity.OK, "this server is a standby; nothing is wrong with its slots")
+    if facts.read_elsewhere:
+        cause = "this server is a standby with a usable copy of the slot; delivery is not checked here"
+        return Finding("unproven", Severity.OK, cause, NextStep("watch the primary"))
     if facts.names.capture is not Capture.OUTBOX:
         return tables.in_order(facts)
     waiting = (

@@ -278,8 +278,10 @@ def test_slots_that_keep_nothing_have_no_end(slot: Slot) -> None:
     assert forecasts((), (), HEALTHY, slot) == ()
 
 
-def test_a_standby_shows_a_wrong_constant_and_is_not_believed() -> None:
-    assert forecasts((), (), with_server(HEALTHY, in_recovery=True), SLOT) == ()
+def test_on_a_standby_only_a_slot_of_its_own_has_an_end() -> None:
+    standby = with_server(HEALTHY, in_recovery=True)
+    assert forecasts((), (), standby, replace(SLOT, synced=True)) == ()
+    assert [end.end for end in forecasts((), (), standby, SLOT)] == [End.INVALIDATION]
 
 
 def test_an_idle_timeout_is_an_end_of_its_own() -> None:

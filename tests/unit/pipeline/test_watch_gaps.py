@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+import os
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.definition_file import loading
+from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline.servers.captured_tables import SkippedTables
 from outbox_pipeline.servers.positions import LogMark, contradicts
-from outbox_pipeline.watch.assessment import verdict_of
+from outbox_pipeline.servers.shell_commands import CommandTarget
+from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
+from outbox_pipeline.watch.past.gap_files import GapFiles
 from outbox_pipeline.watch.rules.slot import history_diverged
 from outbox_pipeline.watch.run.gap_memory import GapMemory, present_gaps
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
+from outbox_pipeline.watch.verdict import Verdict
 from support.watch_samples import (
     HEALTHY,
     MIB,
+    NAMES,
+    NOW,
+    POSTGRES_GONE,
     WAL,
     history_of,
     later,
@@ -30,6 +41,18 @@ from support.watch_samples import (
 
 DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
 NOT_COMPARED = with_standing(HEALTHY, unavailable="rows are deleted as they are written")
+OF_TABLES = replace(DEFINITION, captured=Capture.TABLES)
+TABLES = replace(
+    with_postgres(HEALTHY, outbox=None, changed_rows=0),
+    names=replace(NAMES, table="", target=CommandTarget(("--connector", "shop"), capture=Capture.TABLES)),
+    standing=None,
+)
+NOT_PUBLISHED = Finding("not_published", Severity.CRITICAL, "the publication lacks public.orders")
+
+
+@pytest.fixture(autouse=True)
+def _own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
 
 def facts(*samples: Sample) -> Facts:
@@ -61,14 +84,80 @@ def test_an_offset_beyond_the_wal_is_a_gap_although_rows_are_compared() -> None:
     assert (gap.code, gap.position) == ("history_diverged", WAL + 64 * MIB)
 
 
-def test_an_observer_remembers_a_gap_until_rows_can_be_compared() -> None:
-    memory = GapMemory(DEFINITION, store=False)
-    memory.noted(facts(with_postgres(NOT_COMPARED, publication=None)))
-    repaired = verdict_of(memory.noted(facts(NOT_COMPARED)))
+def remembering(*samples: Sample, definition: Definition = DEFINITION) -> Verdict:
+    """Assess the samples in a new process that may not write to the database."""
+    assessor = Assessor(Thresholds(), note_gaps=GapMemory(definition, store=False).noted)
+    return [assessor.step(sample) for sample in samples][-1].verdict
+
+
+def test_an_observer_remembers_a_gap_until_rows_have_been_compared() -> None:
+    remembering(with_postgres(NOT_COMPARED, publication=None))
+    for sample in (
+        NOT_COMPARED,
+        replace(HEALTHY, postgres=POSTGRES_GONE),
+        with_standing(HEALTHY, proven_at=None),
+    ):
+        repaired = remembering(later(sample, 5))
+        assert (repaired.key, repaired.severity) == ("events_missing", "critical")
+        assert "publication shop_outbox was missing" in repaired.cause
+        assert "write-off" in repaired.notes[0]
+    assert remembering(later(HEALTHY, 10)).key == "healthy"
+    assert remembering(later(NOT_COMPARED, 20)).severity == "ok"
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        with_postgres(TABLES, slots=()),
+        with_slot(TABLES, wal_status="lost"),
+        with_postgres(TABLES, publication=None),
+        with_postgres(TABLES, skipped=(SkippedTables(NOT_PUBLISHED, ("public.orders",)),)),
+        with_connect(TABLES, offset_lsn=WAL - 64 * MIB),
+        with_connect(TABLES, offset_lsn=WAL + 64 * MIB),
+        with_server(with_postgres(TABLES, slots=()), in_recovery=True),
+    ],
+)
+def test_a_loss_without_an_outbox_stays_until_it_is_written_off(fault: Sample) -> None:
+    assert remembering(fault, definition=OF_TABLES).severity == "critical"
+    repaired = remembering(later(TABLES, 60), definition=OF_TABLES)
     assert (repaired.key, repaired.severity) == ("events_missing", "critical")
-    assert "publication shop_outbox was missing" in repaired.cause
-    assert "forgets" in repaired.notes[0]
-    assert verdict_of(memory.noted(facts(HEALTHY))).key == "healthy"
+    assert repaired.next_step.commands == ("outboxctl --connector shop write-off --reason accepted",)
+    files = GapFiles.of(os.environ, OF_TABLES)
+    files.write_off(files.read(), "rebuilt")
+    assert remembering(later(TABLES, 120), definition=OF_TABLES).severity == "ok"
+
+
+def test_what_skips_no_row_leaves_no_gap() -> None:
+    registered = with_connect(with_postgres(TABLES, slots=(), publication=None), offset_lsn=None)
+    empty_table = with_postgres(TABLES, skipped=(SkippedTables(NOT_PUBLISHED, ()),))
+    assert remembering(empty_table, definition=OF_TABLES).severity == "warning"
+    moved_by_the_driver = with_slot(TABLES, restart_lsn=WAL - 10, confirmed_lsn=WAL)
+    history = [registered, later(TABLES, 2), later(moved_by_the_driver, 4), later(moved_by_the_driver, 6)]
+    assert remembering(*history, later(TABLES, 8), definition=OF_TABLES).severity == "ok"
+
+
+def test_a_slot_that_was_made_anew_between_two_looks() -> None:
+    used, anew = with_slot(TABLES, total_txns=900), later(with_slot(TABLES, total_txns=3), 3600)
+    for reset in (with_server(anew, stats_reset_at=NOW + 5), with_slot(anew, stats_reset_at=NOW + 5)):
+        assert remembering(used, reset, definition=OF_TABLES).severity == "ok"
+    assert "made anew" in remembering(used, anew, definition=OF_TABLES).cause
+    files = GapFiles.of(os.environ, OF_TABLES)
+    files.write_off(files.read(), "rebuilt")
+    os.utime(files.folder / "write-offs.log", (NOW + 3000, NOW + 3000))
+    assert remembering(used, anew, definition=OF_TABLES).severity == "ok"
+
+
+def test_a_damaged_or_unwritable_folder_hides_no_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remembering(with_postgres(TABLES, slots=()), definition=OF_TABLES)
+    (file,) = tmp_path.glob("outboxctl/*/*.json")
+    file.write_text('{"seen_at": "')
+    assert remembering(TABLES, definition=OF_TABLES).key == "events_missing"
+    monkeypatch.setenv("XDG_STATE_HOME", str(file))
+    repaired = remembering(with_postgres(TABLES, slots=()), later(TABLES, 5), definition=OF_TABLES)
+    assert repaired.key == "events_missing"
+    assert "forgets" in repaired.notes[-1]
 
 
 @pytest.mark.parametrize(

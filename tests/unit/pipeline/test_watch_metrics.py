@@ -115,7 +115,7 @@ def test_what_alerts_use_is_there_even_when_the_slot_is_gone_or_lost() -> None:
 
 def test_bytes_that_mean_nothing_are_not_exported() -> None:
     lost = answer_of(with_slot(HEALTHY, wal_status="lost", invalidation_reason="idle_timeout", sender=None))
-    standby = answer_of(with_server(HEALTHY, in_recovery=True))
+    standby = answer_of(with_slot(with_server(HEALTHY, in_recovery=True), synced=True))
     for answer in (lost, standby):
         assert not names(answer) & {"outbox_slot_retained_bytes", "outbox_slot_safe_wal_bytes"}
 

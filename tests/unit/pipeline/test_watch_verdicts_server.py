@@ -160,12 +160,12 @@ def standby(**slot: object) -> Sample:
     return with_slot(down(with_server(HEALTHY, in_recovery=True)), **slot)
 
 
-def test_a_standby_with_a_synced_copy_is_healthy() -> None:
-    assert verdict(standby(failover=True, synced=True, sender=None)).key == "healthy"
+def test_a_standby_with_a_synced_copy_has_no_fault_and_proves_nothing() -> None:
+    assert verdict(standby(failover=True, synced=True, sender=None)).key == "unproven"
     # While it is copied, a worker of the server's own holds it.
     worker = replace(SENDER, pid=77, backend_type="slotsync worker", application="", reply_at=None)
     copied = standby(failover=True, synced=True, sender=worker)
-    assert verdict(copied).key == "healthy"
+    assert verdict(copied).key == "unproven"
 
 
 @pytest.mark.parametrize(

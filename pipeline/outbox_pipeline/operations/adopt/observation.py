@@ -136,7 +136,10 @@ class Observer:
         # An address from the environment may contain a password, and need not be repeated.
         url = () if self.url == self.environ.get("OUTBOX_CONNECT_URL") else ("--url", str(self.url))
         return replace(
-            found, observed=True, selected_by=("--connector", name, *url, *(("--slot", slot) if slot else ()))
+            found,
+            source=f"/{access.connect.url}/{name}",
+            observed=True,
+            selected_by=("--connector", name, *url, *(("--slot", slot) if slot else ())),
         )
 
     def _of_outbox(
@@ -162,7 +165,6 @@ class Observer:
         return replace(
             base,
             captured=Capture.TABLES,
-            source=f"/{access.connect.url}/{connector.name}",
             postgres=replace(base.postgres, login=login, publication=view.get("publication.name")),
             connect=replace(access.connect, connector=connector.name, config=config, adopted=True),
             destination=replace(access.kafka, topic=topic, client=self._kafka(access, connector.name)),

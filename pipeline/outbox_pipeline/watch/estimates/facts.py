@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise, takewhile
 
-from outbox_connectors.definition import CaptureShard
+from outbox_connectors.definition import Capture, CaptureShard
 from outbox_pipeline.servers.catalog import OpenTransaction, Sender, Slot
 from outbox_pipeline.servers.destination import DestinationSample
 from outbox_pipeline.servers.unread_records import COUNTED, Unread
@@ -121,8 +121,20 @@ class Facts:
     @property
     def is_copy(self) -> bool:
         """Whether the slot is on a standby and only mirrors a failover slot of the primary."""
-        recovering = self.postgres is not None and self.postgres.server.in_recovery
-        return recovering and self.slot is not None and (self.slot.synced or self.slot.failover)
+        return self.postgres is not None and self.slot is not None and self.postgres.is_copy(self.slot)
+
+    @property
+    def on_standby(self) -> bool:
+        return self.postgres is not None and self.postgres.server.in_recovery
+
+    @property
+    def read_elsewhere(self) -> bool:
+        """Whether the server is a standby, and whoever delivers the events reads another server."""
+        if not self.on_standby:
+            return False
+        if self.slot is None:  # the server of a connector of tables is known to be the one that it reads
+            return self.names.capture is not Capture.TABLES
+        return self.is_copy
 
     @property
     def destination(self) -> DestinationSample:
@@ -192,7 +204,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         undelivered=undelivered,
         wal_rate=wal_rate,
         drain_rate=drain_rate,
-        insert_rate=rate(points, lambda p: p.inserted),
+        insert_rate=None if postgres and postgres.server.in_recovery else rate(points, lambda p: p.inserted),
         confirmed_still=confirmed_still,
         flush_lag=flush_lag,
         inserted_since=inserted_since,
@@ -227,20 +239,20 @@ def retained_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | 
 
     - for a lost slot, whose restart_lsn may stay fixed while the WAL grows;
     - for a slot that never reserved WAL;
-    - on a standby, whose own WAL position may lag.
+    - for a standby's copy of a slot, whose positions are those of the primary.
     """
     if postgres is None or slot is None or slot.restart_lsn is None or slot.lost:
         return None
-    if slot.wal_status is None or postgres.server.in_recovery:
+    if slot.wal_status is None or postgres.is_copy(slot):
         return None
     return max(0, postgres.server.wal_position - slot.restart_lsn)
 
 
 def unconfirmed_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | None:
-    """Return how many bytes of WAL the connector has not confirmed. None for a lost slot and on a standby."""
+    """Return how many bytes of WAL the connector has not confirmed. None for a lost slot and a copy."""
     if postgres is None or slot is None or slot.confirmed_lsn is None or slot.lost:
         return None
-    if postgres.server.in_recovery:
+    if postgres.is_copy(slot):
         return None
     return max(0, postgres.server.wal_position - slot.confirmed_lsn)
 

@@ -232,7 +232,7 @@ def forecasts(
     if not isinstance(sample.postgres, PostgresSample) or slot.lost or slot.wal_status is None:
         return ()
     server = sample.postgres.server
-    if server.in_recovery:
+    if sample.postgres.is_copy(slot):
         return ()
     rates = rates_of(buckets, points)
     ends = []
@@ -259,12 +259,13 @@ def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, s
     The slot exceeds the limit after `safe` more bytes of WAL. PostgreSQL invalidates it when the next
     checkpoint ends. Until the samples show how long checkpoints take, a checkpoint is assumed to end as soon
     as it has started. Manual CHECKPOINT commands and server restarts are not taken into account.
+    A standby does it at a restartpoint, whose time depends on the primary, so `earliest` waits for none.
     """
     pattern, followed = _pattern(rates, server.clock, float(safe))
     duration = checkpoints.observed_duration(points, server)
     earliest = earliest_seconds(rates, server.clock, float(safe))
     expected = expected_seconds(rates, server.clock, float(safe))
-    if earliest is not None and rates.recent:
+    if earliest is not None and rates.recent and not server.in_recovery:
         passed = pattern.seconds_until(safe * BYTES_MARGIN) - COARSE_SECONDS if followed else earliest
         ended = checkpoints.earliest_end_after(passed - COARSE_SECONDS, server, pattern, duration, points)
         started = checkpoints.end_after(0.0, server, pattern, 0.0, points)

@@ -178,7 +178,7 @@ def other_slot(
         if slot.restart_lsn is not None and not slot.lost and (ours is None or slot.name != ours.name)
     ]
     oldest = min(others, key=lambda slot: slot.restart_lsn or 0, default=None)
-    if oldest is None or oldest.restart_lsn is None or postgres.server.in_recovery:
+    if oldest is None or oldest.restart_lsn is None or postgres.is_copy(oldest):
         return None
     end = postgres.server.wal_position
     ahead = ours.restart_lsn if ours is not None and ours.restart_lsn is not None and not ours.lost else end

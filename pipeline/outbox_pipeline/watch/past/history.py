@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
-import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from outbox_connectors.definition import CaptureShard
+from outbox_pipeline.servers import local_state
 from outbox_pipeline.watch.past.points import GroupPoint, Point, point_of
 from outbox_pipeline.watch.past.trend import TrendPoint, restored
 from outbox_pipeline.watch.sources.sample import Sample
@@ -167,10 +166,7 @@ def _restarted(before: Point, after: Point) -> bool:
 
 def file_of(environ: Mapping[str, str], pipeline: str, source: str) -> Path:
     """Return the path of the file that keeps a pipeline's monitoring history between runs."""
-    home = Path(environ.get("HOME", "") or "/")
-    state = Path(environ.get("XDG_STATE_HOME", "") or home / ".local" / "state")
-    digest = hashlib.sha256(os.path.abspath(source).encode()).hexdigest()[:12]
-    return state / "outboxctl" / f"{pipeline}-{digest}.json"
+    return local_state.path_of(environ, pipeline, os.path.abspath(source)).with_suffix(".json")
 
 
 def of_shard(file: Path | None, shard: CaptureShard | None) -> Path | None:
@@ -216,15 +212,7 @@ def save(path: Path, history: History) -> None:
         "buckets": [[b.number, round(b.seconds, 1), round(b.bytes)] for b in history.buckets],
         "trend": [[p.at, p.retained, p.inserted, p.produced, p.lags] for p in history.trend],
     }
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=path.name)
-    try:
-        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-            file.write(json.dumps(document, separators=(",", ":"), default=_nonempty_fields))
-        os.replace(temporary, path)
-    except OSError:
-        Path(temporary).unlink(missing_ok=True)
-        raise
+    local_state.write(path, json.dumps(document, separators=(",", ":"), default=_nonempty_fields))
 
 
 def _nonempty_fields(point: Point | GroupPoint) -> dict[str, Any]:

@@ -41,6 +41,7 @@ class Point:
     pid: int | None = None
     spill_bytes: int | None = None
     total_txns: int | None = None
+    counted_since: float | None = None  # the last reset of the statistics that `total_txns` is part of
     reply_at: float | None = None  # by the clock of the slot's reader, see `estimates.replies`
     inserted: int | None = None
     kept_or_deleted: int | None = None  # grows with each row that was committed or deleted again
@@ -113,6 +114,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         pid=slot.active_pid,
         spill_bytes=slot.spill_bytes,
         total_txns=slot.total_txns,
+        counted_since=max(server.stats_reset_at or 0.0, slot.stats_reset_at or 0.0),
         reply_at=slot.sender.reply_at if slot.sender else None,
     )
 

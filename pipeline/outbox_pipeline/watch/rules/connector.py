@@ -531,9 +531,12 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
     if facts.sample.no_tick:
         who = f"no tick is sent ({facts.sample.no_tick})"
     quiet = "the outbox is" if facts.names.capture is Capture.OUTBOX else "the captured tables are"
+    why = f"{quiet} quiet and {who}; other tables or databases keep writing WAL"
+    outlook = "the next event will advance the slot"
+    if facts.on_standby:
+        outlook = "or else Kafka accepts nothing: a standby counts no rows, so it cannot tell the two apart"
     return Diagnosis(
-        f"slot {slot.name} does not advance, because {quiet} quiet and {who}; other tables or "
-        f"databases keep writing WAL{waiting(facts)}{time_left(facts)}; the next event will advance the slot",
+        f"slot {slot.name} does not advance, because {why}{waiting(facts)}{time_left(facts)}; {outlook}",
         _bring_ticks_back(facts),
         evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "tickers": 0},
         stalled=0.0,
@@ -566,7 +569,10 @@ def catching_up(facts: Facts) -> Diagnosis | None:
     if facts.undelivered < enough:
         return None
     when = f", done in {duration(facts.eta)}" if facts.eta is not None else ""
-    return Diagnosis(
-        f"the connector is working through a backlog of {size(facts.undelivered)} of WAL{when}",
-        evidence={"drain_rate": facts.drain_rate, "wal_rate": facts.wal_rate},
-    )
+    cause = f"the connector is working through a backlog of {size(facts.undelivered)} of WAL{when}"
+    if facts.eta is None and not facts.drain_rate:
+        cause = (
+            f"{size(facts.undelivered)} of WAL wait for the connector, which has not been seen to confirm "
+            f"any for {duration(facts.confirmed_still)}; up to {duration(facts.thresholds.stuck)} is normal"
+        )
+    return Diagnosis(cause, evidence={"drain_rate": facts.drain_rate, "wal_rate": facts.wal_rate})

@@ -103,7 +103,7 @@ def still_delivers(facts: Facts) -> bool:
 )
 def wal_unbounded(facts: Facts) -> Diagnosis | None:
     postgres, slot = facts.postgres, facts.slot
-    if postgres is None or slot is None or postgres.server.in_recovery or slot.lost:
+    if postgres is None or slot is None or facts.is_copy or slot.lost:
         return None
     if postgres.server.settings.slot_cap_bytes is not None:
         return None
@@ -316,7 +316,7 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
     if postgres is None:
         return None
     if postgres.server.in_recovery:
-        return _standby(facts, slot)
+        return _standby(facts, slot) if facts.read_elsewhere else None
     if postgres.server.major < 17 or slot is None or slot.lost:
         return None
     absent = catalog.absent_standbys(postgres.server.settings.synchronized_standby_slots, postgres.slots)
@@ -339,8 +339,6 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
 
 
 def _standby(facts: Facts, slot: Slot | None) -> Diagnosis | None:
-    if slot is not None and not slot.failover and not slot.synced:
-        return None  # a slot that was created on the standby itself (PostgreSQL 16)
     if slot is not None and slot.synced and not slot.lost and not slot.temporary:
         return None
     if slot is not None and slot.temporary and not slot.lost:

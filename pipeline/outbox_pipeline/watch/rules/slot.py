@@ -127,18 +127,19 @@ def rescue_window(facts: Facts) -> Diagnosis | None:
     `max_slot_wal_keep_size` can save the slot.
     """
     slot, postgres = facts.slot, facts.postgres
-    if slot is None or postgres is None or not slot.in_rescue_window:
-        return None
-    if postgres.server.in_recovery:
+    if slot is None or postgres is None or not slot.in_rescue_window or facts.is_copy:
         return None
     settings = postgres.server.settings
     due = checkpoints.next_start(postgres.server, facts.wal_rate)
     needed = (facts.retained or 0) * 2
     cap = f"{max(1, -(-needed // (1024 * 1024)))}MB"
     limit, allowed = _limit(settings)
+    when = f"at the end of the next checkpoint, {_due(due)}"
+    if facts.on_standby:
+        when = "at this standby's next restartpoint, which may come at any time"
     return Diagnosis(
         f"slot {slot.name} is {_beyond(slot)}past what {limit} ({size(allowed)}) allows; it can still be "
-        f"saved, but it will be lost at the end of the next checkpoint, {_due(due)}",
+        f"saved, but it will be lost {when}",
         change_setting(
             "max_slot_wal_keep_size",
             cap,
@@ -187,7 +188,7 @@ def _due(seconds: float) -> str:
 )
 def publication_missing(facts: Facts) -> Diagnosis | None:
     postgres, names = facts.postgres, facts.names
-    if postgres is None or postgres.publication is not None or postgres.server.in_recovery:
+    if postgres is None or postgres.publication is not None or facts.read_elsewhere:
         return None
     effect = (
         "PostgreSQL 18 reports no error, and the connector will never see the rows written now"

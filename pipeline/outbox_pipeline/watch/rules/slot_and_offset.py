@@ -3,8 +3,7 @@
 A sample reads PostgreSQL and Connect at slightly different moments, so the slot could falsely seem to be
 ahead of the offset. The offset is therefore compared with the slot's position from the previous sample.
 
-On a standby, only an invalidated slot (SLOT_LOST) or a slot held by another process (SLOT_TAKEN) is reported.
-Nothing is reported for a standby's synchronized copy of a failover slot.
+Nothing is reported on a standby that the connector does not read.
 """
 
 from __future__ import annotations
@@ -38,9 +37,7 @@ SAMPLE_SECONDS = 5.0
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
     """Check the replication slot and the connector's stored offset for the problem `code`."""
-    if facts.postgres is None or facts.is_copy:
-        return None
-    if facts.postgres.server.in_recovery and code not in (PositionCode.SLOT_LOST, PositionCode.SLOT_TAKEN):
+    if facts.postgres is None or facts.read_elsewhere:
         return None
     return next((found for found in judge(state_of(facts, facts.postgres)) if found.code == code), None)
 
@@ -90,6 +87,8 @@ def holder(facts: Facts) -> HolderKind:
     """Determine who is using the replication slot: this pipeline's connector or another client."""
     sender, connect = facts.sender, facts.connect
     if sender is None:
+        return HolderKind.UNKNOWN
+    if connect is not None and connect.state is None:  # no such connector, so some other one reads
         return HolderKind.UNKNOWN
     if not sender.application and sender.backend_type not in (None, "walsender"):
         return HolderKind.UNKNOWN
@@ -174,6 +173,24 @@ def diverged(facts: Facts) -> bool:
         return True
     # The WAL position went backwards after the offset was seen, and the slot is now before that offset.
     return _went_backwards([*later, facts.present]) and _beyond_slot(facts, offset)
+
+
+def reader_passed_offset(facts: Facts) -> bool:
+    """Return whether the connector itself has moved the slot past its stored offset, which skips no row.
+
+    The JDBC driver confirms WAL without changes on its own: in Debezium with `lsn.flush.mode` set to
+    `connector_and_driver`, and in some releases always.
+    """
+    config = (facts.connect.config if facts.connect else None) or {}
+    if config.get("lsn.flush.mode") == "connector_and_driver":
+        return True
+    offset = facts.present.offset or 0
+    held = [point for point in facts.points if point.restart is not None]
+    return any(
+        before.pid is not None and before.pid == after.pid
+        for before, after in pairwise(held)
+        if (before.restart or 0) <= offset < (after.restart or 0)
+    )
 
 
 def remembered(facts: Facts) -> tuple[Gap, ...]:

@@ -35,7 +35,7 @@ def _slot_lost(facts: Facts) -> Diagnosis | None:
 
 @rule_of("slot_missing", Setup.TABLES | Setup.UNKNOWN)
 def _slot_missing(facts: Facts) -> Diagnosis | None:
-    if facts.slot is not None or facts.postgres is None or facts.postgres.server.in_recovery:
+    if facts.slot is not None or facts.postgres is None or facts.read_elsewhere:
         return None
     cause = f"slot {facts.names.slot} does not exist on this server, so no change is kept for its reader"
     step = NextStep(f"make sure that this is its server. If the slot was dropped, {NEW_SNAPSHOT.advice}")

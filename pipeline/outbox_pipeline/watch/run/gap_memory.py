@@ -1,28 +1,32 @@
 """Remember the losses that the reconciliation cannot: those of rows that cannot be compared.
 
 A repaired slot or publication shows no trace of the rows that it skipped. Where there are no rows to compare,
-for example with `keep=False`, the fault itself is therefore stored as a gap (see `servers.gap_table`).
+without an outbox or with `keep=False`, the fault itself is therefore stored as a gap: beside the outbox (see
+`servers.gap_table`), or on this machine if nothing may be written there (see `past.gap_files`).
 """
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from dataclasses import replace
 
 import psycopg
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.findings import Severity
+from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.servers import gap_table, lsn, postgres
 from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.watch.assessment import findings_of
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules import declared
+from outbox_pipeline.watch.past.gap_files import GapFiles
+from outbox_pipeline.watch.rules import declared, delivery
 from outbox_pipeline.watch.rules.relay import relayed
-from outbox_pipeline.watch.rules.slot_and_offset import seen_before
+from outbox_pipeline.watch.rules.slot_and_offset import reader_passed_offset, seen_before
 
 APPLICATION_NAME = "outboxctl gaps"
+SLOT_RECREATED = "slot_recreated"
 _DIVERGED = frozenset({"offset_ahead_of_slot", "history_diverged"})
 
 
@@ -33,48 +37,108 @@ def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
     """
     offset = facts.present.offset
     has_run = facts.slot is not None or offset is not None or seen_before(facts)
-    if facts.postgres is None or facts.postgres.server.in_recovery or relayed(facts) or not has_run:
+    if facts.postgres is None or facts.read_elsewhere or relayed(facts) or not has_run:
         return []
-    codes = [found.code for found in findings_of(facts) if found.severity is Severity.CRITICAL]
-    skipping = [] if compared else [code for code in codes if declared()[code].gap]
-    gaps = [Gap(code, declared()[code].gap.format(facts.names)) for code in skipping]
-    if _DIVERGED.intersection(codes):
+    critical = [finding for finding in findings_of(facts) if finding.severity is Severity.CRITICAL]
+    gaps = [] if compared else [_gap_of(facts, finding) for finding in critical if _skips(facts, finding)]
+    if any(finding.code in _DIVERGED for finding in critical):
         cause = f"the stored offset {lsn.text(offset or 0)} was from before a restore or failover"
         gaps.append(Gap("history_diverged", cause, position=offset))
     return gaps
 
 
+def _skips(facts: Facts, finding: Finding) -> bool:
+    if finding.code == "offset_behind_slot" and reader_passed_offset(facts):
+        return False
+    return bool(declared()[finding.code].gap)
+
+
+def _gap_of(facts: Facts, finding: Finding) -> Gap:
+    names = replace(facts.names, table=str(finding.evidence.get("tables", facts.names.table)))
+    return Gap(finding.code, declared()[finding.code].gap.format(names))
+
+
+def recreated_slot(facts: Facts, since: float) -> Gap | None:
+    """Return a gap if the slot was dropped and made anew between two samples after `since`. No I/O.
+
+    A slot has no identity, and a new one soon looks like the old. But its count of decoded transactions
+    starts again, which otherwise happens only when the statistics are reset, as they are by a crash.
+    """
+    now = facts.present
+    before = next((point for point in reversed(facts.sample_past) if point.wal is not None), None)
+    if before is None or before.at < since or before.total_txns is None or now.total_txns is None:
+        return None
+    if (before.cluster, before.counted_since) != (now.cluster, now.counted_since) or facts.read_elsewhere:
+        return None
+    if now.total_txns >= before.total_txns:
+        return None
+    return Gap(SLOT_RECREATED, f"slot {facts.names.slot} was dropped and made anew")
+
+
 class GapMemory:
-    """Stores the gaps of one slot. Those that it may not store, it keeps until the process ends."""
+    """Stores the gaps of one slot. Those that it can store nowhere, it keeps until the process ends."""
 
     def __init__(self, definition: Definition, *, store: bool = True) -> None:
+        """With `store=False` nothing is written to the database."""
         self._definition, self._store = definition, store
-        self._kept: dict[str, Gap] = {}
-        self._compared = True
+        self._files = GapFiles.of(os.environ, definition)
+        self._unstored: dict[str, Gap] = {}
+        self._compared = definition.ownership.has_outbox
 
     def noted(self, facts: Facts) -> Facts:
         """Store the gaps that `facts` shows, and return `facts` with all open gaps in its sample."""
-        if not self._definition.ownership.has_outbox:
-            return facts
         seen, standing = facts.postgres, facts.sample.standing
         if seen is not None and seen.outbox is not None:  # the rows of a renamed table are compared later
             self._compared = standing is not None and not standing.unavailable
-        table = seen.gap_table if seen else None
-        known = {gap.code: gap for gap in (table.open if table else ())}
-        if self._compared:
-            offset = facts.present.offset
-            self._kept = {code: gap for code, gap in self._kept.items() if offset and gap.position == offset}
-        self._kept |= {gap.code: gap for gap in present_gaps(facts, compared=self._compared)}
-        new = self._kept = {code: gap for code, gap in self._kept.items() if code not in known}
-        if new and seen and table and table.writable and self._store and not facts.sample.foreign:
+        in_table = {gap.code: gap for gap in (seen.gap_table.open if seen and seen.gap_table else ())}
+        on_machine = {gap.code: gap for gap in self._files.read()}
+        for gap in [*on_machine.values(), *self._unstored.values()]:
+            if gap.code in in_table or _is_decided(facts, gap):
+                self._unstored.pop(gap.code, None)
+                on_machine.pop(gap.code, None)
+                with suppress(OSError):
+                    self._files.remove(gap)
+        known = on_machine | in_table
+        for gap in self._new_gaps(facts):
+            if gap.code not in known:
+                self._unstored.setdefault(gap.code, replace(gap, seen_at=facts.sample.at))
+        gaps = tuple((known | self._unstored).values())
+        notes = facts.notes
+        if on_machine and facts.names.capture is Capture.OUTBOX:
+            where = "a gap is stored on this machine, since it cannot be stored beside the outbox"
+            notes += (f"{where}: the command write-off, here and in place of this command, accepts it",)
+        try:
+            self._store_unstored(facts)
+        except OSError as error:
+            problem = f"{self._files.folder} cannot be written ({error.strerror})"
+            notes += (f"{problem}: this process forgets the loss when it ends; set XDG_STATE_HOME",)
+        return replace(facts, notes=notes, sample=replace(facts.sample, gaps=gaps))
+
+    def _new_gaps(self, facts: Facts) -> list[Gap]:
+        gaps = present_gaps(facts, compared=self._compared)
+        # The slot of an outbox is made anew by outboxctl recover, which records a gap itself.
+        if facts.names.capture is not Capture.OUTBOX:
+            gaps += filter(None, [recreated_slot(facts, since=self._files.written_off_at())])
+        return gaps
+
+    def _store_unstored(self, facts: Facts) -> None:
+        table = facts.postgres.gap_table if facts.postgres else None
+        if self._unstored and table and table.writable and self._store and not facts.sample.foreign:
             with (
                 suppress(OutboxError, psycopg.Error),
                 postgres.as_admin(self._definition, APPLICATION_NAME) as conn,
             ):
-                for gap in new.values():
+                for gap in self._unstored.values():
                     gap_table.record(conn, self._definition, gap)
-                self._kept = {}
-        note = "this process may not store that events were skipped, and forgets it when it ends"
-        gaps = (*known.values(), *new.values())
-        notes = (*facts.notes, note) if self._kept else facts.notes
-        return replace(facts, notes=notes, sample=replace(facts.sample, gaps=gaps))
+                self._unstored = {}
+        for gap in self._unstored.values():
+            self._files.record(gap)
+        self._unstored = {}
+
+
+def _is_decided(facts: Facts, gap: Gap) -> bool:
+    """Return whether every row has been compared since the gap, so that missing ones are named instead."""
+    age = delivery.proof_age(facts)
+    if age is None or facts.sample.at - age < (gap.seen_at or 0.0):
+        return False
+    return gap.position is None or gap.position != facts.present.offset

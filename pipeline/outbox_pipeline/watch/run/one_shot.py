@@ -53,7 +53,7 @@ def look(
     spared = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
     spared = spared and all(unseen.source in newest.unseen for unseen in sample.unseen)
     if not spared and isinstance(sample.postgres, PostgresSample) and left > 0:
-        assessor.history = history.remember(assessor.history, sample)
+        assessor.step(sample)
         sleep(interval_seconds)
         sample = sampler.take(longest_seconds=left)
     answer = assessor.step(sample)

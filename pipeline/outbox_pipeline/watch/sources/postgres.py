@@ -17,6 +17,7 @@ from psycopg.conninfo import make_conninfo
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
 from outbox_connectors.errors import AccessDenied, Failed, Refused, Unreachable
 from outbox_pipeline import sql
+from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers import (
     captured_tables,
     catalog,
@@ -26,7 +27,8 @@ from outbox_pipeline.servers import (
     shard_layout,
     trust,
 )
-from outbox_pipeline.servers.catalog import OpenTransaction, Publication, publication_statement
+from outbox_pipeline.servers.captured_tables import SkippedTables
+from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot, publication_statement
 from outbox_pipeline.servers.gap_table import read_gap
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.positions import publication_of
@@ -66,7 +68,10 @@ HARMLESS = (
     errors.QueryCanceled,
 )
 _UNITS = {"B": 1, "kB": 1024, "8kB": 8192, "MB": 1024**2, "ms": 0.001, "s": 1, "min": 60}
-TABLES_SECONDS: Final = 60.0  # a new table may be noticed this late
+LISTING_SHARE: Final = 0.01  # the share of the time that may go into listing the tables
+LISTING_SECONDS: Final = (5.0, 60.0)  # the shortest and the longest pause between two listings
+RESTART_SECONDS: Final = 30.0  # for Debezium or a person to fit the publication to new filters
+_FILTERS: Final = ("table.", "schema.", "publication.", "skipped.")
 
 
 class _Session:
@@ -268,14 +273,30 @@ def read(
 ) -> PostgresSample:
     """Build a `PostgresSample` from the JSON results of the sampling queries."""
     outbox, settings = document["outbox"], _settings(document["settings"])
+    server = ServerSample(**document["server"], wal_dir_bytes=wal_dir_bytes, settings=settings)
     return PostgresSample(
-        server=ServerSample(**document["server"], wal_dir_bytes=wal_dir_bytes, settings=settings),
-        slots=tuple(catalog.slot_of(raw) for raw in document["slots"]),
+        server=server,
+        slots=tuple(with_true_margin(catalog.slot_of(raw), server) for raw in document["slots"]),
         transactions=tuple(OpenTransaction(**raw) for raw in document["transactions"]),
         outbox=OutboxSample(**outbox, oldest_seconds=age(oldest)) if outbox else None,
         publication=Publication(**publication) if publication else None,
         tickers=document["tickers"],
     )
+
+
+def with_true_margin(slot: Slot, server: ServerSample) -> Slot:
+    """Return the slot with the `safe_wal_size` and `wal_status` that a standby gets wrong.
+
+    PostgreSQL derives both from the position up to which it has written WAL itself, which stands still on a
+    standby (measured on 16 and 18). This is the formula of slotfuncs.c, with the position that was received.
+    """
+    settings = server.settings
+    if not server.in_recovery or slot.lost or slot.restart_lsn is None or settings.slot_cap_bytes is None:
+        return slot
+    kept_segments = max(settings.slot_cap_bytes, settings.wal_keep_bytes) // settings.segment_bytes
+    limit = (slot.restart_lsn // settings.segment_bytes + kept_segments + 1) * settings.segment_bytes
+    safe_bytes = limit - server.wal_position
+    return replace(slot, safe_wal_bytes=safe_bytes, wal_status="reserved" if safe_bytes > 0 else "unreserved")
 
 
 def _settings(raw: Mapping[str, tuple[str, str | None]]) -> ServerSettings:
@@ -309,7 +330,19 @@ class TablesSource(_Session):
     def __init__(self, connect: Callable[[], psycopg.Connection[Any]], config: Mapping[str, str]) -> None:
         self._connect, self._config = connect, config
         self._tables: list[int] = []
-        self._listed_at = -inf
+        self._skipped: tuple[SkippedTables, ...] = ()
+        self._next_listing_at = -inf
+        self._reconfigured_at = -inf
+
+    def follow(self, sample: PostgresSample, config: Mapping[str, str] | None) -> PostgresSample:
+        """Go on with the filters of the live `config`. While they are new, `sample` skips no tables."""
+        if config is not None and _filters(config) != _filters(self._config):
+            self._config = config
+            self._reconfigured_at = time.monotonic()
+        if time.monotonic() - self._reconfigured_at >= RESTART_SECONDS:
+            return sample
+        self._next_listing_at = -inf
+        return replace(sample, skipped=())
 
     def look(self) -> PostgresSample:
         try:
@@ -322,9 +355,8 @@ class TablesSource(_Session):
             raise Unreachable(_unanswered(error)) from error
 
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
-        if time.monotonic() - self._listed_at >= TABLES_SECONDS:
-            self._tables = [table.oid for table in captured_tables.read(conn, self._config).captured]
-            self._listed_at = time.monotonic()
+        if time.monotonic() >= self._next_listing_at:
+            self._list_tables(conn)
         major = conn.info.server_version // 10000
         no_outbox = catalog.publication_values(publication_of(self._config), None, members=False)
         values = {**no_outbox, "settings": list(SETTINGS), "ticker": "", "base_publication": None}
@@ -332,7 +364,25 @@ class TablesSource(_Session):
         publication = conn.execute(publication_statement("read_publication", major), values, prepare=True)
         wal = conn.execute(sql.get("watch_wal_size"), prepare=True) if document["may_list_wal"] else None
         changed = first(conn.execute(sql.get("watch_changed_rows"), {"tables": self._tables}, prepare=True))
-        return replace(read(document, first(publication), first(wal), None), changed_rows=changed)
+        return replace(
+            read(document, first(publication), first(wal), None), changed_rows=changed, skipped=self._skipped
+        )
+
+    def _list_tables(self, conn: psycopg.Connection[Any]) -> None:
+        began = time.monotonic()
+        live = captured_tables.read(conn, self._config)
+        self._tables = [table.oid for table in live.captured]
+        self._skipped = captured_table.skipped(live)
+        took = time.monotonic() - began
+        shortest, longest = LISTING_SECONDS
+        pause = min(longest, max(shortest, took / LISTING_SHARE))
+        if self._skipped:  # a repair must be seen before its loss is written off, or the loss comes back
+            pause = min(pause, took / LISTING_SHARE / 10)
+        self._next_listing_at = began + pause
+
+
+def _filters(config: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in config.items() if key.startswith(_FILTERS)}
 
 
 class WebhooksSource(_Session):

@@ -6,12 +6,13 @@ WAL positions are integers (bytes since the start of the WAL), and times are in 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
 from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.servers.captured_tables import SkippedTables
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot
 from outbox_pipeline.servers.destination import DestinationNames, DestinationSample
 from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
@@ -147,6 +148,7 @@ class ServerSample:
     archive_failing: bool
     settings: ServerSettings
     monitor: bool  # has the rights of pg_monitor
+    stats_reset_at: float | None = None  # epoch; a crash resets all statistics
 
     @property
     def major(self) -> int:
@@ -167,6 +169,7 @@ class OutboxSample:
     stats_reset_at: float | None
     readable: bool  # we may SELECT from it
     unlogged: bool = False
+    partitions: Sequence[str] = ()  # schema.name of the newest ones
     oldest_seconds: float | None = None  # age of the oldest row; None: empty, or not readable
 
 
@@ -189,12 +192,17 @@ class PostgresSample:
     publication: Publication | None  # None: no such publication
     tickers: int  # sessions of the ticker
     changed_rows: int | None = None  # without an outbox: in the captured tables, by the statistics
+    skipped: tuple[SkippedTables, ...] = ()  # without an outbox: tables whose changes do not arrive
     gap_table: GapTable | None = None  # None: no such table
     relay: RelaySample | None = None  # None: not looked for
     layout: ShardLayout = field(default_factory=ShardLayout)
 
     def slot(self, name: str) -> Slot | None:
         return next((found for found in self.slots if found.name == name), None)
+
+    def is_copy(self, slot: Slot) -> bool:
+        """Return whether this is a standby, and the slot only mirrors a failover slot of the primary."""
+        return self.server.in_recovery and (slot.synced or slot.failover)
 
     def by_relay(self, slot: str) -> bool:
         """Return whether the relay publishes the outbox: never while `slot` exists, even if it is lost.

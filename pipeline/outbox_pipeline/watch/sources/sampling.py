@@ -264,6 +264,9 @@ class Sampler:
         if self._offset_seems_behind(connect, seen):
             self._ask("connect")
             connect = answer("connect", ConnectSample)
+        source = self._sources.get("postgres")
+        if isinstance(source, TablesSource) and isinstance(seen, PostgresSample):
+            seen = source.follow(seen, connect.config if isinstance(connect, ConnectSample) else None)
         kafka = self._own_topics(answer("kafka", KafkaSample))
         self._postgres_seen = self._postgres_seen or isinstance(seen, PostgresSample)
         sample = Sample(

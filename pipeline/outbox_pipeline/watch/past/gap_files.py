@@ -1,0 +1,81 @@
+"""Keep on this machine the gaps that cannot be stored in the database, until somebody writes them off.
+
+Each gap is a file of its own, so a watch, `status` and `write-off` may run at once without a lock.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Self
+
+from outbox_connectors.definition import Definition
+from outbox_pipeline.servers import local_state
+from outbox_pipeline.servers.gap_table import Gap
+
+_WRITE_OFFS = "write-offs.log"
+
+
+@dataclass(frozen=True, slots=True)
+class GapFiles:
+    """The folder with the open gaps of one definition file, connector or slot."""
+
+    folder: Path
+
+    @classmethod
+    def of(cls, environ: Mapping[str, str], definition: Definition) -> Self:
+        """Return the folder of a definition, or of one of its shards."""
+        prefix = f"gaps-{definition.shard.suffix}" if definition.shard else "gaps"
+        return cls(local_state.path_of(environ, prefix, os.path.abspath(definition.source)))
+
+    def read(self) -> tuple[Gap, ...]:
+        """Return the open gaps, oldest first. A file that cannot be read still counts as a gap."""
+        try:
+            paths = list(self.folder.glob("*.json"))
+        except OSError:
+            return ()
+        return tuple(sorted(filter(None, map(_read, paths)), key=lambda gap: gap.seen_at or 0.0))
+
+    def record(self, gap: Gap) -> None:
+        """Store a gap in place of one with the same code. Raises OSError."""
+        document = {"cause": gap.cause, "seen_at": gap.seen_at, "position": gap.position}
+        local_state.write(self._path(gap), json.dumps(document))
+
+    def remove(self, gap: Gap) -> None:
+        """Forget a gap. Raises OSError."""
+        self._path(gap).unlink(missing_ok=True)
+
+    def write_off(self, gaps: tuple[Gap, ...], reason: str) -> None:
+        """Append the gaps and the reason to a log in the folder, and forget them. Raises OSError."""
+        self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        entry = {"at": datetime.now(UTC).isoformat(), "reason": reason, "gaps": [str(gap) for gap in gaps]}
+        with (self.folder / _WRITE_OFFS).open("a", encoding="utf-8") as log:
+            log.write(json.dumps(entry) + "\n")
+        for gap in gaps:
+            self.remove(gap)
+
+    def written_off_at(self) -> float:
+        """Return the time of the last write-off in epoch seconds; 0 if there was none."""
+        try:
+            return (self.folder / _WRITE_OFFS).stat().st_mtime
+        except OSError:
+            return 0.0
+
+    def _path(self, gap: Gap) -> Path:
+        return self.folder / f"{gap.code}.json"
+
+
+def _read(path: Path) -> Gap | None:
+    try:
+        document = json.loads(path.read_text("utf-8"))
+        seen_at = datetime.fromtimestamp(document["seen_at"], UTC).timestamp()
+        position = None if document["position"] is None else int(document["position"])
+        return Gap(path.stem, str(document["cause"]), seen_at, position)
+    except FileNotFoundError:  # written off just now
+        return None
+    except (OSError, ValueError, TypeError, KeyError, OverflowError):
+        return Gap(path.stem, f"a loss is recorded in {path}, which cannot be read")

@@ -1,0 +1,92 @@
+"""Report what `doctor` knows to skip rows right now, and the gaps of a slot without an outbox."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from outbox_connectors import checks
+from outbox_connectors.connector.config_view import passes_filters
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.quantities import some_of
+from outbox_pipeline.servers.gap_table import described
+from outbox_pipeline.servers.positions import RECOVER
+from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.rules import Diagnosis, Setup, rule_of, slot
+from outbox_pipeline.watch.rules.next_steps import identifier
+from outbox_pipeline.watch.rules.slot_and_offset import remembered
+
+ACCEPT_LOSS = NextStep(
+    "the changes of that time cannot be read again: take a new snapshot, and mind that deleted rows are not "
+    "in it; see docs/how-to/watch-debezium.md. Afterwards, or to do without them, accept the loss",
+    ("outboxctl write-off --reason accepted",),
+)
+
+
+@rule_of("events_missing", Setup.TABLES | Setup.UNKNOWN)
+def _gaps(facts: Facts) -> Diagnosis | None:
+    gaps = remembered(facts)
+    if not gaps:
+        return None
+    return Diagnosis(described(gaps), ACCEPT_LOSS, {"gaps": [gap.document() for gap in gaps]})
+
+
+@rule_of("table_not_published", Setup.TABLES)
+def _captured_tables(facts: Facts) -> Diagnosis | None:
+    """Report a table whose changes do not arrive: as a warning, while nothing was ever written to it."""
+    if facts.postgres is None or not facts.postgres.skipped or _publication_is_being_updated(facts):
+        return None
+    first = max(facts.postgres.skipped, key=lambda skipped: bool(skipped.written))
+    return Diagnosis(
+        first.finding.cause,
+        first.finding.next_step,
+        {"finding": first.finding.code, "tables": some_of(list(first.written))},
+        Severity.CRITICAL if first.written else Severity.WARNING,
+    )
+
+
+def _publication_is_being_updated(facts: Facts) -> bool:
+    """Return whether Debezium will fit the publication to its filters before it reads the slot again."""
+    config = (facts.connect.config if facts.connect else None) or {}
+    reads = facts.slot is not None and facts.slot.active
+    return config.get("publication.autocreate.mode") == "filtered" and not reads
+
+
+@rule_of("table_not_published", Setup.OUTBOX)
+def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
+    postgres, config = facts.postgres, facts.connect.config if facts.connect else None
+    if postgres is None or postgres.outbox is None or postgres.publication is None or config is None:
+        return None
+    if postgres.publication.via_root or slot.table_not_published(facts) is not None:
+        return None
+    missed = [name for name in postgres.outbox.partitions if not passes_filters(config, name)]
+    if not missed:
+        return None
+    publication = facts.names.publication
+    return Diagnosis(
+        f"publication {publication} sends rows under the names of partitions, and the connector does not "
+        f"capture {some_of(missed)}; rows written there are skipped without any error",
+        NextStep(
+            "unless the connector captures partitions by name, send them under the table's name; then "
+            "publish the rows that were skipped",
+            (
+                psql(f"ALTER PUBLICATION {identifier(publication)} SET (publish_via_partition_root = true)"),
+                RECOVER,
+            ),
+        ),
+    )
+
+
+@rule_of("configuration_drift", Setup.OUTBOX)
+def _router_is_bypassed(facts: Facts) -> Finding | None:
+    """Report a predicate that keeps rows from the router, unless a comparison of the rows would show it."""
+    standing, config = facts.sample.standing, facts.connect.config if facts.connect else None
+    if facts.sample.drift or standing is None or not standing.unavailable or not config:
+        return None
+    return _predicate_mistake(tuple(config.items())) if "topic.prefix" in config else None
+
+
+@lru_cache(maxsize=1024)  # a watch asks again at every sample, for each of its connectors
+def _predicate_mistake(config: tuple[tuple[str, str], ...]) -> Finding | None:
+    findings = checks.check(dict(config), own_format=True)
+    return next((finding for finding in findings if finding.code == "predicate_pattern"), None)
