@@ -499,6 +499,7 @@ class Definition:
     watch: WatchSection = key(section(WatchSection), "", "How the pipeline is watched.")
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
     observed: bool = False  # derived from live servers: nothing may be written there on its behalf
+    unverified_server: bool = False  # observed, and postgres.admin may not lead to the connector's server
     # The options that make outboxctl use this definition, for the commands that it suggests.
     selected_by: tuple[str, ...] = field(default=(), compare=False)
 

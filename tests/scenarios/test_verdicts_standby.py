@@ -180,6 +180,45 @@ def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: 
         conn.execute("SELECT pg_drop_replication_slot('own')")
 
 
+def test_a_slot_on_a_standby_has_wal_kept_and_time_left(
+    standby: Standby, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The standby's own `safe_wal_size` and `wal_status` stand still, so the test ends by losing the slot."""
+    monkeypatch.setenv("OUTBOX_PG_ADMIN", standby.conninfo)
+    limit = 20 << 20
+
+    def status_after_wal(verdict: str) -> dict[str, Any]:
+        primary.execute("SELECT pg_logical_emit_message(true, 'wal', repeat('x', 2000000))")
+        if verdict == "slot_lost":
+            primary.execute("CHECKPOINT")
+            conn.execute("CHECKPOINT")
+        document = run_outboxctl(["--json", "--slot", "own", "status", "--interval", "0.2"], ()).document()
+        has_forecast = (
+            verdict == "slot_lost" or (document["slot"]["seconds_left"] or {}).get("earliest") is not None
+        )
+        return document if document["verdict"] == verdict and has_forecast else {}
+
+    with (
+        psycopg.connect(standby.primary.conninfo("shop"), autocommit=True) as primary,
+        standby.connect() as conn,
+    ):
+        for setting in (
+            f"max_slot_wal_keep_size = '{limit}B'",
+            "checkpoint_timeout = '1h'",
+            "max_wal_size = '1GB'",
+        ):
+            conn.execute(f"ALTER SYSTEM SET {setting}".encode())
+        conn.execute("SELECT pg_reload_conf()")
+        _with_snapshots(
+            primary, lambda: conn.execute("SELECT pg_create_logical_replication_slot('own', 'pgoutput')")
+        )
+        slot = until(lambda: status_after_wal("connector_down"))["slot"]
+        assert 0 < slot["retained_bytes"] < limit
+        assert slot["seconds_left"]["earliest"] > 0
+        assert until(lambda: status_after_wal("rescue_window"))["slot"]["retained_bytes"] > limit
+        until(lambda: status_after_wal("slot_lost"))
+
+
 def test_go_or_no_go_for_a_failover(standby: Standby, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTBOX_PG_ADMIN", standby.primary.conninfo("shop"))
 

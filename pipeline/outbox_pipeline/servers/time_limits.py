@@ -14,6 +14,7 @@ POSTGRES_FIRST_ANSWER: Final = 10.0  # for each answer while a session is set up
 POSTGRES_SAMPLE: Final = 30.0  # for an answer to the watch, whose statements the server ends much sooner
 FOREIGN_ANSWER: Final = 600.0  # for any other answer of a database that a connector names
 FLEET_LOOKUP: Final = 30.0  # --url gives up on the remaining connectors if none is found for this long
+NAME_LOOKUP: Final = 1.0  # for the addresses of a host that a connector names
 SLOT_RELEASE: Final = 30.0  # for a slot's reader to release it before the slot is dropped
 SLOT_DETACH: Final = 180.0  # for a stopped connector to shut down its task and release its slot
 PEEK_FIRST: Final = 5.0  # to decode the first transaction of a slot

@@ -36,6 +36,11 @@ SELECT
         WHERE rolname IN ('rds_superuser', 'cloudsqlsuperuser', 'azure_pg_admin')
     ) AS managed_by
 
+-- name: read_server_address
+-- Read the address at which the server accepted this session (NULL on a Unix socket), its own port, and who it is.
+SELECT host(inet_server_addr()), current_setting('port')::integer, system_identifier::text, pg_is_in_recovery()
+FROM pg_control_system()
+
 -- name: read_sessions_named
 -- Count the sessions of this database that have a given application name.
 SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = %(name)s

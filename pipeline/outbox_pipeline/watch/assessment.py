@@ -144,7 +144,7 @@ def _in_order(facts: Facts) -> Finding:
     flow.append(waiting)
     if facts.sample.canary_seconds is not None:
         flow.append(f"heartbeat arrives in {facts.sample.canary_seconds * 1000:.0f} ms")
-    quiet = facts.confirmed_still >= facts.thresholds.idle and not facts.inserted_since
+    quiet = facts.confirmed_still >= facts.thresholds.idle and not facts.waiting.count
     idle = f"nothing was written to the outbox for {duration(facts.confirmed_still)}; {waiting}"
     return delivery.in_order(facts, ", ".join(flow), idle if quiet else "")
 

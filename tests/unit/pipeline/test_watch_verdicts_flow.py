@@ -24,6 +24,7 @@ from support.watch_samples import (
     outranked,
     verdict,
     with_connect,
+    with_group,
     with_outbox,
     with_postgres,
     with_sender,
@@ -226,6 +227,39 @@ def test_a_row_that_is_counted_after_it_was_confirmed_is_not_waiting() -> None:
     before = with_slot(HEALTHY, confirmed_lsn=WAL - 5000, restart_lsn=WAL - 6000)
     counted = [with_outbox(later(HEALTHY, s, wal=s), inserted=5001) for s in range(6, 200, 5)]
     assert verdict(before, later(HEALTHY, 5), *counted).key == "healthy"
+
+
+def quiet_but_for(rows: Callable[[int], dict[str, int]], *, lag: float | None = None) -> list[Sample]:
+    """Five minutes in which the slot stands. `rows` gives the statistics of the outbox at each second."""
+    steps = [(second, later(HEALTHY, second, wal=second)) for second in range(0, 300, 2)]
+    return [
+        with_sender(with_outbox(step, **rows(second)), flush_lag=lag and lag + second)
+        for second, step in steps
+    ]
+
+
+def verdicts_of(samples: list[Sample]) -> list[str]:
+    assessor = Assessor(Thresholds())
+    return [assessor.step(sample).verdict.key for sample in samples]
+
+
+def test_rows_that_an_idle_session_reports_ten_seconds_late_are_not_waiting() -> None:
+    assert set(verdicts_of(quiet_but_for(lambda second: {"inserted": 5000 + (second >= 10)}))) == {"healthy"}
+
+
+def test_a_row_that_was_rolled_back_is_not_waiting() -> None:
+    def statistics(second: int) -> dict[str, int]:
+        return {"inserted": 5000 + (second >= 40) + (second >= 200), "since_analyze": second >= 200}
+
+    assert verdicts_of(quiet_but_for(statistics)).index("sink_not_acking") * 2 == 200 + Thresholds().stuck
+
+
+def test_the_first_row_after_a_quiet_time_has_not_waited_for_the_servers_lag() -> None:
+    steps = quiet_but_for(lambda second: {"inserted": 5000 + (second >= 100)}, lag=600.0)
+    stored = [with_connect(step, offset_lsn=WAL) if step.at >= NOW + 160 else step for step in steps]
+    assert set(verdicts_of(stored)) == {"healthy"}
+    first, second = growing(10, flush_lag=600.0)
+    assert verdict(first, with_group(second, end=5010)).key != "sink_not_acking"
 
 
 def test_one_look_is_enough_where_the_server_knows_how_long_it_stands() -> None:

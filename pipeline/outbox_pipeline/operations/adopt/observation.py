@@ -7,7 +7,7 @@ import socket
 from collections.abc import Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
@@ -20,7 +20,9 @@ from outbox_connectors.definition_file.loading import DefinitionSet
 from outbox_connectors.errors import Failed, OutboxError, Unreachable, UsageError
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import Secret
+from outbox_pipeline.connect import source_server
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect.source_server import UnknownServer
 from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.operations.adopt import survey
 from outbox_pipeline.operations.adopt.description import (
@@ -35,6 +37,8 @@ from outbox_pipeline.servers import Connection, Say, catalog, logins, postgres, 
 from outbox_pipeline.servers.logins import ADMIN_VARIABLE, LoginSource
 from outbox_pipeline.servers.shell_commands import POSSIBLE
 
+# These verify the server again at each sample, or do not look at it.
+_WORK_ON_ANY_SERVER: Final = ("status", "watch", "slots", "alerts", "runbook", "write-off")
 _DEFAULTS: Final = {
     "pipeline": "observed",
     "postgres": {"connector": {"host": "-", "database": "-", "user": "-", "password": "${env:UNUSED}"}},
@@ -42,6 +46,13 @@ _DEFAULTS: Final = {
     "connect": {"url": "http://unused"},
     "watch": {"ticker": "off"},
 }
+
+
+@dataclass(frozen=True, slots=True)
+class _ChosenLogin:
+    conninfo: str = field(repr=False)
+    verified: bool  # it is known to lead to the connector's server
+    doubt: UnknownServer | None = None  # None also if no server has answered
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,11 +116,12 @@ class Observer:
         return DefinitionSet(tuple(definitions.values()), rejected)
 
     def login(self, name: str) -> Secret:
-        """Return how to connect to the database of a connector."""
+        """Return how to connect to the database of a connector. Raises UnknownServer."""
         access = access_from(self.environ, self.url)
-        return Secret(
-            self._login(survey.with_defaults(name, self._configs(access).get(name, {}), {}), access, True)
-        )
+        login = self._login(survey.with_defaults(name, self._configs(access).get(name, {}), {}), access, True)
+        if login.doubt is not None:
+            raise login.doubt
+        return Secret(login.conninfo)
 
     def _configs(self, access: ServerAccess) -> dict[str, dict[str, str]]:
         try:
@@ -126,13 +138,18 @@ class Observer:
         if not connector.view.get("slot.name"):
             problem = "slot.name is a reference that only Kafka Connect can resolve"
             raise UsageError(problem, where=f"connector {name}", remedy="give it with --connector and --slot")
-        admin = self._login(connector, access, one_server)
+        login = self._login(connector, access, one_server)
+        if login.doubt is not None and self.command not in _WORK_ON_ANY_SERVER:
+            raise login.doubt
+        admin = login.conninfo
         needs_outbox = self.command not in POSSIBLE[Capture.TABLES]
         found = None
-        if needs_outbox or (connector.view.routers and connector.uses_pgoutput):
+        if needs_outbox or (login.verified and connector.view.routers and connector.uses_pgoutput):
             with suppress(*(() if needs_outbox else (OutboxError, psycopg.Error))):
                 found = self._of_outbox(access, name, stored, admin)
-        found = found or self._of_tables(access, connector, admin)
+        found = found or replace(
+            self._of_tables(access, connector, admin), unverified_server=not login.verified
+        )
         # An address from the environment may contain a password, and need not be repeated.
         url = () if self.url == self.environ.get("OUTBOX_CONNECT_URL") else ("--url", str(self.url))
         return replace(
@@ -179,25 +196,36 @@ class Observer:
             _bare(slot, admin, slot, database), source=f"/{server}/{slot}", selected_by=("--slot", slot)
         )
 
-    def _login(self, connector: ExistingConnector, access: ServerAccess, one_server: bool) -> str:
-        """Return the first login that leads to the connector's server, else the environment's."""
+    def _login(self, connector: ExistingConnector, access: ServerAccess, one_server: bool) -> _ChosenLogin:
+        """Return the first login that is known to lead to the connector's server.
+
+        Without one, returns the first that has reached some server, or else the environment's.
+        """
         view, why = connector.view, "only Kafka Connect can resolve its login"
+        connect = replace(access.connect, connector=connector.name, config=connector.config)
         connect_host = urlsplit(access.connect.url).hostname or ""
-        for login in logins.candidates(view, self.environ, connect_host, one_server=one_server):
-            if not login.is_connectors_own:
-                return login.conninfo.value
-            at_its_host = login.source is LoginSource.CONNECTOR
+        candidates = logins.candidates(view, self.environ, connect_host, one_server=one_server)
+        doubted = []
+        for login in candidates:
+            if login.source is LoginSource.FOR_SERVER:
+                return _ChosenLogin(login.conninfo.value, verified=True)
             try:
-                with _session(login.conninfo, view.get("database.dbname")) as conn:
-                    if at_its_host or catalog.read_slot(conn, view.get("slot.name")):
+                with _session(login.conninfo, view.get("database.dbname") or None) as conn:
+                    source_server.verify(conn, connect, self.environ)
+                    if login.is_connectors_own:
                         self.say(f"{connector.name}: using the connector's own login, at {conn.info.host}")
-                        return login.conninfo.value
+                    return _ChosenLogin(login.conninfo.value, verified=True)
+            except UnknownServer as error:
+                doubted.append(_ChosenLogin(login.conninfo.value, verified=False, doubt=error))
             except (OutboxError, psycopg.Error) as error:
-                if at_its_host:
+                if login.source is LoginSource.CONNECTOR:
                     problem = error.problem if isinstance(error, OutboxError) else error
                     why = f"its own login does not work from here ({problem})"
-        self.say(f"{connector.name}: {why}; {logins.remedy(view)}")
-        return self.environ.get(ADMIN_VARIABLE, "")
+        if doubted:
+            return doubted[0]
+        if not one_server or all(login.is_connectors_own for login in candidates):
+            self.say(f"{connector.name}: {why}; {logins.remedy(view)}")
+        return _ChosenLogin(self.environ.get(ADMIN_VARIABLE, ""), verified=False)
 
     def _kafka(self, access: ServerAccess, name: str) -> Mapping[str, str]:
         """Return the settings of Kafka's clients; none if the address was guessed, and wrongly.

@@ -13,6 +13,7 @@ from outbox_pipeline.servers.unread_records import COUNTED, Unread
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.estimates.pins import left_of, other_slot, pin_of, standing_seconds
+from outbox_pipeline.watch.estimates.waiting_rows import WaitingRows, waiting_rows
 from outbox_pipeline.watch.past.history import History, comparable
 from outbox_pipeline.watch.past.points import GroupPoint, Point, lags
 from outbox_pipeline.watch.sources.sample import (
@@ -30,7 +31,6 @@ RATE_SECONDS = 30.0  # rates are taken over the last half minute, or less if the
 # Samples further apart than this do not confirm each other: an outage is reported at once.
 SECOND_LOOK_SECONDS = 60.0
 NOW_SECONDS = 10.0  # window for the instantaneous rate
-STATISTICS_SECONDS = 2.0  # after this time an inserted row is counted in the statistics
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,9 +79,8 @@ class Facts:
     insert_rate: float | None
     confirmed_still: float  # observed seconds since the confirmed position last advanced
     flush_lag: float | None  # the server's flush lag; None once the position has been observed to advance
-    inserted_since: int | None  # rows inserted since the confirmed position stopped moving
-    decoded_since: int | None  # transactions that the slot's decoder has seen since then
-    pending_seconds: float  # how long rows have been seen to wait
+    waiting: WaitingRows
+    decoded_since: int | None  # transactions that the slot's decoder has seen since it last advanced
     ticking_seconds: float  # for how long a ticker has been seen
     session_seconds: float  # how long the present consumer has been seen on the slot
     offset_still: float | None  # time since Connect last stored an offset, while the slot was stalled
@@ -171,7 +170,11 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     sender = slot.sender if slot else None
     still_from = standing_since(points, lambda p: p.confirmed)
     flush_lag = _flush_lag(points, still_from, sender)
-    counted_from = _counted_from(points, still_from, flush_lag)
+    offset_moved_at = _offset_moved_at(points, still_from)
+    progress_at = offset_moved_at or (still_from.at if still_from else None)
+    waiting = (
+        WaitingRows() if progress_at is None else waiting_rows(points, progress_at, flush_lag, thresholds)
+    )
     confirmed_still = sample.at - still_from.at if still_from else 0.0
     reserve = forecasts(history.buckets, points, sample, slot) if slot and postgres else ()
     wal_rate, drain_rate = rate(points, lambda p: p.wal), rate(points, lambda p: p.confirmed)
@@ -180,13 +183,12 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     pin = pin_of(points, slot, postgres, kept, wal_rate, reserve, thresholds) if slot and postgres else None
     stood = standing_seconds(points, slot, kept, wal_rate) if slot else 0.0
     left = left_of(points, slot, kept, reserve, pin, stood, thresholds)
-    inserted_since = _since(counted_from, present, lambda p: p.inserted)
     unconfirmed = unconfirmed_bytes(postgres, slot)
     undelivered = _undelivered(unconfirmed, present)
     produced, fresh = rate(points, lambda p: p.produced), confirmed_still < thresholds.stuck
     eta = catch_up.catch_up_seconds(
         catch_up.by_positions(undelivered, drain_rate, wal_rate),
-        catch_up.by_rows(points, unconfirmed, inserted_since, produced, fresh=fresh),
+        catch_up.by_rows(points, unconfirmed, waiting.count, produced, fresh=fresh),
     )
     other = (
         other_slot(points, _without_shards(postgres, sample.names), slot, thresholds) if postgres else None
@@ -207,12 +209,11 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         insert_rate=None if postgres and postgres.server.in_recovery else rate(points, lambda p: p.inserted),
         confirmed_still=confirmed_still,
         flush_lag=flush_lag,
-        inserted_since=inserted_since,
+        waiting=waiting,
         decoded_since=_since(still_from, present, lambda p: p.total_txns),
-        pending_seconds=_pending(points, counted_from),
         ticking_seconds=lasted(points, lambda p: None if p.tickers is None else p.tickers > 0),
         session_seconds=unchanged_seconds(points, lambda p: p.pid),
-        offset_still=_offset_still(points, still_from),
+        offset_still=None if offset_moved_at is None else sample.at - offset_moved_at,
         groups=_groups(sample, points),
         eta=eta,
         will_be_gone=_gone(points, slot, eta, left),
@@ -282,47 +283,18 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
     return None if advanced else sender.flush_lag
 
 
-def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float | None) -> Point | None:
-    """Choose the baseline sample for counting the rows inserted since the slot stopped advancing.
-
-    The baseline must be taken at least STATISTICS_SECONDS after the slot stopped, because
-    PostgreSQL's statistics count inserts up to a second late. With an earlier baseline, delivered
-    rows could be counted as new.
-    """
-    if still_from is None:
-        return None
-    if lag is not None and lag - (points[-1].at - still_from.at) >= STATISTICS_SECONDS:
-        return still_from
-    settled = still_from.at + STATISTICS_SECONDS
-    return next((p for p in points if p.at >= settled and p.inserted is not None), None)
-
-
-def _pending(points: Sequence[Point], still_from: Point | None) -> float:
-    """Return a lower bound, in seconds, on the age of the oldest row that is still unconfirmed.
-
-    The slot has not advanced since the sample `still_from`. The age is counted from the first later sample
-    that shows new outbox rows, and is 0 if no sample does.
-    """
-    present = points[-1]
-    if still_from is None or still_from.inserted is None or present.inserted is None:
-        return 0.0
-    later = [p for p in points if p.at >= still_from.at and p.inserted is not None]
-    grown = [p.at for p in later if (p.inserted or 0) > still_from.inserted]
-    return present.at - grown[0] if grown else 0.0
-
-
 def lasted(points: Sequence[Point], holds: Callable[[Point], bool | None]) -> float:
     """Return for how many seconds a condition has held. Points for which it is None are skipped."""
     run = takewhile(lambda point: holds(point) is not False, reversed(points))
     return max((points[-1].at - point.at for point in run if holds(point)), default=0.0)
 
 
-def _offset_still(points: Sequence[Point], still_from: Point | None) -> float | None:
+def _offset_moved_at(points: Sequence[Point], still_from: Point | None) -> float | None:
     if still_from is None:
         return None
     known = [p for p in points if p.at >= still_from.at and p.offset is not None]
     moved = [later.at for before, later in pairwise(known) if later.offset != before.offset]
-    return points[-1].at - moved[-1] if moved else None
+    return moved[-1] if moved else None
 
 
 def standing_since(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> Point | None:

@@ -44,6 +44,7 @@ class Point:
     counted_since: float | None = None  # the last reset of the statistics that `total_txns` is part of
     reply_at: float | None = None  # by the clock of the slot's reader, see `estimates.replies`
     inserted: int | None = None
+    since_analyze: int | None = None  # changes only with committed rows, and with ANALYZE
     kept_or_deleted: int | None = None  # grows with each row that was committed or deleted again
     offset: int | None = None
     tickers: int | None = None  # sessions of the ticker
@@ -98,6 +99,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         redo=server.redo_position,
         tickers=postgres.tickers,
         inserted=outbox.inserted if outbox else postgres.changed_rows,
+        since_analyze=outbox.since_analyze if outbox else postgres.since_analyze,
         kept_or_deleted=outbox.live + outbox.deleted if outbox else None,
         other_restart=_other_restart(postgres, slot_name),
         relayed=postgres.by_relay(slot_name),

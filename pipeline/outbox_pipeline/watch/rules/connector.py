@@ -401,7 +401,7 @@ def sink_not_acking(facts: Facts) -> Diagnosis | None:
     elif standing < facts.thresholds.stuck or not pending or not facts.undelivered:
         return None
     reason = kafka.reason if kafka is not None and unreachable else _why_not_taken(facts)
-    rows = f" ({count(facts.inserted_since, 'row')} written since)" if facts.inserted_since else ""
+    rows = f" ({count(facts.waiting.count, 'row')} written since)" if facts.waiting.count else ""
     return Diagnosis(
         f"the connector reads slot {slot.name} but has confirmed nothing for {duration(standing)}{rows}: "
         f"{reason}{waiting(facts)}{time_left(facts)}",
@@ -414,7 +414,7 @@ def sink_not_acking(facts: Facts) -> Diagnosis | None:
         evidence={
             "standing_seconds": standing,
             "flush_lag": sender.flush_lag if sender else None,
-            "inserted_since": facts.inserted_since,
+            "inserted_since": facts.waiting.count,
         },
         stalled=standing,
     )
@@ -427,7 +427,7 @@ def _rows_waiting(facts: Facts) -> int | None:
     number is too high, because it includes the rows of other shards. To avoid a false alarm, 0 is returned
     while the reconciliation finds the rows of all shards on Kafka.
     """
-    return 0 if facts.names.shard and delivery.is_current(facts) else facts.inserted_since
+    return 0 if facts.names.shard and delivery.is_current(facts) else facts.waiting.count
 
 
 def _topic_missing(facts: Facts) -> Diagnosis | None:
@@ -476,9 +476,8 @@ def unacknowledged_seconds(facts: Facts) -> float:
     Both outbox events and ticks count as data.
     """
     ticked = min(facts.confirmed_still, facts.ticking_seconds)
-    waited = max(ticked, facts.pending_seconds)
-    lag = facts.flush_lag if facts.inserted_since else None
-    standing = max(min(waited, facts.session_seconds), lag or 0.0)
+    waited = max(ticked, facts.waiting.seconds)
+    standing = max(min(waited, facts.session_seconds), facts.waiting.flush_lag)
     # Debezium confirms to the slot only with the next record, so a stored offset is more accurate.
     return standing if facts.offset_still is None else min(standing, facts.offset_still)
 

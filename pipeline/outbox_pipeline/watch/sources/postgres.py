@@ -44,6 +44,7 @@ from outbox_pipeline.watch.sources.sample import (
     WatchedNames,
     WebhooksSample,
 )
+from outbox_pipeline.watch.verdict import Unseen
 
 TIMEOUTS = {"statement_timeout": "3s", "lock_timeout": "300ms"}
 SETTINGS = (
@@ -71,6 +72,7 @@ _UNITS = {"B": 1, "kB": 1024, "8kB": 8192, "MB": 1024**2, "ms": 0.001, "s": 1, "
 LISTING_SHARE: Final = 0.01  # the share of the time that may go into listing the tables
 LISTING_SECONDS: Final = (5.0, 60.0)  # the shortest and the longest pause between two listings
 RESTART_SECONDS: Final = 30.0  # for Debezium or a person to fit the publication to new filters
+_SOURCE: Final = ("database.hostname", "database.port", "database.dbname", "slot.name")
 _FILTERS: Final = ("table.", "schema.", "publication.", "skipped.")
 
 
@@ -333,9 +335,20 @@ class TablesSource(_Session):
         self._skipped: tuple[SkippedTables, ...] = ()
         self._next_listing_at = -inf
         self._reconfigured_at = -inf
+        self._first_live_config: Mapping[str, str] | None = None
+        self._moved: list[str] = []  # the properties of _SOURCE that differ from it
 
-    def follow(self, sample: PostgresSample, config: Mapping[str, str] | None) -> PostgresSample:
-        """Go on with the filters of the live `config`. While they are new, `sample` skips no tables."""
+    def follow(self, sample: PostgresSample, config: Mapping[str, str] | None) -> PostgresSample | Unseen:
+        """Return the sample as far as it holds for the connector's live `config`, and use that from now on.
+
+        While the filters are new, no table counts as skipped. Another server or slot is not followed.
+        """
+        if config is not None:
+            self._first_live_config = self._first_live_config or config
+            self._moved = [key for key in _SOURCE if config.get(key) != self._first_live_config.get(key)]
+        if self._moved:
+            reason = f"the connector's {self._moved[0]} has changed, so it reads another slot now"
+            return Unseen("postgres", reason, "start the watch again", refused=True)
         if config is not None and _filters(config) != _filters(self._config):
             self._config = config
             self._reconfigured_at = time.monotonic()
@@ -363,10 +376,10 @@ class TablesSource(_Session):
         document = first(conn.execute(sample_statement(), values, prepare=True))
         publication = conn.execute(publication_statement("read_publication", major), values, prepare=True)
         wal = conn.execute(sql.get("watch_wal_size"), prepare=True) if document["may_list_wal"] else None
-        changed = first(conn.execute(sql.get("watch_changed_rows"), {"tables": self._tables}, prepare=True))
-        return replace(
-            read(document, first(publication), first(wal), None), changed_rows=changed, skipped=self._skipped
-        )
+        counts = conn.execute(sql.get("watch_changed_rows"), {"tables": self._tables}, prepare=True)
+        ((changed, since_analyze),) = counts.fetchall()
+        sample = read(document, first(publication), first(wal), None)
+        return replace(sample, changed_rows=changed, since_analyze=since_analyze, skipped=self._skipped)
 
     def _list_tables(self, conn: psycopg.Connection[Any]) -> None:
         began = time.monotonic()

@@ -168,6 +168,7 @@ class OutboxSample:
     autovacuum_seconds: float | None  # since the last autovacuum; None: never
     stats_reset_at: float | None
     readable: bool  # we may SELECT from it
+    since_analyze: int | None = None  # n_mod_since_analyze, which leaves out rolled-back rows
     unlogged: bool = False
     partitions: Sequence[str] = ()  # schema.name of the newest ones
     oldest_seconds: float | None = None  # age of the oldest row; None: empty, or not readable
@@ -192,6 +193,7 @@ class PostgresSample:
     publication: Publication | None  # None: no such publication
     tickers: int  # sessions of the ticker
     changed_rows: int | None = None  # without an outbox: in the captured tables, by the statistics
+    since_analyze: int | None = None  # of those tables, as in `OutboxSample`
     skipped: tuple[SkippedTables, ...] = ()  # without an outbox: tables whose changes do not arrive
     gap_table: GapTable | None = None  # None: no such table
     relay: RelaySample | None = None  # None: not looked for

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from collections.abc import Mapping
@@ -20,8 +21,9 @@ from outbox_connectors.definition import Connect, Definition
 from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import shown
-from outbox_pipeline.connect import registration
+from outbox_pipeline.connect import registration, source_server
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect.source_server import UnknownServer
 from outbox_pipeline.connect.transport import NotKafkaConnect, NotOffered
 from outbox_pipeline.servers import postgres, shard_layout, slots, time_limits
 from outbox_pipeline.servers.destination import DestinationSample, destination_of
@@ -48,7 +50,7 @@ LONGEST_SECONDS = 10.0  # for a whole sample; a source that takes longer counts 
 APPLICATION_NAME = "outboxctl watch sample"
 ANY_MAJOR = 18  # any PostgreSQL version will do: the safety-related properties are the same for all
 TICKER_NAME = slots.TICKER_APPLICATION
-ANSWERED = (LoginFailed, AccessDenied, NotKafkaConnect)  # the server answered, but gave no sample
+ANSWERED = (LoginFailed, AccessDenied, NotKafkaConnect, UnknownServer)  # answered, but gave no sample
 
 Seen = TypeVar("Seen", covariant=True)
 Kind = TypeVar("Kind")
@@ -206,13 +208,7 @@ class Sampler:
         policy = TrustPolicy.of(definition)
 
         def connect() -> psycopg.Connection[TupleRow]:
-            return postgres.admin_session(
-                definition.postgres.admin,
-                names.database,
-                APPLICATION_NAME,
-                policy=policy,
-                answer_seconds=time_limits.POSTGRES_SAMPLE,
-            )
+            return _session(definition, policy)
 
         if not definition.ownership.has_outbox:
             of_connect = ConnectSource(definition.connect) if names.connector and not only_postgres else None
@@ -361,6 +357,24 @@ class Sampler:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _session(definition: Definition, policy: TrustPolicy) -> psycopg.Connection[TupleRow]:
+    """Open the session for the samples. Raises UnknownServer rather than show another server's slot."""
+    conn = postgres.admin_session(
+        definition.postgres.admin,
+        definition.postgres.database,
+        APPLICATION_NAME,
+        policy=policy,
+        answer_seconds=time_limits.POSTGRES_SAMPLE,
+    )
+    if definition.unverified_server:
+        try:
+            source_server.verify(conn, definition.connect, os.environ)
+        except BaseException:
+            conn.close()
+            raise
+    return conn
 
 
 def _compared(sample: Sample, config: Mapping[str, str] | None, definition: Definition) -> Sample:

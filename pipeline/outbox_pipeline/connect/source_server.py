@@ -1,0 +1,153 @@
+"""Decide whether a session is on the server that somebody else's connector reads.
+
+A slot's name proves nothing: most are called `debezium`. The server is the connector's if it has the address
+that the connector names. Often that address means nothing on this machine, as `postgres:5432` in a container
+does. Then the slot must fit the connector's stored offset, and nothing may point to another server.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import ip_address
+from typing import Final
+from urllib.parse import urlsplit
+
+from outbox_connectors.connector.config_view import View
+from outbox_connectors.definition import Connect
+from outbox_connectors.errors import OutboxError, Unreachable
+from outbox_connectors.shared.service import background_thread
+from outbox_pipeline import sql
+from outbox_pipeline.connect import offsets
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect.offsets import Positions
+from outbox_pipeline.servers import Connection, local_state, logins, time_limits
+
+_LOOPBACK: Final = frozenset({"127.0.0.1", "::1"})
+_DEFAULTS: Final = {"database.port": "5432", "slot.name": "debezium"}
+
+
+class UnknownServer(Unreachable):
+    """A server has answered, but it is not known to be the one that the connector reads."""
+
+
+@dataclass(frozen=True, slots=True)
+class Address:
+    """The IP addresses of a host, none if its name does not resolve here, and a port, None if unknown."""
+
+    ips: frozenset[str]
+    port: int | None
+
+    def matches(self, other: Address) -> bool:
+        return self.port == other.port and not self.ips.isdisjoint(other.ips)
+
+
+def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> None:
+    """Raise UnknownServer unless the session is on the server of the connector with `connect.config`.
+
+    A server that was recognized by its slot is remembered on this machine, since a slot that is gone or made
+    anew fits no offset. Writes nothing to any server. Raises psycopg errors.
+    """
+    view = View({**_DEFAULTS, **connect.config})
+    ((own_ip, own_port, system_identifier, in_recovery),) = conn.execute(sql.get("read_server_address"))
+    named = _named_address(view, connect.url)
+    dialled = Address(frozenset({conn.info.hostaddr}) if conn.info.hostaddr else _LOOPBACK, conn.info.port)
+    own = Address(frozenset({own_ip} if own_ip and not ip_address(own_ip).is_loopback else ()), own_port)
+    if named.matches(dialled) or named.matches(own):
+        return
+    doubt = address_doubt(named, own_port)
+    if doubt is None:
+        memory = local_state.path_of(environ, "server", f"{connect.url} {_server_of(view.config)}")
+        identity = f"{system_identifier} {'standby' if in_recovery else 'primary'}"
+        with suppress(OSError, UnicodeError):
+            if memory.read_text("utf-8") == identity:
+                return
+        doubt = _doubt_from_connect(conn, connect, view)
+        if doubt is None:
+            with suppress(OSError):
+                local_state.write(memory, identity)
+            return
+    raise UnknownServer(
+        f"the server at {conn.info.host}:{conn.info.port} is not known to be {_server_of(view.config)}, "
+        f"which connector {connect.connector} reads: {doubt}",
+        remedy=logins.remedy(view),
+    )
+
+
+def address_doubt(named: Address, own_port: int) -> str | None:
+    """Return why an address that is not the server's cannot be another name for it; None if it can."""
+    if named.port is not None and named.port != own_port:
+        return "it listens on another port"
+    return "that host has another address" if named.ips else None
+
+
+def rival_of(name: str, configs: Mapping[str, Mapping[str, str]]) -> str | None:
+    """Return another connector that reads a slot and a database of the same names on another server."""
+    ours = {**_DEFAULTS, **configs.get(name, {})}
+    for other, stored in configs.items():
+        config = {**_DEFAULTS, **stored}
+        same_names = all(config.get(key) == ours.get(key) for key in ("slot.name", "database.dbname"))
+        if same_names and _server_of(config) != _server_of(ours):
+            return other
+    return None
+
+
+def slot_doubt(positions: Positions) -> str | None:
+    """Return why the slot does not show that it is the connector's; None if it does."""
+    slot, offset = positions.slot, positions.offset
+    if slot is None or positions.database not in (slot.database, ""):
+        return (
+            f"it has no slot {positions.slot_name} in that database; if it is that server, the slot is gone"
+        )
+    if offset is None or offset.resume_at is None:
+        is_read = slot.sender is not None and slot.sender.debezium
+        return None if is_read else "no Debezium reads its slot, and there is no stored offset to compare"
+    oldest = slot.restart_lsn or slot.confirmed_lsn or 0
+    newest_stored = max(offset.resume_at, offset.lsn_commit or 0)
+    if oldest <= newest_stored <= positions.log_end:
+        return None
+    return f"its slot {slot.name} does not hold the connector's stored offset"
+
+
+def _doubt_from_connect(conn: Connection, connect: Connect, view: View) -> str | None:
+
+    with ConnectClient(
+        connect, timeout=time_limits.SAMPLE_ANSWER, patience=time_limits.SAMPLE_REBALANCE
+    ) as client:
+        try:
+            if rival := rival_of(connect.connector, client.stored_configs()):
+                return f"connector {rival} reads a slot and a database of the same names on another server"
+            return slot_doubt(
+                offsets.read(conn, view.config, partial(client.offsets, connect.connector), diverged=())
+            )
+        except OutboxError as error:
+            return f"the stored offset cannot be compared with its slot ({error.problem})"
+
+
+def _server_of(config: Mapping[str, str]) -> str:
+    return f"{config.get('database.hostname', '')}:{config['database.port']}"
+
+
+def _named_address(view: View, connect_url: str) -> Address:
+    """Resolve the connector's address. To a worker on another machine, `localhost` is that machine."""
+    ips = _resolve(view.get("database.hostname").strip("[]"))
+    if _is_this_machine(ips):
+        worker = _resolve(urlsplit(connect_url).hostname or "")
+        ips = ips if _is_this_machine(worker) else worker
+    port = view.get("database.port")
+    return Address(ips, int(port) if port.isdecimal() and len(port) <= 5 else None)
+
+
+def _is_this_machine(ips: frozenset[str]) -> bool:
+    return any(ip_address(ip).is_loopback for ip in ips)
+
+
+def _resolve(host: str) -> frozenset[str]:
+    lookup = background_thread.start(lambda: socket.getaddrinfo(host, None) if host else [])
+    try:
+        return frozenset(str(answer[4][0]) for answer in lookup.result(time_limits.NAME_LOOKUP))
+    except (OSError, ValueError):  # also a time-out, and a name that is none
+        return frozenset()

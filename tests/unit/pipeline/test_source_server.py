@@ -1,0 +1,61 @@
+"""What counts as evidence that a server is the one that a connector reads."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from outbox_pipeline.connect.client import SourceOffset
+from outbox_pipeline.connect.offsets import Positions
+from outbox_pipeline.connect.source_server import Address, address_doubt, rival_of, slot_doubt
+from outbox_pipeline.servers.catalog import Slot
+from support.watch_samples import SENDER, SLOT, WAL
+
+
+@pytest.mark.parametrize(
+    ("named", "may_be_it"),
+    [
+        (Address(frozenset(), 5432), True),  # a name of a container's network
+        (Address(frozenset(), None), True),  # references that only Connect resolves
+        (Address(frozenset(), 5433), False),
+        (Address(frozenset({"10.0.0.2"}), 5432), False),
+    ],
+)
+def test_only_a_name_that_does_not_resolve_may_be_another_name_of_the_server(
+    named: Address, may_be_it: bool
+) -> None:
+    assert (address_doubt(named, 5432) is None) == may_be_it
+
+
+def test_a_rival_has_the_same_slot_and_database_on_another_server() -> None:
+    ours = {"database.hostname": "a", "database.dbname": "app"}
+    others = {
+        "same server": {**ours, "database.port": "5432"},
+        "other database": {"database.hostname": "b", "database.dbname": "billing"},
+        "other slot": {"database.hostname": "b", "database.dbname": "app", "slot.name": "b"},
+    }
+    assert rival_of("ours", {"ours": ours, **others}) is None
+    rival = {"database.hostname": "b", "database.dbname": "app", "slot.name": "debezium"}
+    assert rival_of("ours", {"ours": ours, **others, "rival": rival}) == "rival"
+
+
+@pytest.mark.parametrize(
+    ("slot", "stored", "fits"),
+    [
+        (SLOT, WAL - 1000, True),
+        (replace(SLOT, sender=None), WAL - 1000, True),
+        (replace(SLOT, restart_lsn=None, wal_status="lost"), WAL - 1000, True),
+        (SLOT, None, True),
+        (SLOT, WAL - 5000, False),
+        (SLOT, WAL + 1, False),
+        (None, WAL - 1000, False),
+        (replace(SLOT, database="other"), WAL - 1000, False),
+        (replace(SLOT, sender=None), None, False),
+        (replace(SLOT, sender=replace(SENDER, application="pg_recvlogical")), None, False),
+    ],
+)
+def test_the_slot_must_fit_the_stored_offset(slot: Slot | None, stored: int | None, fits: bool) -> None:
+    offset = None if stored is None else SourceOffset("shop", stored, stored, None, "INSERT", False, {})
+    positions = Positions(SLOT.name, {"database.dbname": "shop"}, offset, slot, WAL)
+    assert (slot_doubt(positions) is None) == fits
