@@ -248,7 +248,7 @@ def test_what_cannot_be_seen_is_said_in_one_line(
             name, {**config, "database.user": role, "database.password": "${env:OUTBOX_CDC_PASSWORD}"}
         )
         blind = existing.run("--json", "--connector", name, "status", exits=None)
-        assert "set PGHOST" in blind.err
+        assert "set OUTBOX_PG_ADMIN_127_0_0_1_" in blind.err
         assert (blind.document()["verdict"], blind.document()["connector"]["state"]) == (
             "postgres_unreachable",
             "RUNNING",
