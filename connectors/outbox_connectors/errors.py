@@ -8,6 +8,7 @@
     │   ├── LoginFailed              6  the server rejects the user or password
     │   └── AccessDenied             6  the user can log in but lacks a privilege
     ├── Refused                      7  a safety check blocked an operation that could lose or repeat events
+    │   └── Unsupported              7  a server is too old for the operation
     └── Failed                       1  the operation was attempted and failed
 
 Every error is one line: what is wrong, where, and what to do next. The other packages add subclasses.
@@ -91,6 +92,10 @@ class Refused(OutboxError):
     """A safety check refused an operation that could lose or repeat events."""
 
     exit_code = ExitCode.REFUSED
+
+
+class Unsupported(Refused):
+    """A server is older than the oldest version with which the operation works."""
 
 
 class Failed(OutboxError):

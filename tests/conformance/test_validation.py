@@ -10,7 +10,8 @@ import requests
 from conformance.publishers import definition
 from fixtures.stack import Database, Stack
 from outbox_connectors.checks import check
-from outbox_connectors.connector.profile import Version, render
+from outbox_connectors.connector.profile import render
+from outbox_connectors.connector.versions import Version
 from outbox_pipeline.connect.client import ConnectClient
 
 V370 = Version.parse("3.7.0.Final")

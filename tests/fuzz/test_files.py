@@ -14,6 +14,7 @@ from fuzz.hostile_values import EDITS, SPLICES, TEXTS, Edit, Splice, edited, spl
 from fuzz.runner import SECRET, fuzz, outboxctl
 from outbox_connectors import checks
 from outbox_connectors.connector import drift, ownership, profile, wire_form
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition_file import loading
 from outbox_connectors.definition_file.key_reference import all_keys
 
@@ -21,7 +22,7 @@ EXAMPLE = Path(__file__).parents[2] / "connectors/outbox.yaml"
 RENDER = ("render", "--debezium", "3.7.0", "--postgres", "18")
 COMMANDS = (RENDER, (*RENDER, "--explain"), ("alerts",))
 DEFINITION = loading.load(EXAMPLE, {})
-CONFIG = profile.render(DEFINITION, debezium=profile.Version(3, 7), postgres_major=18)
+CONFIG = profile.render(DEFINITION, debezium=Version(3, 7), postgres_major=18)
 PATTERN_KEYS = (
     "predicates.isOutbox.pattern",
     "transforms.outbox.route.topic.regex",

@@ -17,15 +17,23 @@ from outbox_connectors.checks import (
     table_rules,
     value_rules,
 )
-from outbox_connectors.checks.finding_kinds import C, W, adapt_remedy, has_standard_columns, mistake
+from outbox_connectors.checks.finding_kinds import W, adapt_remedy, has_standard_columns, mistake
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View
-from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, OLDEST, Version
+from outbox_connectors.connector.versions import (
+    FIXES_COPY_PAGES,
+    KNOWN_LOSSES,
+    PROVISIONING,
+    WATCHING,
+    Version,
+    has_property,
+)
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.shared.text.masking import holds_reference
 
 __all__ = ["CapturedTable", "Finding", "Severity", "TableColumn", "check", "releases", "retention", "worst"]
 
+_VERSIONS: Final = "docs/reference/versions.md"
 _RULES: Final = (
     *renamed_rules.RULES,
     *value_rules.RULES,
@@ -44,8 +52,8 @@ def check(
 ) -> list[Finding]:
     """Return the mistakes found in a connector's configuration, most severe first.
 
-    `debezium` and `postgres_major` default to the newest versions. `table` describes the live outbox table.
-    Without it, the table is not checked.
+    `debezium` and `postgres_major` default to the newest versions. Nothing is said about a property that
+    `debezium` does not have. `table` describes the live outbox table. Without it, the table is not checked.
 
     Pass `own_format=True` if the connector uses a custom record format on purpose. The advice is then
     adapted, so that following it does not change the records.
@@ -55,6 +63,7 @@ def check(
     """
     view = View(config, debezium, postgres_major, table)
     found = [finding for rule in _RULES for finding in rule(view)]
+    found = [finding for finding in found if all(has_property(debezium, key) for key in finding.assumes)]
     if not view.is_for_outbox:
         found, table = [finding for finding in found if finding.code in _OF_ANY_CONNECTOR], None
     if not own_format and has_standard_columns(view):
@@ -133,26 +142,22 @@ def _references(view: View) -> Iterator[Finding]:
         )
 
 
-def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Finding]:
-    """Return findings for Debezium or PostgreSQL versions that are unsupported or known to lose rows."""
-    found = []
-    if debezium is not None and debezium < OLDEST:
-        cause = f"Debezium {debezium} is older than {OLDEST}, the oldest tested version"
-        found.append(mistake("old_debezium", C, cause, "upgrade to 3.7 or later", "Debezium releases"))
-    elif debezium is not None and debezium < FIXES_COMMIT_OFFSETS:
-        cause = (
-            f"Debezium {debezium} can lose rows at a restart if they were written by interleaved "
-            "transactions or by COPY"
-        )
-        remedy = (
-            "upgrade to 3.7 or later; until then, leave watch.ticker on and do not drop the outbox's row "
-            "trigger"
-        )
-        found.append(mistake("old_debezium", W, cause, remedy, "Debezium dbz#76 and dbz#1554"))
-    if postgres_major is not None and postgres_major < 14:
-        cause = f"PostgreSQL {postgres_major} is older than 14, the oldest tested version"
-        found.append(mistake("old_postgresql", C, cause, "upgrade the server", "PostgreSQL versioning"))
-    return found
+def releases(*, debezium: Version | None, connect: Version | None, has_outbox: bool) -> list[Finding]:
+    """Return at most one warning: that the servers are below a floor, or how this Debezium loses rows."""
+    for floor in (WATCHING, PROVISIONING) if has_outbox else (WATCHING,):
+        if shortfall := floor.shortfall(debezium, connect):
+            return [mistake("unsupported_version", W, shortfall, floor.remedy, _VERSIONS)]
+    losses = [loss.rows for loss in KNOWN_LOSSES if debezium is not None and debezium < loss.fixed_in]
+    if not losses:
+        return []
+    cause = f"Debezium {debezium} can lose rows without an error: {'; '.join(losses)}. "
+    remedy = f"upgrade to {FIXES_COPY_PAGES} or later"
+    if has_outbox:
+        cause += "The reconciliation names such rows, and outboxctl recover publishes them"
+        remedy += "; until then, run outboxctl watch, leave watch.ticker on and keep the outbox's row trigger"
+    else:
+        cause += "Without an outbox, such rows cannot be named"
+    return [mistake("old_debezium", W, cause, remedy, _VERSIONS)]
 
 
 def retention(definition: Definition) -> list[Finding]:

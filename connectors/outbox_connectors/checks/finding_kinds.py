@@ -14,6 +14,7 @@ from typing import Final
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.profile import PLACEMENT
+from outbox_connectors.connector.versions import mode_without_snapshot
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.record import COLUMNS, Place
 
@@ -229,7 +230,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "snapshot_mode": (
         None,
         "find out whether an offset is stored (outboxctl connectors offsets show): if so, "
-        "snapshot.mode=no_data changes nothing; if not, it skips the rows that the table already contains",
+        "snapshot.mode={no_snapshot} changes nothing; if not, it skips the rows that the table contains",
     ),
     "slot_retry_delay": (
         None,
@@ -302,6 +303,7 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
     if finding.code not in FOREIGN_REMEDIES:
         return finding
     severity, question = FOREIGN_REMEDIES[finding.code]
+    question = question.format(no_snapshot=mode_without_snapshot(view.debezium))
     return replace(
         finding, severity=severity or finding.severity, next_step=NextStep(question) or finding.next_step
     )

@@ -11,7 +11,8 @@ from typing import Final
 
 from outbox_connectors.checks.finding_kinds import EMITS_MESSAGE, C, W, mistake
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.connector.profile import ALL_PREFIXES, FIXES_COMMIT_OFFSETS
+from outbox_connectors.connector.profile import ALL_PREFIXES
+from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
 from outbox_connectors.findings import Finding
 
@@ -25,8 +26,8 @@ def _bare_heartbeat(view: View) -> Iterator[Finding]:
         return
     if view.older_than(FIXES_COMMIT_OFFSETS):
         cause = (
-            f"{_INTERVAL} is set without a heartbeat query: Debezium 3.6 then stores unsafe offsets, and "
-            "loses rows at a restart"
+            f"{_INTERVAL} is set without a heartbeat query: Debezium {view.debezium} then stores unsafe "
+            "offsets, and loses rows at a restart"
         )
         remedy = f"set {_INTERVAL}=0 and run outboxctl watch, or set {_QUERY}"
         yield mistake("bare_heartbeat", C, cause, remedy, "Debezium dbz#76")

@@ -2,7 +2,7 @@
 
 Debezium silently ignores unknown properties, so an outdated name is easy to miss. We verified that Debezium
 3.7.0.Final knows none of the old property names. We did not verify which release removed each one, so the
-release numbers are approximate.
+release numbers are approximate. An older version gets no finding: it may need the old name.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Final
 
 from outbox_connectors.checks.finding_kinds import C, mistake
 from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.findings import Finding, Severity
 
 SOURCE: Final = "Debezium release notes, breaking changes"
@@ -45,7 +46,7 @@ VALUES: Final[dict[tuple[str, str], tuple[str, str]]] = {
     ("plugin.name", "wal2json_streaming"): ("2.0", "pgoutput"),
     ("plugin.name", "wal2json_rds_streaming"): ("2.0", "pgoutput"),
     ("snapshot.mode", "exported"): ("2.0", "initial"),
-    ("snapshot.mode", "never"): ("3.0", "no_data"),
+    ("snapshot.mode", "never"): ("3.3", "no_data"),
 }
 CONVERTER: Final = "io.debezium.converters.ByteBufferConverter"
 CONVERTER_NOW: Final = "io.debezium.converters.BinaryDataConverter"
@@ -54,9 +55,13 @@ _UNWRAP: Final = "io.debezium.transforms.UnwrapFromEnvelope"
 _EXTRACT: Final = "io.debezium.transforms.ExtractNewRecordState"
 
 
+def _has_happened(view: View, release: str) -> bool:
+    return not view.older_than(Version.parse(release))
+
+
 def _properties(view: View) -> Iterator[Finding]:
     for key, (release, new) in RENAMED.items():
-        if key in view.config:
+        if key in view.config and _has_happened(view, release):
             yield _finding(key, release, new, present=bool(new) and new in view.config)
 
 
@@ -64,21 +69,21 @@ def _router_options(view: View) -> Iterator[Finding]:
     for alias in view.routers:
         prefix = f"transforms.{alias}."
         for key, (release, new) in ROUTER_RENAMED.items():
-            if prefix + key in view.config:
+            if prefix + key in view.config and _has_happened(view, release):
                 present = prefix + new in view.config
                 yield _finding(prefix + key, release, prefix + new, present=present)
 
 
 def _values(view: View) -> Iterator[Finding]:
     for (key, value), (release, new) in VALUES.items():
-        if view.get(key).lower() == value:
+        if view.get(key).lower() == value and _has_happened(view, release):
             cause = f"{key}={value} was removed in Debezium {release}, which refuses it"
             yield mistake("renamed_option", C, cause, f"it is now {key}={new}", SOURCE)
 
 
 def _classes(view: View) -> Iterator[Finding]:
     for key in ("key.converter", "value.converter", "header.converter"):
-        if view.get(key) == CONVERTER:
+        if view.get(key) == CONVERTER and _has_happened(view, "2.0"):
             cause = f"{key}={CONVERTER} was removed in Debezium 2.0, and Connect refuses a missing class"
             remedy = f"it is now {CONVERTER_NOW}, which needs {key}.{_DELEGATE}"
             yield mistake("renamed_option", C, cause, remedy, SOURCE)

@@ -8,8 +8,8 @@ from typing import Final
 
 from outbox_connectors.checks.finding_kinds import C, mistake
 from outbox_connectors.connector.config_view import CapturedTable, View, passes_filters
-from outbox_connectors.connector.profile import FIXES_COPY_PAGES
 from outbox_connectors.connector.record_format import COLUMN_OPTIONS
+from outbox_connectors.connector.versions import FIXES_COPY_PAGES
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.record import COLUMNS, Place
 

@@ -13,8 +13,8 @@ from outbox_connectors.checks import renamed_rules
 from outbox_connectors.checks.finding_kinds import MEASURED, C, W, mistake
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.connector.profile import Version
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
+from outbox_connectors.connector.versions import FIXES_FILTERED_PUBLICATION, mode_without_snapshot
 from outbox_connectors.definition import Connect
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind, Severity
@@ -206,7 +206,7 @@ def _snapshot(view: View) -> Iterator[Finding]:
     }
     if mode in causes:
         severity, kind, cause = causes[mode]
-        remedy = "set snapshot.mode=no_data"
+        remedy = f"set snapshot.mode={mode_without_snapshot(view.debezium)}"
         cause = f"snapshot.mode={mode} {cause}"
         yield mistake("snapshot_mode", severity, cause, remedy, kind=kind, assumes=("snapshot.mode",))
     if mode not in ("no_data", "never") and view.number("snapshot.max.threads", 1) > 1:
@@ -215,7 +215,8 @@ def _snapshot(view: View) -> Iterator[Finding]:
 
 
 def _offset_strategy(view: View) -> Iterator[Finding]:
-    strategy = view.get("offset.mismatch.strategy") or "no_validation"
+    key = "offset.mismatch.strategy"
+    strategy = view.get(key) or "no_validation"
     known = ("no_validation", "trust_offset", "trust_slot", "trust_greater_lsn")
     remedy = "set offset.mismatch.strategy=no_validation"
     if strategy.lower() not in known:
@@ -224,13 +225,13 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
             "no_validation"
         )
         remedy = nearest(strategy, known)
-        yield mistake("offset_mismatch_strategy", W, cause, remedy, kind=FindingKind.STOPS)
+        yield mistake("offset_mismatch_strategy", W, cause, remedy, kind=FindingKind.STOPS, assumes=(key,))
     elif strategy.lower() == "trust_offset":
         cause = "offset.mismatch.strategy=trust_offset discards unread rows after a restore"
-        yield mistake("offset_mismatch_strategy", C, cause, remedy)
+        yield mistake("offset_mismatch_strategy", C, cause, remedy, assumes=(key,))
     elif strategy.lower() != "no_validation":
         cause = f"offset.mismatch.strategy={strategy} recreates a lost slot without an error"
-        yield mistake("offset_mismatch_strategy", C, cause, remedy)
+        yield mistake("offset_mismatch_strategy", C, cause, remedy, assumes=(key,))
 
 
 def _limits(view: View) -> Iterator[Finding]:
@@ -355,9 +356,9 @@ def _letters(key: str) -> str:
 
 def _old_bug(view: View) -> Iterator[Finding]:
     filtered = view.get("publication.autocreate.mode") == "filtered"
-    if filtered and view.get("skipped.operations") and view.older_than(Version(3, 7)):
+    if filtered and view.get("skipped.operations") and view.older_than(FIXES_FILTERED_PUBLICATION):
         cause = (
-            "skipped.operations with publication.autocreate.mode=filtered makes Debezium 3.6 send invalid SQL"
+            "skipped.operations with publication.autocreate.mode=filtered can make Debezium send invalid SQL"
         )
         remedy = "set publication.autocreate.mode=disabled"
         yield mistake("filtered_publication", C, cause, remedy, "measured on Debezium 3.6.3.Final")

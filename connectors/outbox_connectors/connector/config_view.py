@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from outbox_connectors.connector.profile import Version
 from outbox_connectors.connector.record_format import ROUTER
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
 

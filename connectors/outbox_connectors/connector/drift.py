@@ -14,8 +14,9 @@ from typing import Final
 
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import matches
-from outbox_connectors.connector.profile import FIXES_COPY_PAGES, OLDEST, Property
+from outbox_connectors.connector.profile import Property
 from outbox_connectors.connector.record_format import router_alias
+from outbox_connectors.connector.versions import FIXES_COPY_PAGES, PROVISIONING
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import holds_reference, shown
 
@@ -66,7 +67,7 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
     """
     renderings = [
         profile.render(definition, debezium=version, postgres_major=postgres_major)
-        for version in (OLDEST, _NEWEST)
+        for version in (PROVISIONING.debezium, _NEWEST)
     ]
     wanted = renderings[0]
     protecting = _protecting(definition, wanted)

@@ -5,7 +5,7 @@
 # set_by    the key of the definition file that sets this property; change it there, not in connect.config
 # form      set only if outboxctl watch sends the heartbeats (ticker), or only if the connector does (heartbeat)
 # payload   set only if the payload column has this type
-# since     the first Debezium version for which it is set; absent: 3.6, the oldest that is supported
+# since     the first Debezium version for which it is set; absent: all. A version ignores what it does not know yet
 # until     the first Debezium version for which it is no longer set; absent: it is set for all later ones
 # protects  overriding it can lose events, or stop the pipeline without an error
 # routes    decides which rows are published, and to which topic; with another value, events do not arrive
@@ -120,7 +120,7 @@
   form: heartbeat
   until: "3.7"
   protects: true
-  why: On Debezium 3.6, a restart can lose rows of a transaction that wrote directly after the last stored commit. A short interval soon stores a later one.
+  why: Before Debezium 3.7, a restart can lose rows of a transaction that wrote directly after the last stored commit. A short interval soon stores a later one.
 - key: heartbeat.interval.ms
   value: "10000"
   form: heartbeat

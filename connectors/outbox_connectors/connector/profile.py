@@ -7,18 +7,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cache
 from importlib import resources
-from typing import Final, Self
+from typing import Final
 
 import yaml
 
 from outbox_connectors import record
 from outbox_connectors.connector.record_format import DEFAULT_ROUTE, ROUTER, format_properties, router_alias
+from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS, OLDEST_POSTGRES, PROVISIONING, Version
 from outbox_connectors.definition import Definition, TableName, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import shown
-
-_VERSION = re.compile(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[.-]([A-Za-z]+)(\d*))?.*")
-_QUALIFIERS = ("snapshot", "alpha", "beta", "cr", "final")
 
 # An adopted connector gets only these from the profile: what selects the data source, and what is asked for.
 _SOURCE: Final = (
@@ -34,43 +32,6 @@ _SOURCE: Final = (
 
 HEARTBEAT_TOPIC_RETENTION_MS: Final = 86_400_000
 ALL_PREFIXES: Final = "(?s).*"  # of logical messages, also those with a line break
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class Version:
-    """A Debezium version that can be compared with other versions.
-
-    `3.7.0.Beta1` is older than `3.7.0.Final`, and `3.7.0` means `3.7.0.Final`.
-    """
-
-    major: int
-    minor: int
-    micro: int = 0
-    qualifier: tuple[int, int] = (_QUALIFIERS.index("final"), 0)
-
-    @classmethod
-    def parse(cls, text: str) -> Self:
-        """Parse a version such as `3.7.0.Final`, `3.7` or `3.8.0-SNAPSHOT`. Raises ValueError."""
-        match = _VERSION.fullmatch(text.strip())
-        if match is None:
-            raise ValueError(f"not a Debezium version: {text!r}")
-        major, minor, micro, word, number = match.groups()
-        final = _QUALIFIERS.index("final")
-        rank = _QUALIFIERS.index(word.lower()) if word and word.lower() in _QUALIFIERS else final
-        return cls(int(major), int(minor), int(micro or 0), (rank, int(number or 0)))
-
-    def __str__(self) -> str:
-        rank, number = self.qualifier
-        words = ("SNAPSHOT", "Alpha", "Beta", "CR", "Final")
-        return f"{self.major}.{self.minor}.{self.micro}.{words[rank]}{number or ''}"
-
-
-OLDEST: Final = Version(3, 6)
-OLDEST_POSTGRES: Final = 14
-# The first version that loses no rows when it resumes from an offset stored at a COMMIT (dbz#76).
-FIXES_COMMIT_OFFSETS: Final = Version(3, 7)
-# The first version that resumes a page of COPY at the right row (dbz#1554).
-FIXES_COPY_PAGES: Final = Version(3, 7, 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +100,7 @@ def render_for_oldest(definition: Definition) -> dict[str, str]:
 
     Use this to look up version-independent settings, such as header names and the record format.
     """
-    return render(definition, debezium=OLDEST, postgres_major=OLDEST_POSTGRES)
+    return render(definition, debezium=PROVISIONING.debezium, postgres_major=OLDEST_POSTGRES)
 
 
 @dataclass(frozen=True, slots=True)

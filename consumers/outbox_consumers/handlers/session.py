@@ -11,6 +11,7 @@ import psycopg
 from psycopg import conninfo, pq
 from psycopg.rows import dict_row
 
+from outbox_connectors.connector.versions import refuse_old_postgres
 from outbox_connectors.shared.clients.postgres_connection import kept_alive, shares_sessions, unreachable
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
@@ -218,6 +219,7 @@ def connect(database: Database, purpose: str) -> psycopg.Connection[Any]:
     if database.pooler:
         conn.prepare_threshold = None
     try:
+        refuse_old_postgres(conn.info.server_version, f"Consumer({database.consumer!r})")
         if not database.pooler:
             _refuse_pooler(conn, settings)
         _check(conn, database)

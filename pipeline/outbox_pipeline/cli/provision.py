@@ -10,11 +10,12 @@ import click
 import psycopg
 
 from outbox_connectors.connector import strimzi
-from outbox_connectors.connector.profile import OLDEST, Version, reasons
+from outbox_connectors.connector.profile import reasons
 from outbox_connectors.connector.profile import render as render_connector
+from outbox_connectors.connector.versions import ASSUMED, PROVISIONING, Version
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import kept_properties
-from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError, error_documents
+from outbox_connectors.errors import ExitCode, Failed, Unreachable, Unsupported, UsageError, error_documents
 from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_connectors.shared.text.masking import HIDDEN
@@ -159,7 +160,7 @@ def _handed_over(pipeline: Pipeline, done: Plan) -> CommandResult:
     """Show the configuration of an external connector, and each slot that has no reader."""
     major = postgres.server_major(pipeline.conn)
     connectors = [
-        {"name": shard.connect.connector, "config": _printable(shard, OLDEST, major, show_secrets=False)}
+        {"name": shard.connect.connector, "config": _printable(shard, ASSUMED, major, show_secrets=False)}
         for shard in pipeline.definition.shards
     ]
     unread = [shard.slot for shard in pipeline.shards if not external_connector.is_reading(shard)]
@@ -303,6 +304,8 @@ def render(
     if file_format == "strimzi":
         _check_resource_names(definition, {"--cluster": cluster, "--kafka-cluster": kafka_cluster})
     version = _debezium(definition, debezium_text)
+    if shortfall := PROVISIONING.shortfall(version, None):
+        raise Unsupported(shortfall, remedy=PROVISIONING.remedy)
     postgres_major = _postgres_major(definition) if major is None else major
     if explain:
         return _explained(definition, version, postgres_major)
@@ -356,7 +359,7 @@ def _debezium(definition: Definition, text: str | None) -> Version:
         except ValueError:
             raise UsageError(f"not a Debezium version: {text!r}", remedy="write it as 3.7.0.Final") from None
     if not definition.connect.has_api:
-        return OLDEST
+        return ASSUMED
     with ConnectClient(definition.connect, patience=time_limits.PLAN_REBALANCE) as client:
         version = client.debezium_version()
         if version is None:

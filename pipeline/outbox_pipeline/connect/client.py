@@ -12,11 +12,12 @@ from contextlib import contextmanager
 from typing import Self
 from urllib.parse import quote
 
-from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector import versions
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
+from outbox_connectors.connector.versions import Floor, Version
 from outbox_connectors.definition import Connect
 from outbox_connectors.definition_file import kept_properties
-from outbox_connectors.errors import AccessDenied, Failed
+from outbox_connectors.errors import AccessDenied, Failed, Unsupported
 from outbox_pipeline.connect import answers
 from outbox_pipeline.connect.answers import ConnectorStatus, FieldError, SourceOffset, TaskStatus, explained
 from outbox_pipeline.connect.transport import HttpAnswer, NoSuchPath, NotKafkaConnect, NotOffered, Transport
@@ -30,6 +31,9 @@ OWNED_BY_ANOTHER = (
     "if this cluster's connectors are managed by a Kubernetes operator or from a repository, add the "
     "output of outboxctl render there, then set connect.managed_by: operator"
 )
+# Passes Connect's validation, but no producer can be made with it: it is below request.timeout.ms. The task
+# fails before it connects to the database (measured on Kafka 3.6.2).
+_TASK_CANNOT_START = {"producer.override.delivery.timeout.ms": "1"}
 
 
 class ConnectClient:
@@ -68,9 +72,27 @@ class ConnectClient:
         answer = self._http.send("GET", "/connector-plugins", params={"connectorsOnly": "false"})
         with self._parsing("the list of plug-ins"):
             found = [one.get("version") for one in answer.body if one["class"] == DEBEZIUM_POSTGRES]
-        versions = (str(version) for version in found if version not in (None, ""))
+        texts = (str(version) for version in found if version not in (None, ""))
         with self._parsing("the version of Debezium"):
-            return max((Version.parse(text) for text in versions), default=None)
+            return max((Version.parse(text) for text in texts), default=None)
+
+    def connect_version(self) -> Version | None:
+        """Return the worker's version of Kafka; None if it does not tell, or a proxy keeps it back."""
+        try:
+            body = self._http.send("GET", "/").body
+        except (AccessDenied, NotKafkaConnect):
+            return None
+        return versions.kafka_version(str(body.get("version"))) if isinstance(body, dict) else None
+
+    def refuse_below(self, floor: Floor) -> None:
+        """Raise Unsupported if the worker or its Debezium is older than `floor`."""
+        if shortfall := floor.shortfall(self.debezium_version(), self.connect_version()):
+            raise Unsupported(shortfall, where=self.where, remedy=floor.remedy)
+
+    def is_older_than(self, version: Version) -> bool:
+        """Return whether the worker's version of Kafka is known and older than `version`."""
+        running = self.connect_version()
+        return running is not None and running < version
 
     def names(self) -> tuple[str, ...]:
         answer = self._http.send("GET", "/connectors")
@@ -142,9 +164,20 @@ class ConnectClient:
     def create(self, name: str, config: Mapping[str, str], initial_state: str = "RUNNING") -> None:
         """Create a connector. Raises Failed if it already exists or if Connect refuses the configuration.
 
-        `initial_state` is RUNNING, PAUSED or STOPPED. Connect supports it from Kafka 3.7 on.
+        `initial_state` is RUNNING or STOPPED. A connector that is created STOPPED reads nothing, also on a
+        worker that starts every new connector.
         """
-        body = {"name": name, "config": dict(config), "initial_state": initial_state}
+        if initial_state == "RUNNING":
+            self._post(name, config)
+        elif self.is_older_than(versions.CREATES_STOPPED):
+            self._post(name, {**config, **_TASK_CANNOT_START})
+            self.stop(name)
+            self.put_config(name, config)
+        else:
+            self._post(name, config, initial_state=initial_state)
+
+    def _post(self, name: str, config: Mapping[str, str], **options: str) -> None:
+        body = {"name": name, "config": dict(config), **options}
         self._accepted(
             name, self._http.send("POST", "/connectors", body=body, timeout=time_limits.CONNECT_CHANGE)
         )
@@ -215,6 +248,7 @@ class ConnectClient:
 
     def stop(self, name: str) -> None:
         """Stop a connector and wait until it has no task. The slot becomes inactive and keeps WAL."""
+        self._require(versions.STOPS_CONNECTORS, "stop a connector", "pause or delete it instead")
         self._known(name, "PUT", "/stop")
         self._until_state(name, lambda status: status.stopped, "STOPPED")
 
@@ -254,7 +288,7 @@ class ConnectClient:
         if answer.status >= 400:
             return None
         with self._parsing(f"the offsets of {name}"):
-            return answers.source_offset(answer.body, config.get("topic.prefix", ""))
+            return answers.source_offset(answer.body, versions.topic_prefix(config))
 
     def set_offset(self, name: str, lsn: int) -> None:
         """Store `lsn` as the position from which a STOPPED connector resumes.
@@ -265,7 +299,7 @@ class ConnectClient:
         (measured on 3.7.0.Final). The timestamp field `ts_usec` is left out, because Debezium cannot parse it
         when it is written as JSON.
         """
-        prefix = (self.config(name) or {}).get("topic.prefix", "")
+        prefix = versions.topic_prefix(self.config(name) or {})
         offset = {"lsn": lsn, "lsn_proc": lsn, "lsn_commit": lsn}
         self._change_offsets(
             name, "PATCH", {"offsets": [{"partition": {"server": prefix}, "offset": offset}]}
@@ -288,7 +322,14 @@ class ConnectClient:
 
     # Waiting
 
+    def _require(self, version: Version, action: str, instead: str) -> None:
+        if self.is_older_than(version):
+            problem = f"cannot {action}: that needs Kafka Connect {version.release} or later"
+            raise Unsupported(problem, where=self.where, remedy=instead)
+
     def _change_offsets(self, name: str, method: str, body: object) -> None:
+        instead = "to start without an offset, delete the connector and register it under a new name"
+        self._require(versions.CHANGES_OFFSETS, "change an offset", instead)
         for _ in self._http.attempts(time_limits.CONNECT_VISIBLE):
             answer = self._known(name, method, "/offsets", body=body, accept=(400,))
             if answer.status < 400:

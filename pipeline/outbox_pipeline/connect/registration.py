@@ -20,8 +20,9 @@ from outbox_connectors import checks
 from outbox_connectors.checks import CapturedTable
 from outbox_connectors.connector import strimzi
 from outbox_connectors.connector.config_view import View, passes_filters
-from outbox_connectors.connector.profile import Version, render_for_oldest
+from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused, UsageError

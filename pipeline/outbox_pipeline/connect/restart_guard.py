@@ -25,7 +25,7 @@ from typing import Any
 import psycopg
 
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, Version
+from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS, Version
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text import shell
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset

@@ -6,9 +6,9 @@ to the cutover, and the connector publishes all later rows. No transaction has r
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import psycopg
 
@@ -28,6 +28,7 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.worker_session import highest_position
 from outbox_pipeline.servers import (
     Connection,
+    Say,
     catalog,
     outbox_shape,
     postgres,
@@ -193,30 +194,38 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
     no more records. A STOPPED status and an inactive slot are not enough to guarantee this.
 
     It is safe to call twice. If the connector does not exist, this function only waits for the slot. Raises
-    Failed if it has not finished within time_limits.SLOT_DETACH seconds.
+    Failed if one of the two waits exceeds time_limits.SLOT_DETACH.
     """
     client, name = shard.client, shard.connector
     registered = client.config(name) is not None
     if registered:
+        shard.say(f"stopping connector {name}")
         client.stop(name)
-    deadline = time.monotonic() + time_limits.SLOT_DETACH
-    while (slot := catalog.read_slot(shard.conn, shard.slot)) is not None and slot.active:
-        if time.monotonic() > deadline:
-            raise Failed(
-                f"the slot is still in use by pid {slot.active_pid}",
-                where=f"slot {shard.slot}",
-                remedy="identify that client in pg_stat_activity and stop it, "
-                f"then run outboxctl {again} again",
-            )
-        time.sleep(POLL_SECONDS)
-    while registered:
-        try:
-            change_offset(name)
+    _await_release(shard, again)
+    if registered:
+        _retry(partial(change_offset, name), f"the task of connector {name} to end", shard.say)
+
+
+def _await_release(shard: Pipeline, again: str) -> None:
+    awaited = f"slot {shard.slot} to be released"
+    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, shard.say):
+        slot = catalog.read_slot(shard.conn, shard.slot)
+        if slot is None or not slot.active:
             return
-        except Failed:  # the task has not ended yet
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(POLL_SECONDS)
+        reader = slot.active_pid
+    raise Failed(
+        f"the slot is still in use by pid {reader}",
+        where=f"slot {shard.slot}",
+        remedy=f"identify that client in pg_stat_activity and stop it, then run outboxctl {again} again",
+    )
+
+
+def _retry(action: Callable[[], None], awaited: str, say: Say) -> None:
+    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, say):
+        with suppress(Failed):
+            action()
+            return
+    action()
 
 
 def why_table_is_not_enough(pipeline: Pipeline) -> str:

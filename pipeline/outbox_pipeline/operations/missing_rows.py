@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -11,7 +10,6 @@ from typing import Any
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused, UsageError
-from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, replay, switch
 from outbox_pipeline.operations.audit import MAX_LISTED
@@ -74,19 +72,20 @@ def not_overtaken(pipeline: Pipeline, rows: list[OutboxRow]) -> Iterator[list[Ou
         else:
             for shard in definition.shards:
                 paused.callback(pipeline.client.resume, shard.connect.connector)
-                _pause(pipeline.client, shard.connect.connector)
+                _pause(pipeline, shard.connect.connector)
         wanted = {row.id for row in rows}
         again = find(pipeline, after=min(row.position or 0 for row in rows) - 1)
         yield [row for row in again if row.id in wanted]
 
 
-def _pause(client: ConnectClient, name: str) -> None:
-    client.pause(name)
-    deadline = time.monotonic() + time_limits.SLOT_DETACH
-    while (status := client.status(name)) and any(task.state == "RUNNING" for task in status.tasks):
-        if time.monotonic() > deadline:
-            raise Failed("the task does not pause", where=f"connector {name}", remedy="run the command again")
-        time.sleep(POLL_SECONDS)
+def _pause(pipeline: Pipeline, name: str) -> None:
+    pipeline.client.pause(name)
+    awaited = f"the task of connector {name} to pause"
+    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, pipeline.say):
+        status = pipeline.client.status(name)
+        if status is None or all(task.state != "RUNNING" for task in status.tasks):
+            return
+    raise Failed("the task does not pause", where=f"connector {name}", remedy="run the command again")
 
 
 def publish(

@@ -34,7 +34,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit, cutover, missing_rows, switch
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.cutover import detach
-from outbox_pipeline.provision import auxiliary, preflight, tables
+from outbox_pipeline.provision import auxiliary, debezium_connector, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import Outcome, compare
 from outbox_pipeline.relay import relay_objects
@@ -126,6 +126,7 @@ def plan(pipeline: Pipeline) -> RecoveryPlan:
     conn, definition = pipeline.conn, pipeline.definition
     if publisher.read_current(conn, definition) is Publisher.RELAY:
         return _with_missing_events(pipeline, _relay_plan(conn, definition))
+    debezium_connector.refuse_old_versions(pipeline)
     shard_layout.refuse_other(conn, definition)
     switch.refuse_unfinished(pipeline)
     registration.refuse_other_form(definition, pipeline.client)

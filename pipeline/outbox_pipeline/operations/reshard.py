@@ -43,6 +43,7 @@ from outbox_pipeline.provision import (
     server,
     tables,
 )
+from outbox_pipeline.provision.debezium_connector import refuse_old_versions
 from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
 from outbox_pipeline.servers import (
     Connection,
@@ -138,6 +139,7 @@ def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
         raise Refused(
             "a relay publishes this outbox", where=where, remedy="run outboxctl switch --to cdc first"
         )
+    refuse_old_versions(pipeline)
     switch.refuse_unfinished(pipeline)
     layout = shard_layout.read(conn, definition)
     active, retired = layout.counts(ShardPhase.ACTIVE), layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED)

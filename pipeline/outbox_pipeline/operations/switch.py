@@ -36,6 +36,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, delivery
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import preflight, tables
+from outbox_pipeline.provision.debezium_connector import refuse_old_versions
 from outbox_pipeline.reconciliation import Comparison, compare
 from outbox_pipeline.relay import Mode, RelaySettings, admission, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
@@ -109,6 +110,7 @@ def check_to_relay(pipeline: Pipeline) -> None:
     """
     definition = pipeline.definition
     _check_relay(pipeline)
+    refuse_old_versions(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
     _preflight(pipeline)
     replaces = publisher.read_current(pipeline.conn, definition) is not Publisher.RELAY

@@ -10,6 +10,7 @@ import psycopg
 
 from outbox_connectors.checks import CapturedTable
 from outbox_connectors.connector import profile
+from outbox_connectors.connector.versions import PROVISIONING
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Refused
 from outbox_connectors.shared.text import shell
@@ -34,6 +35,7 @@ def wanted(target: Target, warn: Say) -> tuple[dict[str, str], int | None]:
     if definition is None or target.name != definition.shards[0].connect.connector:
         return target.config(), None
     version = registration.require_debezium(target.client)
+    target.client.refuse_below(PROVISIONING)
     with target.database(definition.postgres.database) as conn:
         major = postgres.server_major(conn)
         shard_layout.refuse_other(conn, definition)

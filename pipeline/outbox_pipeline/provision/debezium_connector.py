@@ -17,9 +17,12 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
+from outbox_connectors import checks
 from outbox_connectors.connector.profile import render
+from outbox_connectors.connector.versions import PROVISIONING
 from outbox_connectors.definition import Definition, ManagedBy
 from outbox_connectors.errors import Failed, OutboxError
+from outbox_connectors.findings import Finding
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.masking import shown
@@ -135,6 +138,23 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
     if planned.state is State.DIFFERENT and live is not None and status is not None and is_working(status):
         return _block_if_foreign(planned, foreign(live, wanted, definition))
     return planned
+
+
+def refuse_old_versions(pipeline: Pipeline) -> None:
+    """Raise Unsupported if Debezium or Kafka Connect is too old for provisioning and recovery."""
+    if pipeline.definition.connect.has_api:
+        pipeline.client.refuse_below(PROVISIONING)
+
+
+def version_findings(client: ConnectClient, definition: Definition) -> list[Finding]:
+    """Return the one warning about the worker's versions, if there is any."""
+    if not definition.connect.has_api:
+        return []
+    return checks.releases(
+        debezium=client.debezium_version(),
+        connect=client.connect_version(),
+        has_outbox=definition.ownership.has_outbox,
+    )
 
 
 def compare_registered(pipeline: Pipeline) -> ObjectPlan:

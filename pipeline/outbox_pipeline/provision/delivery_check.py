@@ -64,8 +64,10 @@ def check_delivery(
     started = time.monotonic()
     shards = [(one, debezium_connector.wanted_config(one)) for one in pipeline.shards]
     since: dict[tuple[str, int], float] = {}  # when each session of a slot was first seen
-    while True:
-        before, since, steady = since, {}, True
+    for _ in time_limits.waiting(timeout_seconds, POLL_SECONDS, "the task to hold its slot", pipeline.say):
+        before = since
+        since = {}
+        failure: Failed | None = None
         for shard, wanted in shards:
             debezium_connector.refuse_undone(shard, wanted)
             status = shard.client.status(shard.connector)
@@ -76,12 +78,11 @@ def check_delivery(
                 since[session] = before.get(session, time.monotonic())
                 if session in before and time.monotonic() - since[session] >= steady_seconds:
                     continue
-            if time.monotonic() >= started + timeout_seconds:
-                raise _not_steady(status, slot, shard, timeout_seconds)
-            steady = False
-        if steady:
+            failure = failure or _not_steady(status, slot, shard, timeout_seconds)
+        if failure is None:
             break
-        time.sleep(POLL_SECONDS)
+    if failure is not None:
+        raise failure
     seconds = time.monotonic() - started
     if not has_heartbeat_table(pipeline.definition):
         return DeliveryCheck(seconds, None)
@@ -98,7 +99,9 @@ def _check_canary_alone(pipeline: Pipeline) -> DeliveryCheck:
 def send_canary(shard: Pipeline, seconds: float = time_limits.CANARY_AFTER_START) -> canary.CanaryArrival:
     """Send a canary through one connector. Waits and raises as `canary.send_and_wait`."""
     diverged = gap_table.diverged_offsets(shard.conn, shard.definition)
-    return canary.send_and_wait(shard.conn, shard.definition, timeout_seconds=seconds, diverged=diverged)
+    return canary.send_and_wait(
+        shard.conn, shard.definition, timeout_seconds=seconds, diverged=diverged, say=shard.say
+    )
 
 
 def _canary_seconds(shard: Pipeline, wanted: Mapping[str, str]) -> float:

@@ -14,6 +14,7 @@ import psycopg
 from psycopg import sql
 
 from outbox_connectors.connector.ownership import heartbeat_topics
+from outbox_connectors.connector.versions import CHANGES_OFFSETS
 from outbox_connectors.definition import DESTINATIONS, Definition, TableName
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
@@ -228,8 +229,11 @@ def _plan_connector(shard: Pipeline) -> Removal:
 
 
 def _remove_connector(shard: Pipeline) -> None:
-    shard.client.stop(shard.connector)
-    shard.client.reset_offsets(shard.connector)  # a new connector of that name would resume from it
+    if shard.client.is_older_than(CHANGES_OFFSETS):
+        shard.say(f"warning: this Kafka Connect keeps the offset: do not reuse the name {shard.connector}")
+    else:
+        shard.client.stop(shard.connector)
+        shard.client.reset_offsets(shard.connector)  # a new connector of that name would resume from it
     shard.client.delete(shard.connector)
 
 

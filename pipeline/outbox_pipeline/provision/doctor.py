@@ -27,6 +27,7 @@ from outbox_pipeline.provision import (
     event_topics,
     external_connector,
     message_rights,
+    patroni,
     publications,
     role_reach,
     server,
@@ -122,6 +123,11 @@ def examine(pipeline: Pipeline) -> Report:
         planned.unseen for planned in plan.objects if planned.kind == debezium_connector.KIND
     )
     connector_findings = _connector_findings if definition.connect.has_api else external_connector.findings
+    if connect_answers:
+        try:
+            found += debezium_connector.version_findings(client, definition)
+        except OutboxError as error:
+            unseen.append(str(error))
     for shard in pipeline.shards:
         found += _heartbeat_findings(conn, client if connect_answers else None, shard.definition)
         if connect_answers:
@@ -175,6 +181,7 @@ def _of_tables(definition: Definition) -> Iterator[Finding]:
     with ConnectClient(definition.connect) as client:
         of_config = checks.check(config, debezium=client.debezium_version(), own_format=True)
         yield from (one for one in of_config if one.code != "heartbeat_query_unused")  # see captured_table
+        yield from debezium_connector.version_findings(client, definition)
         yield from _status_findings(client.status(name))
         with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
             yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
@@ -274,6 +281,7 @@ def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding
             RECOVERY,
             "measured on PostgreSQL 18",
         )
+    yield from patroni.findings(conn, live)
     yield from _transaction_findings(conn)
 
 
@@ -322,7 +330,6 @@ def _heartbeat_findings(
 def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
     conn, client, definition = shard.conn, shard.client, shard.definition
     name, major, version = definition.connect.connector, server_major(conn), client.debezium_version()
-    yield from checks.releases(debezium=version, postgres_major=major)
     if version is not None:
         yield from protected_overrides(definition, debezium=version, postgres_major=major)
         yield from known_losses(definition, debezium=version)

@@ -12,6 +12,7 @@ from typing import Final
 
 from outbox_connectors import checks
 from outbox_connectors.connector import profile
+from outbox_connectors.connector.versions import ASSUMED
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import shown
@@ -28,7 +29,7 @@ _NOT_CHECKED: Final = "its state, configuration, version and stored offset canno
 def config(shard: Pipeline) -> dict[str, str]:
     """Render the configuration that the connector should have. It suits every supported Debezium."""
     major = postgres.server_major(shard.conn)
-    return profile.render(shard.definition, debezium=profile.OLDEST, postgres_major=major)
+    return profile.render(shard.definition, debezium=ASSUMED, postgres_major=major)
 
 
 def is_reading(shard: Pipeline) -> bool:
@@ -77,7 +78,7 @@ def check_start(shard: Pipeline) -> None:
 def findings(shard: Pipeline) -> Iterator[Finding]:
     """Yield what `doctor` can say about the connector from its definition, and what it cannot check."""
     definition, wanted, major = shard.definition, config(shard), postgres.server_major(shard.conn)
-    yield from profile.protected_overrides(definition, debezium=profile.OLDEST, postgres_major=major)
+    yield from profile.protected_overrides(definition, debezium=ASSUMED, postgres_major=major)
     yield from checks.check(
         wanted,
         postgres_major=major,

@@ -160,8 +160,17 @@ def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[Provi
 
 
 def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
-    """Return what `compare` does, with a warning at the first slot if events are missing or nobody ticks."""
+    """Return what `compare` does, with the warnings that concern the whole pipeline.
+
+    The first slot has those about missing events and ticks, the first connector that about its version.
+    Raises Unsupported if `apply` would.
+    """
     objects = compare(pipeline, add_partitions=add_partitions).objects
+    if connector := _seen_connector(objects):
+        debezium_connector.refuse_old_versions(pipeline)
+        losses = debezium_connector.version_findings(pipeline.client, pipeline.definition)
+        warned = (*connector.warnings, *(f"{loss.cause}; {loss.next_step}" for loss in losses))
+        objects = tuple(replace(one, warnings=warned) if one is connector else one for one in objects)
     first = next((one for one in objects if one.kind == slots.KIND), None)
     if first is None:
         return Plan(objects)
@@ -173,6 +182,11 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
             "default, the watch only observes such a connector"
         )
     return Plan(tuple(replace(one, warnings=tuple(warnings)) if one is first else one for one in objects))
+
+
+def _seen_connector(objects: Iterable[ObjectPlan]) -> ObjectPlan | None:
+    """Return the plan of the first connector, if Kafka Connect has answered."""
+    return next((one for one in objects if one.kind == debezium_connector.KIND and not one.unseen), None)
 
 
 def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
@@ -313,10 +327,13 @@ def check(
       definition, or would restart the connector at a moment when that could lose rows.
     - Failed is raised if Kafka Connect rejects the connector's configuration. Connect needs the table and the
       connector's role to validate it, so this check is skipped until they are ready.
+    - Unsupported is raised if Debezium or Kafka Connect is too old.
     - Unreachable is raised if a server does not answer.
     """
     definition = pipeline.definition
     found = compare(pipeline, add_partitions=add_partitions)
+    if _seen_connector(found.objects):
+        debezium_connector.refuse_old_versions(pipeline)
     left = (one for one in found.objects if not debezium_connector.halted(one) and not repaired_before(one))
     refuse_blocked(left, error)
     wide_publications.refuse_new_tables(pipeline.conn, definition.outbox.table, "gap")

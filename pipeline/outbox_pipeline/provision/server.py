@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from outbox_connectors.connector.profile import OLDEST_POSTGRES
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers import Connection, catalog, outbox_shape, shard_layout
@@ -18,6 +17,7 @@ from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.postgres import read_rows, server_major
 
 KIND = "server"
+PATRONI = "Patroni"
 
 STATUS_INTERVAL_MS = 10_000  # Debezium's status.update.interval.ms
 
@@ -68,16 +68,18 @@ def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
     )
 
 
-# Where settings are changed on each managed service, since ALTER SYSTEM is not available.
+# Where settings are changed on each managed service, since ALTER SYSTEM is not available or is overridden.
 _PLACES = {
     "Amazon RDS": "in the instance's DB parameter group",
     "Cloud SQL": "as a database flag of the instance",
     "Azure": "as a server parameter of the instance",
+    PATRONI: "under postgresql.parameters, with patronictl edit-config",
 }
 _LOGICAL = {
     "Amazon RDS": "rds.logical_replication = 1",
     "Cloud SQL": "cloudsql.logical_decoding = on",
     "Azure": "wal_level = logical",
+    PATRONI: "wal_level = logical",
 }
 
 
@@ -102,11 +104,6 @@ def _set_wal_level(managed_by: str) -> str:
 
 
 def _wrong_settings(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[tuple[FieldChange, str]]:
-    if live.major < OLDEST_POSTGRES:
-        yield (
-            FieldChange("version", str(live.major), f"{OLDEST_POSTGRES} or later"),
-            "upgrade PostgreSQL",
-        )
     if live.in_recovery:
         yield FieldChange("role", "standby", "primary"), "point postgres.admin at the primary"
     wal_level = live.text("wal_level")

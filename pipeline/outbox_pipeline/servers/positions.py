@@ -315,7 +315,7 @@ def _offset(state: SlotAndOffset, slot: Slot | None) -> Iterator[Finding]:
                 Severity.WARNING,
                 f"no offset is stored and snapshot.mode is {state.snapshot_mode}: "
                 "the connector sends every row of the table when it starts",
-                NextStep("set snapshot.mode=no_data to start at the slot's position"),
+                NextStep("set snapshot.mode=no_data (before Debezium 2.6: never) to start at the slot"),
             )
         return
     stored = state.offset.position

@@ -11,6 +11,7 @@ import psycopg
 from psycopg import conninfo as libpq
 from psycopg.rows import class_row
 
+from outbox_connectors.connector.versions import refuse_old_postgres
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients.postgres_connection import kept_alive, shares_sessions, unreachable
@@ -46,9 +47,10 @@ def connect(
     statements and locks to other clients. A caller that keeps no state between transactions can allow such a
     pooler with `pooler=True`, which also disables prepared statements.
 
-    Raises Refused for a pooler, and if an untrusted role overloads one of PostgreSQL's functions or operators
-    in the `search_path`. Raises DefinitionError if libpq cannot parse `conninfo`, and Unreachable for any
-    other failure. The message omits `conninfo`, which may contain a password.
+    Raises Refused for a pooler, for a server that is too old, and if an untrusted role overloads one of
+    PostgreSQL's functions or operators in the `search_path`. Raises DefinitionError if libpq cannot parse
+    `conninfo`, and Unreachable for any other failure. The message omits `conninfo`, which may contain a
+    password.
     """
     settings = _settings(conninfo, os.environ, application_name, dbname)
     if replication:
@@ -113,6 +115,7 @@ def _opening(settings: Mapping[str, str], *, pooler: bool = False) -> Iterator[G
     conn = _open(settings)
     conn.answer_seconds = time_limits.POSTGRES_FIRST_ANSWER
     with _closed_on_failure(conn):
+        refuse_old_postgres(conn.info.server_version, _place(settings, os.environ))
         if pooler:
             conn.prepare_threshold = None
         else:

@@ -6,7 +6,11 @@ limits specific to one algorithm are defined in the modules that use them.
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable, Iterator
 from typing import Final
+
+from outbox_connectors.shared.service import backoff
 
 # PostgreSQL
 POSTGRES_CONNECT: Final = 5  # to connect to one address, unless conninfo or PGCONNECT_TIMEOUT set it
@@ -54,3 +58,27 @@ RABBITMQ_CONFIRM: Final = 60.0  # for the next confirm, unless an alarm blocks t
 # Delivery
 CANARY_AFTER_APPLY: Final = 60.0  # for a canary through a connector that has been running for a while
 CANARY_AFTER_START: Final = 180.0  # for a canary through a connector that has just been started
+
+# Progress
+FIRST_LINE: Final = 3.0  # a longer wait says what it waits for
+NEXT_LINE: Final = 30.0
+
+
+def waiting(
+    seconds: float,
+    pause: float,
+    awaited: str,
+    say: Callable[[str], None],
+    *,
+    clock: Callable[[], float] = time.monotonic,
+    sleep: Callable[[float], None] = time.sleep,
+) -> Iterator[None]:
+    """Yield for each attempt within `seconds`, and meanwhile say what is `awaited` and for how long."""
+    began = clock()
+    next_line = FIRST_LINE
+    for _ in backoff.attempts(seconds, pause, clock=clock, sleep=sleep):
+        waited = clock() - began
+        if next_line <= waited < seconds:
+            say(f"waiting for {awaited}: {waited:.0f} s of at most {seconds:.0f}")
+            next_line = waited + NEXT_LINE
+        yield

@@ -1,5 +1,13 @@
 -- Sessions, the pipeline's lock and the server's settings.
 
+-- name: may_read_files
+-- Read whether this role may read a file of the data directory.
+SELECT has_function_privilege('pg_read_file(text, bigint, bigint, boolean)', 'EXECUTE')
+
+-- name: read_patroni_configuration
+-- Read the copy of its dynamic configuration that Patroni keeps in the data directory; NULL without one.
+SELECT pg_read_file('patroni.dynamic.json', 0, 1000000, true)
+
 -- name: read_pipeline_lock_holder
 -- Read which session holds the advisory lock of a pipeline.
 SELECT a.pid, a.usename AS "user", a.application_name AS application, host(a.client_addr) AS address
@@ -21,7 +29,8 @@ SELECT
         WHERE name IN (
             'wal_level', 'output_plugin_libraries', 'max_replication_slots', 'max_wal_senders',
             'max_slot_wal_keep_size', 'wal_sender_timeout', 'idle_in_transaction_session_timeout',
-            'idle_replication_slot_timeout', 'synchronized_standby_slots', 'wal_keep_size'
+            'idle_replication_slot_timeout', 'synchronized_standby_slots', 'wal_keep_size',
+            'sync_replication_slots'
         )
     ) AS settings,
     (SELECT count(*) FROM pg_stat_replication) AS senders,
@@ -30,6 +39,11 @@ SELECT
             WHEN bool_or(rolname = 'rds_superuser') THEN 'Amazon RDS'
             WHEN bool_or(rolname = 'cloudsqlsuperuser') THEN 'Cloud SQL'
             WHEN bool_or(rolname = 'azure_pg_admin') THEN 'Azure'
+            WHEN (  -- it passes these on the command line, where nobody else has a reason to
+                SELECT bool_and(source = 'command line')
+                FROM pg_settings
+                WHERE name IN ('cluster_name', 'wal_log_hints', 'track_commit_timestamp')
+            ) THEN 'Patroni'
             ELSE ''
         END
         FROM pg_roles

@@ -156,6 +156,8 @@ def _notes(facts: Facts) -> Iterator[str]:
         yield "the reader's last status update is old, or its clock is behind: the next samples will tell"
     if facts.connect is not None and not facts.connect.offset_known:
         yield OFFSET_NOT_OFFERED
+    if facts.connect is not None and facts.connect.too_old:
+        yield facts.connect.too_old
     if not relay.relayed(facts):
         if sample.foreign and not sample.drift:
             yield f"{sample.foreign}: this connector gets no ticks, and outboxctl watch only observes it"

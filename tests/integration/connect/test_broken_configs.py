@@ -19,7 +19,7 @@ from psycopg import sql
 from fixtures.stack import Database, Stack
 from outbox_connectors import checks
 from outbox_connectors.connector import profile
-from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.versions import Version
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus

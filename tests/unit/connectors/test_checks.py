@@ -13,12 +13,12 @@ from outbox_connectors.checks import (
     Severity,
     TableColumn,
     check,
-    releases,
     retention,
     value_rules,
     worst,
 )
-from outbox_connectors.connector.profile import Version, render
+from outbox_connectors.connector.profile import render
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import FindingKind
 from outbox_connectors.record import COLUMNS
@@ -320,18 +320,6 @@ def test_topics_that_forget_before_the_outbox_may() -> None:
     assert retention(definition(topics % (-1, -1) + "outbox: {keep: 7 days}\n")) == []
 
 
-def test_old_releases() -> None:
-    def codes(debezium: str, major: int) -> list[tuple[str, Severity]]:
-        found = releases(debezium=Version.parse(debezium), postgres_major=major)
-        return [(finding.code, finding.severity) for finding in found]
-
-    assert codes("3.7.0.Final", 14) == []
-    assert codes("3.6.1.Final", 18) == [("old_debezium", Severity.WARNING)]
-    assert codes("2.7.4.Final", 18) == [("old_debezium", Severity.CRITICAL)]
-    assert codes("3.7.1.Final", 13) == [("old_postgresql", Severity.CRITICAL)]
-    assert releases(debezium=None, postgres_major=None) == []
-
-
 def test_the_worst_comes_first_and_decides_the_exit_code() -> None:
     found = check({})
     assert found[0].severity is Severity.CRITICAL
@@ -449,8 +437,8 @@ def test_every_code_has_a_case() -> None:
         "references",
         "filtered_publication",
         "slot_failover",
-        "old_debezium",
-        "old_postgresql",
+        "old_debezium",  # this and the next in test_versions.py
+        "unsupported_version",
         "short_retention",
         "plain_http_login",  # in tests/integration/provision/test_unprotected_logins.py
     }

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.connector.drift import drift
-from outbox_connectors.connector.profile import Version, render
+from outbox_connectors.connector.profile import render
+from outbox_connectors.connector.versions import Version
 from unit.connectors.definitions import definition
 
 DEFINITION = definition()

@@ -11,7 +11,7 @@ import pytest
 from outbox_connectors.checks import Severity, check, renamed_rules, value_rules, worst
 from outbox_connectors.checks.finding_kinds import KINDS, mentioned
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn
-from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import FindingKind
 

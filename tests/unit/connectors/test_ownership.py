@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.connector.ownership import foreign_properties, why_foreign, why_no_heartbeat
-from outbox_connectors.connector.profile import Version, render
+from outbox_connectors.connector.profile import render
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import Capture, Ownership
 from outbox_connectors.errors import UsageError
 from unit.connectors.definitions import definition

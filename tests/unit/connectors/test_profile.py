@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.connector.profile import (
-    Version,
     known_losses,
     pattern,
     properties,
@@ -16,6 +15,7 @@ from outbox_connectors.connector.profile import (
     reasons,
     render,
 )
+from outbox_connectors.connector.versions import Version
 from unit.connectors.definitions import definition
 
 ROOT = Path(__file__).parents[3]

@@ -10,8 +10,9 @@ import pytest
 from outbox_connectors.connector import router_records, strimzi
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.drift import drift
-from outbox_connectors.connector.profile import Version, render, render_for_oldest
+from outbox_connectors.connector.profile import render, render_for_oldest
 from outbox_connectors.connector.router_records import RouterRecords, obstacles
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition_file import kept_properties
 from outbox_connectors.definition_file.loading import loads

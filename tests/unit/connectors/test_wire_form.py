@@ -8,7 +8,8 @@ import pytest
 import yaml
 
 from outbox_connectors.connector import profile
-from outbox_connectors.connector.profile import Version, render
+from outbox_connectors.connector.profile import render
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.connector.wire_form import deviations, header_names
 from outbox_connectors.definition import Definition
 from unit.connectors.definitions import definition

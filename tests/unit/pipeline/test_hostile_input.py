@@ -8,6 +8,7 @@ import pytest
 
 from outbox_connectors import checks
 from outbox_connectors.connector import profile
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
@@ -53,6 +54,6 @@ def test_it_is_refused_in_one_line(
     [("((.*)*)*!", False), ("a{99999999999}", False), (r"(\w+\.)+outbox", False), (r"(\w+\.)+other", True)],
 )
 def test_a_pattern_is_judged_only_if_it_can_be_evaluated(pattern: str, reported: bool) -> None:
-    config = profile.render(definition(), debezium=profile.Version(3, 7), postgres_major=18)
+    config = profile.render(definition(), debezium=Version(3, 7), postgres_major=18)
     found = checks.check(config | {"predicates.isOutbox.pattern": pattern})
     assert ("predicate_pattern" in {finding.code for finding in found}) is reported

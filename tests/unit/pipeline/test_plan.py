@@ -102,7 +102,6 @@ def test_a_sound_server_has_nothing_to_say() -> None:
         (live_server(max_replication_slots="1"), "max_replication_slots"),
         (live_server(max_wal_senders="1"), "max_wal_senders"),
         (replace(live_server(), in_recovery=True), "role"),
-        (replace(live_server(), major=13), "version"),
     ],
 )
 def test_a_server_that_cannot_decode_is_blocked(live: LiveServer, field: str) -> None:

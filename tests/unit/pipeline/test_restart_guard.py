@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.versions import Version
 from outbox_pipeline.connect.client import SourceOffset
 from outbox_pipeline.connect.restart_guard import reason_to_wait, risky_types, step_back
 from outbox_pipeline.servers.catalog import OpenTransaction

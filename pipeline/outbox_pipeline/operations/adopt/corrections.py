@@ -16,6 +16,7 @@ from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.connector.ownership import EXCLUDED, has_heartbeat_table, why_no_heartbeat
 from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, JSON_CONVERTER, TOPIC_MATCHES
+from outbox_connectors.connector.versions import HAS_NO_DATA_MODE, PROVISIONING
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, FindingKind
@@ -93,7 +94,7 @@ def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
     name = survey.connector.view.get("topic.transaction") or "transaction"
     if f"{definition.connect.topic_prefix}.{name}" in survey.used_topics:
         yield "transaction_metadata"  # somebody may read that topic
-    if survey.debezium is None or survey.debezium < profile.Version(2, 6):
+    if survey.debezium is None or survey.debezium < HAS_NO_DATA_MODE:
         yield "snapshot_mode"  # no_data does not exist yet
 
 
@@ -113,8 +114,8 @@ def has_own_heartbeat(survey: Survey) -> bool:
 def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str:
     """Return why this connector should not capture the pipeline's heartbeat table, or "" if it can."""
     record, publication, table = definition.record, survey.publication, definition.heartbeat_table
-    if survey.debezium is None or survey.debezium < profile.OLDEST:
-        return f"Debezium is older than {profile.OLDEST}"
+    if survey.debezium is None or survey.debezium < PROVISIONING.debezium:
+        return f"Debezium is older than {PROVISIONING.debezium.release}"
     if table.name in survey.connector.view.get("heartbeat.action.query"):
         return f"the connector's own heartbeat uses the name {table}"
     if Encoding.OTHER in (record.key, record.value):
@@ -168,7 +169,7 @@ def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correct
 def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
     config = survey.connector.config
     filtered = config.get("message.prefix.include.list") or config.get(EXCLUDED)
-    supported = survey.debezium is not None and survey.debezium >= profile.OLDEST
+    supported = survey.debezium is not None and survey.debezium >= PROVISIONING.debezium
     # Without any used topic nothing is known: Connect's topic tracking may be off, or may have been reset.
     unused = survey.used_topics and f"{definition.connect.topic_prefix}.message" not in survey.used_topics
     if supported and unused and not filtered:

@@ -16,6 +16,7 @@ from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.record_format import ROUTER, encoding_of
 from outbox_connectors.connector.router_records import CONTEXT
+from outbox_connectors.connector.versions import has_property
 from outbox_connectors.connector.wire_form import placed_in
 from outbox_connectors.definition import (
     Connect,
@@ -344,7 +345,9 @@ def _record(survey: Survey) -> Tree:
     structured = bool(optional["expand_json"] or optional["envelope"])
     value = _encoding(survey, "value", structured=structured)
     context = view.true("extended.headers.enabled", default=True)
-    if survey.sample and "extended.headers.enabled" not in view.config:  # older versions have no such headers
+    if not has_property(survey.debezium, "extended.headers.enabled"):
+        context = False
+    elif survey.sample and "extended.headers.enabled" not in view.config:
         context = survey.sample[0].headers[0][0].startswith(CONTEXT)
     return {
         "key": _encoding(survey, "key", structured=False),

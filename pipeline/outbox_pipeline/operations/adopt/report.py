@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 
-from outbox_connectors import checks
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.connector.wire_form import deviations
@@ -21,6 +20,7 @@ from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.provision import auxiliary, event_topics, external_connector, publications, tables
+from outbox_pipeline.provision.debezium_connector import version_findings
 from outbox_pipeline.servers import Connection, lsn, record_sample, row_format, trust
 from outbox_pipeline.servers.outbox_shape import read_planned
 from outbox_pipeline.servers.plan import ObjectPlan, State
@@ -66,9 +66,7 @@ def build(
     # apply adds the trigger. The other codes only compare the records with our own format.
     left = [one for one in left if not re.fullmatch("no_row_trigger|contract_.*|.*_converter", one.code)]
     lossy = [one for one in left if one.kind in _HARMFUL]
-    lossy += checks.releases(
-        debezium=survey.debezium if has_api else None, postgres_major=survey.postgres_major
-    )
+    lossy += version_findings(client, definition)
     if positions.offset is not None:
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
     changes: dict[str, list[str]] = {}

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from outbox_connectors.connector.config_view import CapturedTable, View
-from outbox_connectors.connector.profile import OLDEST, Version
 from outbox_connectors.connector.record_format import COLUMN_OPTIONS
+from outbox_connectors.connector.versions import ASSUMED, Version, topic_prefix
 from outbox_connectors.connector.wire_form import topic_template
 from outbox_connectors.definition import CaptureShard, Kafka, TableName
 from outbox_connectors.errors import Refused, UsageError
@@ -123,7 +123,7 @@ def existing_connector(
 
 def with_defaults(name: str, stored: Mapping[str, str], resolved: Mapping[str, str]) -> ExistingConnector:
     """Return a connector with Debezium's defaults and the `resolved` references filled in. Pure."""
-    prefix = {"topic.prefix": stored.get("database.server.name", "")}  # its name before Debezium 2
+    prefix = {"topic.prefix": topic_prefix(stored)}
     return ExistingConnector(name, stored, {**_DEBEZIUM_DEFAULTS, **prefix, **stored, **resolved})
 
 
@@ -155,7 +155,7 @@ def read(
     slot = catalog.read_slot(conn, config["slot.name"])
     return Survey(
         connector=connector,
-        debezium=client.debezium_version() if client else OLDEST,
+        debezium=client.debezium_version() if client else ASSUMED,
         postgres_major=server_major(conn),
         table_name=name,
         table=replace(described, columns=tuple(outbox_shape.read_columns(conn, name).values())),

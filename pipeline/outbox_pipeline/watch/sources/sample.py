@@ -244,6 +244,7 @@ class ConnectSample:
     config: Mapping[str, str] | None = None  # as it is stored, secrets masked; None: not read
     incremental_snapshot: bool = False  # under way when the offset was stored
     offset_known: bool = True  # False: the worker has no endpoint for offsets
+    too_old: str | None = None  # says that the worker or its Debezium is below the floor for watching
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,9 @@ from confluent_kafka import KafkaException
 from psycopg.rows import TupleRow
 
 from outbox_connectors.connector import drift, ownership, profile
+from outbox_connectors.connector.versions import PROVISIONING, WATCHING
 from outbox_connectors.definition import Connect, Definition
-from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
+from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused, Unsupported
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect import registration, source_server
@@ -64,6 +65,19 @@ class ConnectSource:
             connect, timeout=time_limits.SAMPLE_ANSWER, patience=time_limits.SAMPLE_REBALANCE
         )
         self._name = connect.connector
+        self._is_supported = False
+
+    def _too_old(self) -> str | None:
+        """Say if the worker is too old for watching. It is asked until it has once been new enough."""
+        if not self._is_supported:
+            try:
+                self._client.refuse_below(WATCHING)
+            except Unsupported as error:
+                return f"{error.problem}, so the verdict may be wrong; {error.remedy}"
+            except ANSWERED:
+                pass  # a proxy may offer the connectors only
+            self._is_supported = True
+        return None
 
     def look(self) -> ConnectSample:
         """Read the connector's status, stored offset and configuration. Raises Unreachable or Failed."""
@@ -92,6 +106,7 @@ class ConnectSource:
             config=None if config is None else {key: shown(key, text) for key, text in config.items()},
             incremental_snapshot=offset is not None and offset.incremental_snapshot,
             offset_known=offset_known,
+            too_old=self._too_old(),
         )
 
     def close(self) -> None:
@@ -390,7 +405,7 @@ def _compared(sample: Sample, config: Mapping[str, str] | None, definition: Defi
     if unpublished and not foreign and ownership.has_heartbeat_table(definition):
         sample = replace(sample, lost_heartbeat_table=str(definition.heartbeat_table))
     if found := drift.drift(definition, config, major):
-        wanted = profile.render(definition, debezium=profile.OLDEST, postgres_major=major)
+        wanted = profile.render(definition, debezium=PROVISIONING.debezium, postgres_major=major)
         sample = replace(
             sample, drift=found, drift_guarded=bool(registration.foreign(config, wanted, definition))
         )

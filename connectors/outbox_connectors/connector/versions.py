@@ -1,0 +1,163 @@
+"""The oldest servers that are supported, and what each version of Debezium and Kafka Connect can do.
+
+The properties were looked up in the jars of Debezium 1.9.7, 2.5.4, 2.7.4, 3.0.8, 3.2.7 and 3.6.3. Where a
+change falls between two of these, its release is approximate. `make test-matrix` runs both floors.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, Self
+
+from outbox_connectors.errors import Unsupported
+
+_VERSION = re.compile(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[.-]([A-Za-z]+)(\d*))?.*")
+_QUALIFIERS = ("snapshot", "alpha", "beta", "cr", "final")
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Version:
+    """A version of Debezium or Kafka that can be compared with other versions.
+
+    `3.7.0.Beta1` is older than `3.7.0.Final`, and `3.7.0` means `3.7.0.Final`.
+    """
+
+    major: int
+    minor: int
+    micro: int = 0
+    qualifier: tuple[int, int] = (_QUALIFIERS.index("final"), 0)
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse a version such as `3.7.0.Final`, `3.7` or `3.8.0-SNAPSHOT`. Raises ValueError."""
+        match = _VERSION.fullmatch(text.strip())
+        if match is None:
+            raise ValueError(f"not a Debezium version: {text!r}")
+        major, minor, micro, word, number = match.groups()
+        final = _QUALIFIERS.index("final")
+        rank = _QUALIFIERS.index(word.lower()) if word and word.lower() in _QUALIFIERS else final
+        return cls(int(major), int(minor), int(micro or 0), (rank, int(number or 0)))
+
+    @property
+    def release(self) -> str:
+        """Major and minor version, such as `3.7`."""
+        return f"{self.major}.{self.minor}"
+
+    def __str__(self) -> str:
+        rank, number = self.qualifier
+        words = ("SNAPSHOT", "Alpha", "Beta", "CR", "Final")
+        return f"{self.major}.{self.minor}.{self.micro}.{words[rank]}{number or ''}"
+
+
+@dataclass(frozen=True, slots=True)
+class Floor:
+    """The oldest versions with which a part of outboxctl works."""
+
+    purpose: str
+    debezium: Version
+    connect: Version
+
+    def shortfall(self, debezium: Version | None, connect: Version | None) -> str | None:
+        """Say which of the versions are below this floor, or return None. An unknown version passes."""
+        too_old = []
+        if debezium is not None and debezium < self.debezium:
+            too_old.append(f"Debezium {debezium}")
+        if connect is not None and connect < self.connect:
+            too_old.append(f"Kafka Connect {connect.release}")
+        if not too_old:
+            return None
+        return f"{' and '.join(too_old)} {'are' if too_old[1:] else 'is'} too old for {self.purpose}"
+
+    @property
+    def remedy(self) -> str:
+        return f"upgrade to at least Debezium {self.debezium.release} on Kafka Connect {self.connect.release}"
+
+
+@dataclass(frozen=True, slots=True)
+class KnownLoss:
+    """A way in which Debezium loses rows without an error, until version `fixed_in`."""
+
+    fixed_in: Version
+    rows: str
+
+
+WATCHING: Final = Floor("watching", debezium=Version(1, 9), connect=Version(3, 4))
+PROVISIONING: Final = Floor("provisioning and recovery", debezium=Version(2, 7), connect=Version(3, 6))
+OLDEST_POSTGRES: Final = 14  # for everything
+# The Debezium of a connector that somebody else runs: it has every property, and it can lose rows.
+ASSUMED: Final = Version(3, 6)
+
+# Kafka Connect, from this version on
+STOPS_CONNECTORS: Final = Version(3, 5)  # KIP-875
+CHANGES_OFFSETS: Final = Version(3, 6)  # KIP-875
+CREATES_STOPPED: Final = Version(3, 7)  # KIP-980
+
+# Debezium, from this version on
+HAS_NO_DATA_MODE: Final = Version(2, 6)  # before, that snapshot.mode is called `never`
+FAILS_WITHOUT_SLOT: Final = Version(3, 2)  # 2.7.4 and 3.0.8 create a new one instead (measured)
+FIXES_COMMIT_OFFSETS: Final = Version(3, 7)  # loses no rows when it resumes from a COMMIT (dbz#76)
+FIXES_FILTERED_PUBLICATION: Final = Version(3, 7)  # sends valid SQL for one with skipped.operations
+FIXES_COPY_PAGES: Final = Version(3, 7, 1)  # resumes a page of COPY at the right row (dbz#1554)
+
+# Older versions ignore these properties.
+PROPERTY_SINCE: Final[Mapping[str, Version]] = {
+    "topic.prefix": Version(2, 0),
+    "flush.lsn.source": Version(2, 1),
+    "errors.max.retries": Version(2, 3),
+    "event.converting.failure.handling.mode": Version(2, 6),
+    "slot.failover": Version(3, 0, 5),
+    "extended.headers.enabled": Version(3, 2),
+    "lsn.flush.timeout.action": Version(3, 2),
+    "guardrail.collections.max": Version(3, 3),
+    "guardrail.collections.limit.action": Version(3, 3),
+    "lsn.flush.mode": Version(3, 4),
+    "offset.mismatch.strategy": Version(3, 4),
+}
+
+KNOWN_LOSSES: Final = (
+    KnownLoss(FIXES_COMMIT_OFFSETS, "those of a transaction that is open across a restart (dbz#76)"),
+    KnownLoss(Version(3, 7), "those of a COPY that a restart interrupts (dbz#1554)"),  # 3.7.0: rarely
+    KnownLoss(FAILS_WITHOUT_SLOT, "those written while the slot was gone, because it creates a new one"),
+)
+
+
+def has_property(debezium: Version | None, key: str) -> bool:
+    """Return whether a Debezium version reads this property. An unknown version counts as the newest."""
+    return debezium is None or key not in PROPERTY_SINCE or debezium >= PROPERTY_SINCE[key]
+
+
+def mode_without_snapshot(debezium: Version | None) -> str:
+    """Return the value of `snapshot.mode` with which this version reads no existing row."""
+    return "never" if debezium is not None and debezium < HAS_NO_DATA_MODE else "no_data"
+
+
+def refuse_old_postgres(server_version: int, where: str) -> None:
+    """Raise Unsupported if a server, given by libpq's number of its version, is too old."""
+    major = server_version // 10_000
+    if major < OLDEST_POSTGRES:
+        remedy = f"upgrade it to {OLDEST_POSTGRES} or later"
+        raise Unsupported(f"PostgreSQL {major} is not supported", where=where, remedy=remedy)
+
+
+def topic_prefix(config: Mapping[str, str]) -> str:
+    """Return the name under which a connector stores its offset, and with which its topics begin."""
+    return config.get("topic.prefix") or config.get("database.server.name", "")  # before Debezium 2.0
+
+
+def kafka_version(reported: str) -> Version | None:
+    """Return the version of Kafka that a Connect worker reports as `reported`; None if it is not known.
+
+    Confluent's builds report the version of their platform, such as `7.4.1-ccs`. Its 7.x is Kafka 3.x, and
+    8.x is 4.x (Confluent's documentation, "Supported Versions"). 6.0 is Kafka 2.6, and 5.0 is 2.0.
+    """
+    try:
+        version = Version.parse(reported)
+    except ValueError:
+        return None
+    if not reported.endswith(("-ccs", "-ce")):
+        return Version(version.major, version.minor, version.micro)
+    if version.major >= 7:
+        return Version(version.major - 4, version.minor)
+    return Version(2, version.minor + (6 if version.major == 6 else 0))

@@ -1,0 +1,96 @@
+"""Find out whether a slot would survive a failover of a Patroni cluster, from the primary alone.
+
+Patroni copies a logical slot to the standbys only if its dynamic configuration lists it under `slots`, and
+may drop an idle slot that is not listed (Patroni's documentation, "Dynamic Configuration Settings"). It
+leaves the failover slots of PostgreSQL 17 to the server (its source, 4.1).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline import sql as statements
+from outbox_pipeline.provision import server
+from outbox_pipeline.provision.server import LiveServer
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.catalog import Slot
+
+_GUIDE: Final = "docs/how-to/fail-over.md"
+
+
+def findings(conn: Connection, slot: Slot) -> Iterator[Finding]:
+    """Yield a finding if Patroni runs this server and the slot is not known to survive a failover."""
+    live = server.read(conn)
+    if live.managed_by == server.PATRONI and not live.in_recovery:
+        yield from judge(live, slot, _read_configuration(conn))
+
+
+def _read_configuration(conn: Connection) -> Mapping[str, Any] | None:
+    ((may_read,),) = conn.execute(statements.get("may_read_files"))
+    if not may_read:
+        return None
+    ((text,),) = conn.execute(statements.get("read_patroni_configuration"))
+    try:
+        configuration = json.loads(text or "")
+    except ValueError:
+        return None
+    return configuration if isinstance(configuration, dict) else None
+
+
+def judge(live: LiveServer, slot: Slot, configuration: Mapping[str, Any] | None) -> Iterator[Finding]:
+    """Yield at most one finding. `configuration` is Patroni's, or None if it cannot be read. Pure."""
+    if slot.failover and live.text("sync_replication_slots") != "on":
+        yield _would_lose(
+            slot,
+            "Patroni leaves a failover slot to PostgreSQL, and sync_replication_slots is off",
+            "with patronictl edit-config, turn on sync_replication_slots and hot_standby_feedback under "
+            "postgresql.parameters",
+        )
+    elif not slot.failover and configuration is not None and not _is_permanent(slot, configuration):
+        yield _would_lose(slot, "Patroni does not have it under slots", _list_it(slot))
+    elif not _standby_holds_catalogs(live):
+        advice = "start a standby, with hot_standby_feedback on"
+        if configuration is None and not slot.failover:
+            advice = _list_it(slot)
+        yield _would_lose(slot, "no standby reports that it keeps a logical slot", advice)
+    elif configuration is None and not slot.failover:
+        yield Finding(
+            "failover_not_checked",
+            Severity.OK,
+            f"it is not known whether Patroni copies slot {slot.name}: this role may not read its "
+            "configuration",
+            NextStep("ask a standby, with outboxctl failover-check"),
+            _GUIDE,
+        )
+
+
+def _is_permanent(slot: Slot, configuration: Mapping[str, Any]) -> bool:
+    if not _section(configuration, "postgresql").get("use_slots", True):
+        return False
+    entry = _section(_section(configuration, "slots"), slot.name)
+    described = (entry.get("type", "logical"), entry.get("database"), entry.get("plugin"))
+    return described == ("logical", slot.database, slot.plugin)
+
+
+def _section(configuration: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+    section = configuration.get(key)
+    return section if isinstance(section, dict) else {}
+
+
+def _standby_holds_catalogs(live: LiveServer) -> bool:
+    """Return whether a standby has sent a catalog_xmin, which only its logical slots give it."""
+    standbys = (slot for slot in live.slots if slot.kind == "physical" and slot.active)
+    return any(slot.catalog_xmin_age is not None for slot in standbys)
+
+
+def _list_it(slot: Slot) -> str:
+    entry = json.dumps({slot.name: {"type": "logical", "database": slot.database, "plugin": slot.plugin}})
+    return f"with patronictl edit-config, add slots: {entry}; Patroni then restarts each standby once"
+
+
+def _would_lose(slot: Slot, reason: str, advice: str) -> Finding:
+    cause = f"a failover or switchover would lose slot {slot.name}: {reason}"
+    return Finding("failover_loses_slot", Severity.WARNING, cause, NextStep(advice), _GUIDE)

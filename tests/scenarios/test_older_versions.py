@@ -1,0 +1,180 @@
+"""A short tour of an outbox on older versions of Debezium and Kafka, as far as each floor promises.
+
+A reader of the topic is the reference: at the end it must have every id of the table.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from fixtures.pipeline_under_watch import QUICK, Scene, applied
+from fixtures.provision import NewSite, Pipeline
+from fixtures.stack import OlderStack
+from outbox_connectors.errors import ExitCode
+from outbox_pipeline.watch.thresholds import MIB, Thresholds
+from support.version_matrix import Versions, selected
+from support.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.matrix]
+PROVISIONED = [versions for versions in selected() if versions.provisions]
+REFUSED = [versions for versions in selected() if not versions.provisions]
+HEALTHY_SECONDS = 60.0
+
+
+@pytest.fixture(scope="module", params=PROVISIONED, ids=str)
+def tour(
+    request: pytest.FixtureRequest, older_stack: OlderStack, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Scene]:
+    """A pipeline that `apply` has made."""
+    stack = older_stack(debezium=request.param.debezium, kafka=request.param.kafka)
+    with applied(stack, tmp_path_factory.mktemp("tour")) as scene:
+        yield scene
+
+
+@pytest.fixture
+def scene(tour: Scene) -> Iterator[Scene]:
+    tour.thresholds = QUICK
+    tour.begin_test()
+    yield tour
+    tour.forget()
+
+
+def write_wal(scene: Scene, megabytes: int) -> None:
+    with scene.connect() as conn:
+        conn.execute("CREATE TABLE IF NOT EXISTS filler (text text)")
+        conn.execute(
+            "INSERT INTO filler SELECT repeat('x', 1024) FROM generate_series(1, %s)", [megabytes * 1024]
+        )
+
+
+@contextmanager
+def worker_killed(scene: Scene) -> Iterator[None]:
+    scene.stack.kill("connect")
+    try:
+        yield
+    finally:
+        scene.stack.start("connect")
+
+
+def drop_slot(scene: Scene) -> None:
+    slot = {"slot": scene.definition.postgres.slot}
+    with scene.connect() as conn:
+        idle = "SELECT 1 FROM pg_replication_slots WHERE slot_name = %(slot)s AND NOT active"
+        until(lambda: conn.execute(idle, slot).fetchone(), "the slot's release")
+        conn.execute("SELECT pg_drop_replication_slot(%(slot)s)", slot)
+
+
+def recover(scene: Scene) -> None:
+    scene.forget()
+    scene.succeed("recover", "--yes")
+    scene.write()
+    scene.await_rows_on_kafka()
+    scene.begin_test()
+    with scene.load(events=False):
+        scene.expect("healthy")
+
+
+def test_plan_and_doctor_warn_once_of_the_known_losses(scene: Scene) -> None:
+    assert scene.succeed("plan").count("can lose rows without an error") == 1
+    doctor = scene.outboxctl("--json", "doctor")
+    findings = json.loads(doctor.stdout)["findings"]
+    assert doctor.returncode == ExitCode.WARNING, findings
+    (loss,) = [finding for finding in findings if "Debezium" in finding["cause"]]
+    assert (loss["code"], loss["severity"]) == ("old_debezium", "warning")
+    assert "outboxctl recover" in loss["cause"]
+
+
+def test_healthy_for_a_minute(scene: Scene) -> None:
+    scene.thresholds = Thresholds()
+    with scene.load():
+        scene.expect("healthy")
+        deadline = time.monotonic() + HEALTHY_SECONDS
+        while time.monotonic() < deadline:
+            verdict = scene.look()
+            assert verdict.severity == "ok", f"{verdict.key}: {verdict.cause}"
+            time.sleep(2)
+        scene.await_status("healthy")
+    scene.await_rows_on_kafka()
+
+
+def test_the_causes_of_a_growing_slot(scene: Scene) -> None:
+    scene.thresholds = replace(QUICK, stuck=10.0, pinned=5.0, pinned_bytes=2 * MIB)
+    write_wal(scene, 4)
+    scene.expect("heartbeat_missing")
+    with scene.load():
+        with scene.connect("forgetful") as writer, writer.transaction():
+            writer.execute("INSERT INTO filler VALUES ('open')")
+            write_wal(scene, 4)
+            assert "forgetful" in scene.expect("pinned_by_transaction").cause
+        scene.succeed("connectors", "stop")
+        scene.expect("connector_stopped")
+        scene.succeed("connectors", "resume")
+        scene.expect("healthy")
+    scene.await_rows_on_kafka()
+
+
+def test_an_invalidated_slot_is_recovered(scene: Scene) -> None:
+    with scene.setting(max_slot_wal_keep_size="1MB"), worker_killed(scene), scene.connect() as conn:
+        scene.write()
+
+        def is_lost() -> bool:
+            write_wal(scene, 1)
+            conn.execute("SELECT pg_switch_wal()")
+            conn.execute("CHECKPOINT")
+            lost = "SELECT 1 FROM pg_replication_slots WHERE wal_status = 'lost' AND slot_name = %s"
+            return conn.execute(lost, [scene.definition.postgres.slot]).fetchone() is not None
+
+        until(is_lost, "the slot's invalidation")
+    scene.expect("slot_lost")
+    recover(scene)
+
+
+def test_a_dropped_slot_is_recovered_also_if_debezium_has_made_a_new_one(scene: Scene) -> None:
+    with worker_killed(scene):
+        drop_slot(scene)
+        scene.write()
+    connector = scene.definition.connect.connector
+
+    def task_has_started() -> bool:
+        with scene.connect() as conn:
+            streaming = "SELECT 1 FROM pg_replication_slots WHERE active AND slot_name = %s"
+            status = scene.client.status(connector)
+            failed = status is not None and status.failed
+            return failed or conn.execute(streaming, [scene.definition.postgres.slot]).fetchone() is not None
+
+    until(task_has_started, "a new slot, or the task's failure")
+    with scene.load():
+        until(lambda: scene.look().severity == "critical", "a critical verdict")
+    recover(scene)
+
+
+def test_a_deleted_connector_is_recovered(scene: Scene) -> None:
+    scene.client.delete(scene.definition.connect.connector)
+    drop_slot(scene)
+    scene.write()
+    recover(scene)
+    scene.succeed("plan")
+
+
+@pytest.mark.parametrize("versions", REFUSED, ids=str)
+def test_below_the_floor_nothing_is_created(
+    versions: Versions, older_stack: OlderStack, new_site: NewSite, tmp_path: Path
+) -> None:
+    stack = older_stack(debezium=versions.debezium, kafka=versions.kafka)
+    pipeline = Pipeline(new_site(stack), tmp_path)
+    commands = ("plan", "apply", "apply --dry-run", "recover --yes", "reshard 2 --yes", "render")
+    for command in (*commands, "connectors register"):
+        answer = pipeline.run(*command.split())
+        assert (answer.code, answer.out) == (ExitCode.REFUSED, ""), answer
+        (line,) = answer.err.splitlines()
+        assert f"Debezium {versions.debezium}" in line
+        assert "Debezium 2.7 on Kafka Connect 3.6" in line
+    assert pipeline.sql("SELECT 1 FROM pg_replication_slots WHERE database = current_database()") == []
+    assert pipeline.sql("SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []
