@@ -1,4 +1,4 @@
-"""A short tour of an outbox on older versions of Debezium and Kafka, as far as each floor promises.
+"""A short tour of an outbox on older versions of Debezium and Kafka, from the floor for provisioning on.
 
 A reader of the topic is the reference: at the end it must have every id of the table.
 """
@@ -10,21 +10,18 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from fixtures.pipeline_under_watch import QUICK, Scene, applied
-from fixtures.provision import NewSite, Pipeline
 from fixtures.stack import OlderStack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
-from support.version_matrix import Versions, selected
+from support.version_matrix import selected
 from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.matrix]
 PROVISIONED = [versions for versions in selected() if versions.provisions]
-REFUSED = [versions for versions in selected() if not versions.provisions]
 HEALTHY_SECONDS = 60.0
 
 
@@ -73,7 +70,7 @@ def drop_slot(scene: Scene) -> None:
 
 def recover(scene: Scene) -> None:
     scene.forget()
-    scene.succeed("recover", "--yes")
+    scene.succeed("recover")
     scene.write()
     scene.await_rows_on_kafka()
     scene.begin_test()
@@ -161,20 +158,3 @@ def test_a_deleted_connector_is_recovered(scene: Scene) -> None:
     scene.write()
     recover(scene)
     scene.succeed("plan")
-
-
-@pytest.mark.parametrize("versions", REFUSED, ids=str)
-def test_below_the_floor_nothing_is_created(
-    versions: Versions, older_stack: OlderStack, new_site: NewSite, tmp_path: Path
-) -> None:
-    stack = older_stack(debezium=versions.debezium, kafka=versions.kafka)
-    pipeline = Pipeline(new_site(stack), tmp_path)
-    commands = ("plan", "apply", "apply --dry-run", "recover --yes", "reshard 2 --yes", "render")
-    for command in (*commands, "connectors register"):
-        answer = pipeline.run(*command.split())
-        assert (answer.code, answer.out) == (ExitCode.REFUSED, ""), answer
-        (line,) = answer.err.splitlines()
-        assert f"Debezium {versions.debezium}" in line
-        assert "Debezium 2.7 on Kafka Connect 3.6" in line
-    assert pipeline.sql("SELECT 1 FROM pg_replication_slots WHERE database = current_database()") == []
-    assert pipeline.sql("SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []

@@ -1,0 +1,88 @@
+"""Versions that can only be watched: provisioning is refused, and consumer and relay work with the broker."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from fixtures.provision import NewSite, Pipeline
+from fixtures.stack import OlderStack
+from outbox_connectors.errors import ExitCode
+from support.effect_ledger import EFFECT_TABLE, Ledger, Writer, read_effects
+from support.pages import ROOT
+from support.secret_files import from_file
+from support.version_matrix import MATRIX, Versions, selected
+from support.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.matrix]
+REFUSED = [versions for versions in selected() if not versions.provisions]
+OLDEST_BROKER = [versions for versions in selected() if versions == MATRIX[0]]
+
+
+@pytest.mark.parametrize("versions", REFUSED, ids=str)
+def test_below_the_floor_nothing_is_created(
+    versions: Versions, older_stack: OlderStack, new_site: NewSite, tmp_path: Path
+) -> None:
+    stack = older_stack(debezium=versions.debezium, kafka=versions.kafka)
+    pipeline = Pipeline(new_site(stack), tmp_path)
+    commands = ("plan", "apply", "apply --dry-run", "recover", "reshard 2", "render")
+    for command in (*commands, "connectors register"):
+        answer = pipeline.run(*command.split())
+        assert (answer.code, answer.out) == (ExitCode.REFUSED, ""), answer
+        (line,) = answer.err.splitlines()
+        assert f"Debezium {versions.debezium}" in line
+        assert "Debezium 2.7 on Kafka Connect 3.6" in line
+    assert pipeline.sql("SELECT 1 FROM pg_replication_slots WHERE database = current_database()") == []
+    assert pipeline.sql("SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []
+
+
+@pytest.mark.parametrize("versions", OLDEST_BROKER, ids=str)
+def test_relay_and_consumer_survive_a_kill_on_the_oldest_broker(
+    versions: Versions,
+    older_stack: OlderStack,
+    new_site: NewSite,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stack = older_stack(debezium=versions.debezium, kafka=versions.kafka)
+    pipeline = Pipeline(new_site(stack, kafka={"aggregates": {"count": {}}}), tmp_path)
+    database, definition = pipeline.site.database, pipeline.site.definition
+    for command in (("relay", "--init"), ("inbox", "init", "--dsn", from_file(database.conninfo))):
+        answer = pipeline.run(*command)
+        assert answer.code == 0, answer
+    pipeline.sql(EFFECT_TABLE)
+    monkeypatch.setenv("OUTBOX_KAFKA_BOOTSTRAP", stack.kafka)
+    monkeypatch.setenv("LEDGER_DSN", database.conninfo)
+    monkeypatch.setenv("LEDGER_GROUP", definition.pipeline)
+    monkeypatch.setenv("LEDGER_TOPIC", definition.kafka.topic_of("count"))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "programs"))
+    writer = Writer(database.conninfo, rate=100)
+    writing = threading.Thread(target=writer.run, daemon=True)
+
+    def ledger() -> Ledger:
+        with database.connect() as conn:
+            return Ledger(frozenset(writer.committed), read_effects(conn))
+
+    writing.start()
+    try:
+        with relay_and_consumer(pipeline):
+            until(lambda: len(ledger().effects) > 200, "the first effects")
+    finally:
+        writer.stopped.set()
+        writing.join()
+    with relay_and_consumer(pipeline):
+        until(lambda: not ledger().missing, "an effect of every event")
+    assert (ledger().duplicated, ledger().out_of_order()) == (0, [])
+
+
+@contextmanager
+def relay_and_consumer(pipeline: Pipeline) -> Iterator[None]:
+    """Run both for the length of a block, then kill them."""
+    with ExitStack() as running:
+        for command in (("relay",), ("consume", "ledger_consumer:app")):
+            running.callback(running.enter_context(pipeline.start(*command)).kill)
+        yield

@@ -1,0 +1,61 @@
+"""Whether a slot survives a failover under Patroni. tests/acceptance/soak_patroni.py has the real thing."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from outbox_pipeline.provision import patroni, server
+from outbox_pipeline.provision.server import LiveServer
+from support.watch_samples import SLOT
+
+STANDBY = replace(SLOT, name="node2", kind="physical", plugin=None, catalog_xmin_age=3)
+LIVE = LiveServer(False, {"wal_level": {"value": "replica"}}, 1, server.PATRONI, 16, [SLOT, STANDBY])
+ENTRY = {"type": "logical", "database": SLOT.database, "plugin": SLOT.plugin}
+LISTED = {"slots": {SLOT.name: ENTRY}}
+
+
+def codes(live: LiveServer, configuration: dict[str, Any] | None, *, failover: bool = False) -> list[str]:
+    return [finding.code for finding in patroni.judge(live, replace(SLOT, failover=failover), configuration)]
+
+
+def test_a_listed_slot_that_a_standby_keeps_survives() -> None:
+    assert codes(LIVE, LISTED) == []
+
+
+@pytest.mark.parametrize(
+    "configuration",
+    [
+        {},
+        {"slots": None},
+        {"slots": {"another": ENTRY}},
+        {"slots": {SLOT.name: ENTRY | {"database": "another"}}},
+        {"ignore_slots": [{"name": SLOT.name}]},
+        LISTED | {"postgresql": {"use_slots": False}},
+    ],
+)
+def test_a_slot_that_patroni_does_not_copy_is_lost(configuration: dict[str, Any]) -> None:
+    assert codes(LIVE, configuration) == ["failover_loses_slot"]
+
+
+@pytest.mark.parametrize("configuration", [LISTED, None])
+def test_without_a_standby_that_keeps_a_slot_it_is_lost(configuration: dict[str, Any] | None) -> None:
+    live = replace(LIVE, slots=[SLOT, replace(STANDBY, catalog_xmin_age=None)])
+    assert codes(live, configuration) == ["failover_loses_slot"]
+
+
+def test_without_the_configuration_it_is_not_known() -> None:
+    assert codes(LIVE, None) == ["failover_not_checked"]
+
+
+def test_a_failover_slot_needs_postgresql_to_copy_it() -> None:
+    assert codes(LIVE, LISTED, failover=True) == ["failover_loses_slot"]
+    assert codes(replace(LIVE, settings={"sync_replication_slots": {"value": "on"}}), {}, failover=True) == []
+
+
+def test_settings_are_changed_through_patroni() -> None:
+    remedy = server.plan(LIVE, new_slots=0, new_senders=0).remedy
+    assert "patronictl edit-config" in remedy
+    assert "ALTER SYSTEM" not in remedy
