@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import signal
 import socket
 import socketserver
 import subprocess
@@ -123,10 +124,9 @@ class PatroniCluster:
     def _kill_node(self, node: int) -> None:
         if process := self.processes.pop(f"node{node}", None):
             kill_tree(process)
-        # The server is no child of Patroni.
-        pg_ctl = [f"{self.programs}/pg_ctl", "stop", "--mode=immediate", f"--pgdata={self.folder}/data{node}"]
-        user = account.uid if (account := server_account()) else None
-        subprocess.run(pg_ctl, cwd="/", user=user, capture_output=True, check=False)
+        with suppress(FileNotFoundError, ProcessLookupError):  # the server is no child of Patroni
+            postmaster = (self.folder / f"data{node}" / "postmaster.pid").read_text().split()[0]
+            os.kill(int(postmaster), signal.SIGQUIT)
 
     def _start(self, name: str, program: str, *arguments: str) -> None:
         plan = Launch(
