@@ -6,6 +6,7 @@ the publication existed, and PostgreSQL 18 silently skips the rows in that WAL (
 
 from __future__ import annotations
 
+import threading
 import time
 from contextlib import suppress
 
@@ -31,6 +32,7 @@ from outbox_pipeline.servers.positions import (
 )
 
 KIND = "slot"
+_STOP_FIRST = "stop the connector, run outboxctl apply, and resume the connector"
 POLL_SECONDS = 0.2
 TICKER_APPLICATION = "outboxctl watch"  # application_name of the sessions that send ticks
 
@@ -96,15 +98,23 @@ def plan(live: Slot | None, definition: Definition, rights: Rights, *, obstacle:
     if obstacle:
         return _plan_too_old(live, definition, obstacle)
     if wants_failover(definition, rights.server_major) and not live.failover:
-        return ObjectPlan(
-            KIND,
-            name,
-            State.DIFFERENT,
-            changes=(FieldChange("failover", "false", "true"),),
-            statement=f"ALTER_REPLICATION_SLOT {quoted(name)} (FAILOVER true)",
-            why="the statement needs a replication connection, and the slot must not be in use",
-        )
+        return _plan_failover(live)
     return ObjectPlan(KIND, name, State.PRESENT)
+
+
+def _plan_failover(live: Slot) -> ObjectPlan:
+    """Plan a slot that should be a failover slot, such as one that an older Debezium has created anew."""
+    if live.active:  # it delivers, and nothing can be done now: a recovery must not stop at that
+        warning = f"slot {live.name} is no failover slot, and cannot become one while in use: {_STOP_FIRST}"
+        return ObjectPlan(KIND, live.name, State.PRESENT, warnings=(warning,))
+    return ObjectPlan(
+        KIND,
+        live.name,
+        State.DIFFERENT,
+        changes=(FieldChange("failover", "false", "true"),),
+        statement=f"ALTER_REPLICATION_SLOT {quoted(live.name)} (FAILOVER true)",
+        why="the statement needs a replication connection, and the slot must not be in use",
+    )
 
 
 def is_lost(conn: Connection, name: str) -> bool:
@@ -195,13 +205,19 @@ def set_failover(definition: Definition) -> None:
         dbname=definition.postgres.database,
         replication=True,
     ) as conn:
-        result = conn.pgconn.exec_(f"ALTER_REPLICATION_SLOT {quoted(name)} (FAILOVER true)".encode())
+        # The server waits for a reader of the slot without a limit (measured on PostgreSQL 18).
+        limit = threading.Timer(time_limits.SLOT_RELEASE, conn.cancel_safe)
+        limit.start()
+        try:
+            result = conn.pgconn.exec_(f"ALTER_REPLICATION_SLOT {quoted(name)} (FAILOVER true)".encode())
+        finally:
+            limit.cancel()
         if result.status != ExecStatus.COMMAND_OK:
             reason = (result.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"refused").decode()
             raise Failed(
                 f"cannot become a failover slot: {reason}",
                 where=f"slot {name}",
-                remedy="stop the connector for a moment (outboxctl connectors stop), then apply again",
+                remedy=_STOP_FIRST,
             )
 
 

@@ -18,6 +18,7 @@ from fixtures.stack import Stack
 from outbox_connectors.errors import Failed
 from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.servers import slots, time_limits
 from outbox_pipeline.servers.plan import ObjectPlan, State
 
 
@@ -281,6 +282,21 @@ def test_a_slot_made_without_failover_becomes_a_failover_slot(place: Site) -> No
     assert planned(place, "slot").changes[0].field == "failover"
     apply(place)
     assert planned(place, "slot").state is State.PRESENT
+
+
+def test_a_slot_in_use_is_not_waited_for_to_become_a_failover_slot(
+    place: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apply(place)
+    run(place, "SELECT pg_drop_replication_slot({slot})")
+    run(place, "SELECT pg_create_logical_replication_slot({slot}, 'pgoutput')")
+    user = place.definition.postgres.connector.user
+    monkeypatch.setattr(time_limits, "SLOT_RELEASE", 0.5)
+    with reading(place, make_conninfo(place.database.conninfo, user=user, password=PASSWORD)):
+        apply(place)
+        assert "no failover slot" in planned(place, "slot").warnings[0]
+        with pytest.raises(Failed, match="cannot become a failover slot"):
+            slots.set_failover(place.definition)  # as if the reader had come after the plan
 
 
 @pytest.mark.parametrize("major", [15, 17])

@@ -164,7 +164,8 @@ def live_slot(**changed: Any) -> Slot:
     ("changed", "state", "text"),
     [
         ({}, State.PRESENT, ""),
-        ({"failover": False}, State.DIFFERENT, "replication connection"),
+        ({"failover": False, "sender": None}, State.DIFFERENT, "replication connection"),
+        ({"failover": False}, State.PRESENT, ""),
         ({"kind": "physical", "plugin": None, "database": None}, State.BLOCKED, "type is physical"),
         ({"plugin": "wal2json"}, State.BLOCKED, "plugin is wal2json"),
         ({"database": "other"}, State.BLOCKED, "database is other"),
@@ -182,7 +183,7 @@ def test_slot(changed: dict[str, Any], state: State, text: str) -> None:
 
 
 def test_failover_is_wanted_from_17_on() -> None:
-    live = live_slot(failover=False)
+    live = live_slot(failover=False, sender=None)
     assert slots.plan(live, definition(), replace(ADMIN, server_major=16)).state is State.PRESENT
 
 
