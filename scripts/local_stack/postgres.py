@@ -101,7 +101,7 @@ def _initialize(instance: Instance, programs: Path, data: Path, account: Account
                     "--encoding",
                     "UTF8",
                 ),
-                *tuning.initdb_options(instance.major),
+                *tuning.initdb_options(instance.major, instance.debezium),
             ],
             env=_environment(),
             cwd="/",

@@ -14,6 +14,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from local_stack.releases import USUAL_DEBEZIUM
+
 VARIABLE = "OUTBOX_STACK_FOR_TESTS"
 # The JVM's optimizing compiler pays off only for servers that run longer.
 JAVA_FLAGS = (
@@ -32,12 +34,15 @@ def is_for_tests() -> bool:
     return bool(os.environ.get(VARIABLE))
 
 
-def initdb_options(major: int) -> list[str]:
+def initdb_options(major: int, debezium: str) -> list[str]:
     """Return additional options for initdb; there are none unless the stack is for tests."""
     if not is_for_tests():
         return []
     # Hashing the password 4,096 times is half of a login's CPU time. The setting exists since PostgreSQL 16.
-    return ["--no-sync", *(["--set", "scram_iterations=1"] if major >= 16 else [])]
+    # The JDBC driver of Debezium 2.5 and older refuses fewer iterations.
+    if major >= 16 and debezium == USUAL_DEBEZIUM:
+        return ["--no-sync", "--set", "scram_iterations=1"]
+    return ["--no-sync"]
 
 
 def relax_timers() -> None:

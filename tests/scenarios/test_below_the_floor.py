@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from fixtures.provision import NewSite, Pipeline
-from fixtures.stack import OlderStack
+from fixtures.provision import NewSite, Pipeline, run_outboxctl
+from fixtures.stack import Database, OlderStack, Stack
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.operations.adopt.description import server_access
 from support.effect_ledger import EFFECT_TABLE, Ledger, Writer, read_effects
 from support.pages import ROOT
 from support.secret_files import from_file
+from support.tutorial_connector import NEW_CUSTOMER, TutorialConnector
 from support.version_matrix import MATRIX, Versions, selected
 from support.waiting import until
 
@@ -38,6 +41,40 @@ def test_below_the_floor_nothing_is_created(
         assert "Debezium 2.7 on Kafka Connect 3.6" in line
     assert pipeline.sql("SELECT 1 FROM pg_replication_slots WHERE database = current_database()") == []
     assert pipeline.sql("SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []
+
+
+@pytest.mark.parametrize("versions", REFUSED, ids=str)
+def test_a_working_connector_gets_advice_that_fits_and_its_losses_are_seen(
+    versions: Versions,
+    older_stack: OlderStack,
+    new_database: Callable[[Stack], Database],
+    pipeline_name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stack = older_stack(debezium=versions.debezium, kafka=versions.kafka)
+    for variable, value in stack.environ.items():
+        monkeypatch.setenv(variable, value)
+    with ExitStack() as opened:
+        client = opened.enter_context(
+            ConnectClient(server_access(stack.connect_url, stack.kafka, None).connect)
+        )
+        tutorial = TutorialConnector(pipeline_name, new_database(stack), client)
+        tutorial.start()
+        opened.callback(client.delete, pipeline_name)
+        report = tutorial.run("doctor")
+        codes = [finding["code"] for finding in report["findings"]]
+        assert (codes.count("old_debezium"), report["unseen"]) == (1, [])
+        assert ("renamed_option" in codes) == (versions.debezium != "1.9")  # database.server.name
+
+        refused = run_outboxctl(["connectors", "offsets", "reset", pipeline_name, "--yes"], ())
+        assert (refused.code, len(refused.err.splitlines())) == (ExitCode.REFUSED, 1), refused
+
+        with tutorial.repeating(NEW_CUSTOMER):
+            tutorial.sql("ALTER PUBLICATION dbz_publication DROP TABLE inventory.orders")
+            tutorial.expect("table_not_published")
+            tutorial.sql("ALTER PUBLICATION dbz_publication ADD TABLE inventory.orders")
+            tutorial.lose_slot()
+            tutorial.expect("slot_lost")
 
 
 @pytest.mark.parametrize("versions", OLDEST_BROKER, ids=str)

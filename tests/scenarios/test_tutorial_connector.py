@@ -21,17 +21,22 @@ from outbox_pipeline.watch.thresholds import Thresholds
 from support.pages import blocks, read
 from support.run_length import LONG, sized
 from support.tutorial_connector import NEW_CUSTOMER, OTHER_WAL, Status, TutorialConnector
+from support.version_matrix import selected
 from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.matrix]
 
 NO_FAULT = "unproven"
+# For the others, see test_below_the_floor.py.
+CHANGING_OFFSETS = [*(versions for versions in selected() if versions.provisions), "newest"]
 SHORT = replace(Thresholds(), stuck=8.0, quiet_bytes=2 << 20)
 
 
-@pytest.fixture(scope="module", params=["2.7", "newest"])
+@pytest.fixture(scope="module", params=[*selected(), "newest"], ids=str)
 def server(request: pytest.FixtureRequest, older_stack: OlderStack, stack: Stack) -> Stack:
-    return stack if request.param == "newest" else older_stack(debezium=request.param, kafka="3.7")
+    if request.param == "newest":
+        return stack
+    return older_stack(debezium=request.param.debezium, kafka=request.param.kafka)
 
 
 @pytest.fixture
@@ -119,6 +124,7 @@ def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
             tutorial.expect(NO_FAULT)
 
 
+@pytest.mark.parametrize("server", CHANGING_OFFSETS, indirect=True, ids=str, scope="module")
 def test_a_loss_stays_until_it_is_accepted(tutorial: TutorialConnector) -> None:
     def accept(cause: str) -> None:
         status = tutorial.expect("events_missing")

@@ -140,7 +140,7 @@ class PatroniCluster:
 
     def _configuration(self, node: int) -> dict[str, object]:
         address = f"{HOST}:{self.postgres_port(node)}"
-        parameters = {"wal_level": "logical", "shared_buffers": "32MB", "fsync": "off"}
+        parameters = {"wal_level": "logical", "max_slot_wal_keep_size": "10GB", "fsync": "off"}
         return {
             "scope": "shop",
             "name": f"node{node}",

@@ -34,6 +34,7 @@ from outbox_pipeline.servers import (
     postgres,
     record_sample,
     row_format,
+    slots,
     time_limits,
 )
 from outbox_pipeline.servers.outbox_shape import OutboxShape
@@ -204,6 +205,22 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
     _await_release(shard, again)
     if registered:
         _retry(partial(change_offset, name), f"the task of connector {name} to end", shard.say)
+
+
+def stop_for_failover(shard: Pipeline) -> None:
+    """Stop a connector whose slot should be a failover slot and is none, so that it can become one.
+
+    A slot that Debezium has created anew is like that. The caller must compare the rows after the restart.
+    """
+    definition = shard.definition
+    slot = catalog.read_slot(shard.conn, shard.slot)
+    wanted = slots.wants_failover(definition, postgres.server_major(shard.conn))
+    if slot is None or slot.failover or not slot.active or not wanted:
+        return
+    if definition.connect.managed_by is ManagedBy.OUTBOXCTL:
+        shard.say(f"stopping connector {shard.connector}, so that its slot can become a failover slot")
+        shard.client.stop(shard.connector)
+        _await_release(shard, "recover")
 
 
 def _await_release(shard: Pipeline, again: str) -> None:
