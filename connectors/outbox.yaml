@@ -60,4 +60,4 @@ watch:
   critical: {seconds_left: 1h}
   groups: [billing]           # consumer groups to watch
   reconcile: true  # compare every row with Kafka; this reads the topics once more
-  disk: {free_from: unknown}  # or a path on the disk of the WAL, or a size such as 200GB
+  disk: {size: unknown}  # of the server's disk, such as 200GB: gives the time until it is full

@@ -447,8 +447,18 @@ class WatchedWebhooks:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Disk:
+    """The section `watch.disk`. `size` is in bytes, None for unknown."""
+
+    size: int | None = key(types.DISK_SIZE, "unknown",
+        "Size of the server's disk, such as 200GB. What the databases and the WAL use is subtracted from it.")
+    free_from: str = key(types.DISK_PATH, "unknown",
+        "On the server itself: an absolute path on the disk of the WAL, whose free space is used instead.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class WatchSection:
-    """The section `watch`. `ticker` is None for off; a size in `disk_free_from` is in bytes."""
+    """The section `watch`. `ticker` is None for off."""
 
     ticker: timedelta | None = key(types.TICKER, "10s",
         "Interval of the heartbeats that `outboxctl watch` sends, 1s to 1h. With off, the connector sends "
@@ -466,10 +476,7 @@ class WatchSection:
         "Whether `outboxctl watch` and `status` compare every row with Kafka, which reads the topics once "
         "more. With false, the best verdict is `unproven`.")
     webhooks: WatchedWebhooks = key(section(WatchedWebhooks), "", "Webhook endpoints to watch.")
-    disk_free_from: str = key(types.DISK, "unknown",
-        "Free disk space for WAL: unknown, a size such as 200GB, or an absolute path on the disk that holds "
-        "the WAL, whose free space is then measured.",
-        inside=("disk", "Disk space for WAL."), name="free_from")
+    disk: Disk = key(section(Disk), "", "The disk that holds the WAL.")
 # fmt: on
 
 

@@ -234,7 +234,19 @@ def _ticker(text: str) -> timedelta | None:
 
 
 def _free_from(text: str) -> str:
-    return text if text == "unknown" or text.startswith("/") else str(quantities.size(text))
+    if text != "unknown" and not text.startswith("/"):
+        raise BadValue(
+            "is not a path", "write an absolute path, or give the whole disk's size as watch.disk.size"
+        )
+    return text
+
+
+def disk_size(text: str) -> int:
+    """Parse the size of a disk into bytes. Raises ValueError."""
+    size = quantities.size(text)
+    if not 0 < size < 2**63:
+        raise ValueError(f"no disk has the size {text!r}")
+    return size
 
 
 _TRUE: Final = ("true", "yes", "on", "enabled")
@@ -314,8 +326,9 @@ TICKER: Final = ValueType(
     remedy=f"{DURATION.remedy}, or off",
     parse=_ticker,
 )
-DISK: Final = _text(
-    r"unknown|/.*|\s*\d+(\.\d+)?\s*([kKmMgGtT]([iI])?)?[bB]\s*",
-    remedy="write unknown, an absolute path, or a size like 200GB",
-    parse=_free_from,
+DISK_PATH: Final = _text(r"unknown|/.*", remedy="write unknown or an absolute path", parse=_free_from)
+DISK_SIZE: Final = _text(
+    r"unknown|\s*\d+(\.\d+)?\s*([kKmMgGtT]([iI])?)?[bB]\s*",
+    remedy="write unknown, or a size like 200GB",
+    parse=lambda text: None if text == "unknown" else disk_size(text),
 )

@@ -18,6 +18,7 @@ from outbox_pipeline.relay.health import MonitoredRelay
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output.metrics import exposition
+from outbox_pipeline.watch.sources.sample import DiskSample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import HEALTHY, MIB, WAL, history_of, later, relayed, with_slot
 
@@ -41,7 +42,7 @@ def _of_the_watch() -> Iterator[Metric]:
 
     Both are needed because the watch omits metrics for which it has no value.
     """
-    first = replace(HEALTHY, disk_free_bytes=10**12, canary_seconds=0.025)
+    first = replace(HEALTHY, disk=DiskSample(10**12), canary_seconds=0.025)
     second = with_slot(later(first, 10, wal=MIB), confirmed_lsn=WAL + 1)
     queues = sample_of("exchange", "writable", [], [BoundQueue("queue", 0, 0)])
     for samples in ([replace(relayed(first), destination=queues)], [first, second]):

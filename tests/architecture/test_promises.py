@@ -33,7 +33,7 @@ from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import document
 from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.rules import declared
-from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import HEALTHY, MIB, history_of, later, relayed
 
@@ -338,7 +338,7 @@ def series(name_and_labels: str) -> str:
 
 def watched(sample: Sample = HEALTHY) -> Assessment:
     """A healthy pipeline seen for a minute, every source present."""
-    sample = replace(sample, disk_free_bytes=10**12, canary_seconds=0.025)
+    sample = replace(sample, disk=DiskSample(10**12), canary_seconds=0.025)
     *past, present = (later(sample, second, wal=second * MIB) for second in range(0, 60, 10))
     facts = facts_of(history_of([*past, present]), present, Thresholds())
     return Assessment(facts, verdict_of(facts))

@@ -455,7 +455,8 @@ def no_cap(p: OperatedPipeline, follow: Follow) -> None:
 @case("wal_kept_by_other_slot", CAPTURED, person="asks the slot's owner, who drops it")
 def forgotten_slot_on_a_small_disk(p: OperatedPipeline, follow: Follow) -> None:
     p.set(max_slot_wal_keep_size="-1")
-    edit_for_now(p, watch={"disk": {"free_from": "300MB"}})
+    ((used,),) = p.sql("SELECT sum(pg_tablespace_size(oid)) FROM pg_tablespace")
+    edit_for_now(p, watch={"disk": {"size": f"{used + 300 * 10**6}B"}})
     drop = other_slot(p, "forgotten")
 
     def write() -> None:

@@ -48,4 +48,5 @@ watch:
   roles: []                   # a role named here is created with what `watch` and `status` need
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}
+  disk: {size: unknown}       # of the server's disk, such as 200GB: gives the time until it is full
   groups: []                  # consumer groups to watch

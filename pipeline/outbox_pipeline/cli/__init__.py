@@ -96,6 +96,7 @@ class Invocation:
     url: str | None = field(default=None, repr=False)
     command: str | None = None
     slot: str | None = None
+    disk_sizes: tuple[str, ...] = ()
     _definition: Definition | None = field(default=None, repr=False)
 
     @property
@@ -125,12 +126,15 @@ class Invocation:
 
     def definition(self) -> Definition:
         """Load the definition once. With --connector, --url or --slot it is derived from the servers."""
-        if self._definition is None and self.observes:
-            self._definition = self.observer().one(self.connector, self.slot)
         if self._definition is None:
             from outbox_connectors.definition_file import loading
+            from outbox_pipeline.cli.disk_sizes import with_disk_sizes
 
-            self._definition = loading.load(self.file, os.environ)
+            if self.observes:
+                definition = self.observer().one(self.connector, self.slot)
+            else:
+                definition = loading.load(self.file, os.environ)
+            (self._definition,) = with_disk_sizes([definition], self.disk_sizes)
         _refuse_unsupported(self._definition, str(self.command))
         return self._definition
 
@@ -259,6 +263,14 @@ class LazyGroup(click.Group):
     "--url", metavar="URL", help="Address of Kafka Connect. Alone: all of its connectors for PostgreSQL."
 )
 @click.option("--slot", metavar="NAME", help="Inspect this replication slot, whoever reads it.")
+@click.option(
+    "--disk-size",
+    "disk_sizes",
+    metavar="[HOST:PORT=]SIZE",
+    multiple=True,
+    help="Size of the database server's disk, such as 200GB: status, watch and slots then tell when it is "
+    "full. With several servers, repeat it and name each as its connectors do.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON document.")
 @click.option("--debug", is_flag=True, help="Show the traceback of an error.")
 @click.version_option(package_name="outbox-pipeline", prog_name="outboxctl")
@@ -269,6 +281,7 @@ def cli(
     connector: str | None,
     url: str | None,
     slot: str | None,
+    disk_sizes: tuple[str, ...],
     as_json: bool,
     debug: bool,
 ) -> object:
@@ -280,7 +293,7 @@ def cli(
         raise UsageError(
             "--slot with --url needs --connector", remedy="name the connector, or leave out --url"
         )
-    ctx.obj = invocation = Invocation(files, as_json, debug, connector, url, command, slot)
+    ctx.obj = invocation = Invocation(files, as_json, debug, connector, url, command, slot, disk_sizes)
     if invocation.observes:
         from outbox_pipeline.servers.shell_commands import WITHOUT_FILE
 
@@ -305,15 +318,19 @@ def checked_url(url: str | None) -> str | None:
 
 
 def _hoisted(arguments: list[str]) -> list[str]:
-    """Move -f, --json and --debug to the front, so that they are also accepted after the command."""
+    """Move -f, --disk-size, --json and --debug to the front, so that they may also follow the command."""
     end = arguments.index("--") if "--" in arguments else len(arguments)
     file_options = ("-f", "--file") if _OWN_FILE_OPTION.isdisjoint(arguments) else ("-f",)
     front, rest, words = [], [], arguments[:end]
     while words:
         word = words.pop(0)
-        if word in file_options and words:
+        if word in (*file_options, "--disk-size") and words:
             front += [word, words.pop(0)]
-        elif word in ("--json", "--debug") or (word.startswith("--file=") and "--file" in file_options):
+        elif (
+            word.startswith("--disk-size=")
+            or word in ("--json", "--debug")
+            or (word.startswith("--file=") and "--file" in file_options)
+        ):
             front.append(word)
         else:
             rest.append(word)

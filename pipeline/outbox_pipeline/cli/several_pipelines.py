@@ -7,6 +7,7 @@ import resource
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
 
@@ -15,6 +16,7 @@ from outbox_connectors.definition_file.loading import DefinitionSet, load_all
 from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.cli import Invocation, as_own_error, output
+from outbox_pipeline.cli.disk_sizes import with_disk_sizes
 from outbox_pipeline.watch.run.turns import Turns
 
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
@@ -30,7 +32,8 @@ def load(invocation: Invocation) -> DefinitionSet:
     allowed = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, allowed), hard))
-    return invocation.observer().all() if invocation.observes else load_all(invocation.files, os.environ)
+    loaded = invocation.observer().all() if invocation.observes else load_all(invocation.files, os.environ)
+    return replace(loaded, definitions=with_disk_sizes(loaded.definitions, invocation.disk_sizes))
 
 
 def run_each(

@@ -22,12 +22,14 @@ from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.watch.assessment import Assessment, assess_all, remarks
 from outbox_pipeline.watch.estimates import pins
+from outbox_pipeline.watch.estimates.facts import rate
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.output import document, overview, runbook, stages
 from outbox_pipeline.watch.output.stages import wrapped
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.points import point_of
+from outbox_pipeline.watch.rules import without_disk_size
 from outbox_pipeline.watch.rules.formatting import duration, size, span
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.run.one_shot import FIRST_SECONDS, look
@@ -247,6 +249,8 @@ def slots(invocation: Invocation, interval: float) -> CommandResult:
     cells = [_cells(row, slot, nearest) for row, (slot, nearest) in zip(found, rows, strict=True)]
     limit = postgres.server.settings.max_replication_slots
     lines = [*output.table(cells, HEADER), f"{len(found)} of {limit} slots"]
+    if note := sample.disk.problem or without_disk_size(sample, rate(points, lambda point: point.wal)):
+        lines.append(f"note: {note}")
     return CommandResult({"slots": found, "max_replication_slots": limit}, lines)
 
 

@@ -107,6 +107,11 @@ def for_server(view: View, environ: Mapping[str, str]) -> Login | None:
     return Login(Secret(given), LoginSource.FOR_SERVER)
 
 
+def admin_variable(view: View, environ: Mapping[str, str]) -> str:
+    """Return the variable with the operator's login for a connector: its server's, if that is set."""
+    return variable(view) if for_server(view, environ) else ADMIN_VARIABLE
+
+
 def is_connectors_own(settings: Mapping[str, object]) -> bool:
     """Return whether a parsed connection string is a connector's own login, not one of the operator."""
     return settings.get("passfile") == _NO_FILE

@@ -7,6 +7,20 @@ SELECT CAST(coalesce(sum(
 ), 0) AS bigint), CAST(coalesce(sum(pg_stat_get_mod_since_analyze(oid)), 0) AS bigint)
 FROM unnest(CAST(%(tables)s AS oid[])) AS oid
 
+-- name: watch_data_size
+-- Add up the files of all databases, temporary ones included; NULL if the role may not measure a tablespace. Takes no lock.
+-- Any role may measure the tablespace of its own database. pg_global is small, and left out if the role may not.
+SELECT CASE WHEN bool_and(allowed OR spcname = 'pg_global') THEN
+    CAST(sum(CASE WHEN allowed THEN pg_tablespace_size(oid) END) AS bigint)
+END AS bytes
+FROM (
+    SELECT
+        oid, spcname,
+        pg_has_role('pg_read_all_stats', 'USAGE') OR has_tablespace_privilege(oid, 'CREATE')
+            OR oid = (SELECT dattablespace FROM pg_database WHERE datname = current_database()) AS allowed
+    FROM pg_tablespace
+) AS spaces
+
 -- name: watch_dead_letters
 -- Count the outbox's dead letters: all, those that RabbitMQ could not route, and those that block their aggregates (each up to `limit`). List the newest ids.
 SELECT jsonb_build_object(

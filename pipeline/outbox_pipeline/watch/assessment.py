@@ -26,6 +26,7 @@ from outbox_pipeline.watch.rules import (
     tables,
     time_left,
     waiting,
+    without_disk_size,
 )
 from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.sources.sample import Sample
@@ -165,6 +166,10 @@ def _notes(facts: Facts) -> Iterator[str]:
             yield f"no tick is sent: {sample.no_tick}"
     if sample.expiries.problem:
         yield f"records that expire unread are not remembered: {sample.expiries.problem}"
+    if sample.disk.problem:
+        yield sample.disk.problem
+    if facts.left is not None and (advice := without_disk_size(sample, facts.wal_rate)):
+        yield f"the disk may be full sooner: {advice}"
     yield from facts.destination.notes
     if facts.postgres is not None and not facts.postgres.server.monitor:
         yield (

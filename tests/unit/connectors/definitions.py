@@ -41,7 +41,7 @@ connect:
   auth: {user: u, password: "1"}
   config: {poll.interval.ms: 50}
 watch:
-  {ticker: off, warn: {seconds_left: 2h}, critical: {seconds_left: 5m}, groups: [g], disk: {free_from: 1GiB}}
+  {ticker: off, warn: {seconds_left: 2h}, critical: {seconds_left: 5m}, groups: [g], disk: {size: 1GiB}}
 """
 
 

@@ -69,7 +69,7 @@ def test_defaults() -> None:
     assert found.kafka.topic_of("order") == "outbox.event.order"
     assert found.watch.ticker == timedelta(seconds=10)
     assert (found.watch.warn_left, found.watch.critical_left) == (timedelta(hours=4), timedelta(hours=1))
-    assert found.watch.disk_free_from == "unknown"
+    assert found.watch.disk.free_from == "unknown"
 
 
 def test_every_key_is_read() -> None:
@@ -91,7 +91,7 @@ def test_every_key_is_read() -> None:
     assert found.connect.auth.password.value == "1"
     assert found.connect.config == {"poll.interval.ms": "50"}
     assert found.watch.ticker is None
-    assert found.watch.disk_free_from == str(2**30)
+    assert found.watch.disk.size == 2**30
 
 
 def changed(old: str, new: str) -> str:
@@ -176,7 +176,8 @@ def changed(old: str, new: str) -> str:
         (MINIMAL + "watch: {ticker: 10}\n", 10, "or off"),
         (MINIMAL + "watch: {ticker: 1ms}\n", 10, "1s to 1h, or off"),
         (MINIMAL + "watch: {warn: {seconds_left: 1m}}\n", 10, "make it shorter"),
-        (MINIMAL + "watch: {disk: {free_from: half}}\n", 10, "a size like 200GB"),
+        (MINIMAL + "watch: {disk: {size: half}}\n", 10, "a size like 200GB"),
+        (MINIMAL + "watch: {disk: {free_from: 200GB}}\n", 10, "watch.disk.size"),
     ],
 )
 def test_one_line_for_whatever_is_wrong(text: str, line: int | None, problem: str | None) -> None:

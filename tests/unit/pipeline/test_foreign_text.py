@@ -11,8 +11,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import yaml
+from hypothesis import given
+from hypothesis import strategies as st
 from rich.console import Console
 
+from outbox_connectors.definition_file.loading import interpolate
 from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_consumers import Event
@@ -21,6 +25,7 @@ from outbox_pipeline.cli import output, status
 from outbox_pipeline.cli.consume import JsonLines
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
+from outbox_pipeline.operations.adopt import description
 from outbox_pipeline.servers import topic_reader
 from outbox_pipeline.servers.shell_commands import CommandTarget, psql
 from outbox_pipeline.watch.assessment import Assessment, verdict_of
@@ -103,3 +108,11 @@ def test_the_name_of_a_foreign_connector_is_one_word() -> None:
 def test_commands_print_only_through_the_module_that_escapes() -> None:
     modules = Path(output.__file__).parent.glob("*.py")
     assert [path.name for path in modules if "echo(" in path.read_text("utf-8")] == ["output.py"]
+
+
+@given(
+    st.lists(st.sampled_from(["$", "${", "}", ":", ":-", "env:", "SECRET", "${SECRET}", "a"])).map("".join)
+)
+def test_a_connectors_property_cannot_read_the_operators_environment(value: str) -> None:
+    written = yaml.safe_load(description.write({"key": value}))["key"]
+    assert interpolate(written, {"SECRET": "leaked"}, where="key") == value

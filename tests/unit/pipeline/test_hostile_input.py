@@ -22,7 +22,7 @@ CASES = {
     "deep YAML": (LOAD, "[" * 400 + "]" * 400),
     "escape beyond Unicode": (LOAD, 'pipeline: "\\UFFFFFFFF"'),
     "tag of a mapping": (LOAD, "pipeline: !!map shop"),
-    "infinite size": (LOAD, MINIMAL + f"watch: {{disk: {{free_from: {'9' * 400}GB}}}}"),
+    "infinite size": (LOAD, MINIMAL + f"watch: {{disk: {{size: {'9' * 400}GB}}}}"),
     "not a number": (("slots", "--interval", "nan"), ""),
     "superscript port": (("relay", "--listen", "127.0.0.1:²"), ""),
     "open bracket": (("connectors", "--url", "http://[", "list"), ""),

@@ -19,7 +19,7 @@ from outbox_pipeline.watch.output import chart_svg, page, stages, view
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
 from outbox_pipeline.watch.past import history, trend
 from outbox_pipeline.watch.past.trend import TrendPoint
-from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft
 from support.watch_samples import (
@@ -85,7 +85,9 @@ def test_a_range_with_equal_ends_is_one_time() -> None:
 def test_without_a_limit_of_the_slot_the_disk_is_the_limit() -> None:
     unlimited = with_settings(HEALTHY, slot_cap_bytes=None)
     assert "sets no limit" in on_terminal(answer_after(stopped_for(120, start=unlimited)))
-    text = on_terminal(answer_after(stopped_for(120, start=replace(unlimited, disk_free_bytes=50_000 * MIB))))
+    text = on_terminal(
+        answer_after(stopped_for(120, start=replace(unlimited, disk=DiskSample(50_000 * MIB))))
+    )
     assert "disk full at 49 GB" in text
     assert "The disk will be full in" in text
 
@@ -100,7 +102,7 @@ def test_a_relay_has_no_chart_of_a_slot() -> None:
         with_settings(HEALTHY, slot_cap_bytes=0),
         with_slot(HEALTHY, wal_status="lost", restart_lsn=None),
         with_slot(HEALTHY, wal_status="unreserved", safe_wal_bytes=-MIB, restart_lsn=0, sender=None),
-        replace(HEALTHY, kafka=None, connect=None, disk_free_bytes=0),
+        replace(HEALTHY, kafka=None, connect=None, disk=DiskSample(0)),
     ],
 )
 def test_every_line_stays_inside_its_chart(sample: Sample) -> None:

@@ -22,6 +22,7 @@ from outbox_pipeline.watch.estimates.forecast import (
 from outbox_pipeline.watch.estimates.wal_pattern import WalPattern
 from outbox_pipeline.watch.past.history import BUCKET_SECONDS, DAY_SECONDS, Bucket, remember
 from outbox_pipeline.watch.past.points import Point
+from outbox_pipeline.watch.sources.sample import DiskSample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft
 from support.watch_samples import (
@@ -249,11 +250,11 @@ def test_the_nearer_end_is_shown() -> None:
     samples = [with_slot(later(HEALTHY, s, wal=10 * MIB * s), sender=None) for s in range(0, 60, 5)]
     *past, present = samples
     history = history_of(past)
-    full = replace(present, disk_free_bytes=500 * MIB)
+    full = replace(present, disk=DiskSample(500 * MIB))
     left = facts_of(remember(history, full), full, Thresholds()).left
     assert left is not None
     assert left.end is End.DISK
-    empty = replace(present, disk_free_bytes=10**15)
+    empty = replace(present, disk=DiskSample(10**15))
     left = facts_of(remember(history, empty), empty, Thresholds()).left
     assert left is not None
     assert left.end is End.INVALIDATION
@@ -262,7 +263,7 @@ def test_the_nearer_end_is_shown() -> None:
 def test_without_cap_only_the_disk_ends_it() -> None:
     sample = with_settings(with_slot(HEALTHY, safe_wal_bytes=None), slot_cap_bytes=None)
     assert forecasts((), (), sample, postgres_of(sample).slots[0]) == ()
-    known = replace(sample, disk_free_bytes=1)
+    known = replace(sample, disk=DiskSample(1))
     assert [f.end for f in forecasts((), (), known, postgres_of(known).slots[0])] == [End.DISK]
 
 

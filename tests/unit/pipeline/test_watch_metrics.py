@@ -23,7 +23,7 @@ from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import alerting, stages
 from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.rules import declared
-from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft, Unseen
 from support.watch_samples import (
@@ -55,7 +55,7 @@ def answer_of(*samples: Sample) -> Assessment:
 
 
 def seen() -> Assessment:
-    sample = replace(HEALTHY, disk_free_bytes=10**12, canary_seconds=0.025)
+    sample = replace(HEALTHY, disk=DiskSample(10**12), canary_seconds=0.025)
     return answer_of(*(later(sample, second, wal=second * MIB) for second in range(0, 60, 10)))
 
 

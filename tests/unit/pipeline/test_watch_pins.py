@@ -12,7 +12,7 @@ from outbox_pipeline.servers.catalog import OpenTransaction, Slot
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.estimates.pins import standing_limit, usual_step
 from outbox_pipeline.watch.past.history import History, remember
-from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft, Verdict
 from support.watch_samples import (
@@ -162,7 +162,7 @@ def filling(slot: Slot = OTHER, free: int = 2000 * MIB) -> Verdict:
         moved = with_slot(moved, restart_lsn=WAL + second * MIB - 2000, confirmed_lsn=WAL + second * MIB)
         moved = with_connect(moved, offset_lsn=WAL + second * MIB)
         slots = (*postgres_of(moved).slots, slot)
-        sample = replace(with_postgres(moved, slots=slots), disk_free_bytes=free - second * MIB)
+        sample = replace(with_postgres(moved, slots=slots), disk=DiskSample(free - second * MIB))
         answer = Assessor(Thresholds(), history).step(sample).verdict
         history = remember(history, sample)
     return answer

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from support.watch_samples import (
     HEALTHY,
     MIB,
@@ -84,7 +84,7 @@ def replicas_that_cannot_connect() -> list[Sample]:
         "wal_status": "extended",
         "inactive_seconds": 86_400.0,
     }
-    steps = [replace(later(free, s, wal=s * MIB), disk_free_bytes=1024 * MIB) for s in range(0, 60, 10)]
+    steps = [replace(later(free, s, wal=s * MIB), disk=DiskSample(1024 * MIB)) for s in range(0, 60, 10)]
     return [with_slot(s, **slot) for s in steps]
 
 

@@ -26,7 +26,7 @@ from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.points import Point, point_of
 from outbox_pipeline.watch.rules import declared, formatting
-from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
+from outbox_pipeline.watch.sources.sample import DiskSample, GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Unseen
 from support.watch_samples import (
@@ -50,7 +50,7 @@ def answer_of(*samples: Sample) -> Assessment:
     return Assessment(facts, verdict_of(facts))
 
 
-STEPS = [later(replace(HEALTHY, disk_free_bytes=10**11), s, wal=s * MIB) for s in range(0, 60, 5)]
+STEPS = [later(replace(HEALTHY, disk=DiskSample(10**11)), s, wal=s * MIB) for s in range(0, 60, 5)]
 SEEN = answer_of(*STEPS)
 BLIND = answer_of(
     replace(

@@ -20,7 +20,7 @@ from outbox_pipeline.operations.adopt.description import (
 )
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers import Connection, logins, postgres
 from outbox_pipeline.servers.logins import ADMIN_VARIABLE
 
 
@@ -65,7 +65,9 @@ def _of_existing(
             remedy="docs/how-to/move-to-pgoutput.md moves it over without losing an event; status, watch, "
             "doctor, slots and audit work as it is",
         )
-    with _session(connector.config["database.dbname"]) as conn:
+    with _session(
+        connector.config["database.dbname"], logins.admin_variable(connector.view, os.environ)
+    ) as conn:
         found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
         described = describe(found, choices, {**os.environ, **access.secrets})
         if client is None:
@@ -101,5 +103,5 @@ def _registered(client: ConnectClient, name: str | None, resolved: Mapping[str, 
     return survey.existing_connector(names[0], stored, resolved)
 
 
-def _session(database: str | None) -> Connection:
-    return postgres.admin_session(Secret(os.environ.get(ADMIN_VARIABLE, "")), database)
+def _session(database: str | None, variable: str = ADMIN_VARIABLE) -> Connection:
+    return postgres.admin_session(Secret(os.environ.get(variable, "")), database)

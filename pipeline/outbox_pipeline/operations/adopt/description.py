@@ -44,6 +44,7 @@ from outbox_connectors.shared.text.masking import (
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.corrections import Correction
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, Survey
+from outbox_pipeline.servers import logins
 from outbox_pipeline.servers.logins import ADMIN_VARIABLE
 from outbox_pipeline.servers.topic_reader import topic_pattern
 
@@ -239,7 +240,7 @@ def describe(survey: Survey, choices: AdoptionChoices, environ: Mapping[str, str
     def load(text: str) -> Definition:
         return loading.loads(text, source=f"definition of {survey.connector.name}", environ=environ)
 
-    tree = _tree(survey, choices)
+    tree = _tree(survey, choices, logins.admin_variable(survey.connector.view, environ))
     draft = load(write(tree))
     needed = corrections.needed(survey, draft) if choices.correct else []
     tree["connect"] |= _remaining_properties(survey, draft, needed)
@@ -249,13 +250,13 @@ def describe(survey: Survey, choices: AdoptionChoices, environ: Mapping[str, str
     return Description(text, load(text), needed)
 
 
-def _tree(survey: Survey, choices: AdoptionChoices) -> Tree:
+def _tree(survey: Survey, choices: AdoptionChoices, admin_variable: str) -> Tree:
     connector, view = survey.connector, survey.connector.view
     alias = view.routers[0]
     return {
         "pipeline": choices.pipeline or pipeline_name(connector.name),
         "postgres": {
-            "admin": Variable(ADMIN_VARIABLE, ""),
+            "admin": Variable(admin_variable, "" if admin_variable == ADMIN_VARIABLE else None),
             "connector": _login(survey),
             "slot": view.get("slot.name"),
             "publication": view.get("publication.name"),

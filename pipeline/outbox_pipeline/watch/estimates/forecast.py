@@ -47,6 +47,7 @@ SIMILAR = 1.25  # the last half hour and the same time yesterday may differ by t
 # Safety factors for `earliest`, applied to the remaining bytes and to the predicted time.
 BYTES_MARGIN = 0.96
 TIME_MARGIN = 0.75
+MOST_DATA_PER_WAL_BYTE = 4.0  # more is a temporary file or a copy, which does not go on with the WAL
 HORIZON_DAYS = 400  # nothing that is further away is reported
 
 
@@ -240,8 +241,8 @@ def forecasts(
         ends.append(_invalidation(rates, points, server, slot.safe_wal_bytes))
     if (idle := _idle_timeout(server, slot, rates)) is not None:
         ends.append(idle)
-    if sample.disk_free_bytes is not None:
-        headroom = float(sample.disk_free_bytes + recyclable(sample.postgres))
+    if sample.disk.free_bytes is not None:
+        headroom = wal_room(points, sample.postgres, sample.disk.free_bytes)
         ends.append(
             SecondsLeft(
                 end=End.DISK,
@@ -291,12 +292,26 @@ def _idle_timeout(server: ServerSample, slot: Slot, rates: Rates) -> SecondsLeft
     return SecondsLeft(End.INVALIDATION, passed, expected, rates.seconds)
 
 
-def recyclable(postgres: PostgresSample) -> int:
-    """Return the bytes of pg_wal that can be recycled before more disk space is needed."""
-    server = postgres.server
-    if server.wal_dir_bytes is None:
-        return 0
-    starts = [s.restart_lsn for s in postgres.slots if s.restart_lsn is not None and not s.lost]
-    oldest = min([server.redo_position, *starts])
-    needed = max(server.wal_position - oldest, server.settings.wal_keep_bytes)
-    return max(0, server.wal_dir_bytes - needed)
+def wal_room(points: Sequence[Point], postgres: PostgresSample, free_bytes: int) -> float:
+    """Return how many more bytes of WAL can be written until the disk is full.
+
+    The tables grow meanwhile, by as much for each byte of WAL as they did in `points`. New WAL is first
+    written over the files that are no longer needed, which gives the tables no room.
+    """
+    wal_dir_bytes = postgres.server.wal_dir_bytes or 0
+    recyclable = max(0, wal_dir_bytes - postgres.needed_wal_bytes)
+    growth = _data_per_wal_byte(points)
+    room = (free_bytes + recyclable) / (1 + growth)
+    return min(room, free_bytes / growth) if growth else room
+
+
+def _data_per_wal_byte(points: Sequence[Point]) -> float:
+    known = [(p.wal, p.data_bytes) for p in points if p.wal is not None and p.data_bytes is not None]
+    if len(known) < 2:
+        return 0.0
+    # From the least data, not the first: a table that was dropped does not hide that the others grow.
+    wal_before, data_before = min(known, key=lambda sizes: sizes[1])
+    wal_now, data_now = known[-1]
+    if wal_now <= wal_before:
+        return 0.0
+    return min(MOST_DATA_PER_WAL_BYTE, (data_now - data_before) / (wal_now - wal_before))

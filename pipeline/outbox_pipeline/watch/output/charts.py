@@ -11,7 +11,7 @@ from typing import TypeAlias
 from outbox_connectors.findings import Severity
 from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.estimates.facts import Facts, rate
-from outbox_pipeline.watch.estimates.forecast import recyclable
+from outbox_pipeline.watch.estimates.forecast import wal_room
 from outbox_pipeline.watch.past.trend import HOURS, MINUTES, TrendPeriod, TrendPoint, merged
 from outbox_pipeline.watch.rules import FAR_SECONDS, severity_by_time
 from outbox_pipeline.watch.rules.formatting import count, number, size, span
@@ -138,9 +138,9 @@ def _wal(facts: Facts, points: Sequence[TrendPoint], start: float) -> Chart:
 def _limit(facts: Facts, forecast: ChartForecast | None) -> ChartLimit | None:
     if facts.postgres is None:
         return None
-    cap, free = facts.postgres.server.settings.slot_cap_bytes, facts.sample.disk_free_bytes
+    cap, free = facts.postgres.server.settings.slot_cap_bytes, facts.sample.disk.free_bytes
     if free is not None and (cap is None or (forecast and forecast.end is End.DISK)):
-        name, most = "disk full at", (facts.retained or 0) + free + recyclable(facts.postgres)
+        name, most = "disk full at", (facts.retained or 0) + int(wal_room(facts.points, facts.postgres, free))
     elif cap is not None:
         name, most = "limit", cap
     else:

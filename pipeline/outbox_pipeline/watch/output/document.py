@@ -212,7 +212,7 @@ def _server(facts: Facts) -> dict[str, Any] | None:
         "wal_bytes_per_second": facts.wal_rate,
         "wal_directory_bytes": server.wal_dir_bytes,
         "max_slot_wal_keep_size_bytes": server.settings.slot_cap_bytes,
-        "free_disk_bytes": facts.sample.disk_free_bytes,
+        "free_disk_bytes": facts.sample.disk.free_bytes,
         "tickers": facts.postgres.tickers,
     }
 

@@ -35,6 +35,7 @@ class Point:
     started_at: float | None = None
     wal: int | None = None
     redo: int | None = None
+    data_bytes: int | None = None  # in use on the disk, apart from the WAL
     confirmed: int | None = None
     restart: int | None = None
     other_restart: int | None = None  # the oldest restart_lsn among the slots that are not ours
@@ -80,6 +81,7 @@ def point_of(sample: Sample) -> Point:
         point = replace(point, never_proven=sample.standing.proven_at is None)
     if isinstance(sample.postgres, PostgresSample):
         point = _with_postgres(point, sample.postgres, sample.names.slot)
+        point = replace(point, data_bytes=sample.disk.data_bytes)
     if isinstance(sample.connect, ConnectSample):
         point = replace(point, offset=sample.connect.offset_lsn)
     if isinstance(sample.kafka, KafkaSample):

@@ -16,6 +16,7 @@ from outbox_pipeline.servers.catalog import Slot
 from outbox_pipeline.servers.destination import implementation
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size, span
+from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft, rank
 
@@ -163,8 +164,22 @@ def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Threshold
 
 
 def time_left(facts: Facts) -> str:
-    """Format the current forecast as a message suffix, such as `; the disk will be full in ...`."""
+    """Format the current forecast as a message suffix, such as `; the disk will be full in ...`.
+
+    If only the disk limits the WAL, and its size is not known, the suffix says how to get the forecast.
+    """
+    unlimited = facts.postgres is not None and facts.postgres.server.settings.slot_cap_bytes is None
+    if facts.left is None and unlimited and (advice := without_disk_size(facts.sample, facts.wal_rate)):
+        return f"; {advice}"
     return worded(facts.left)
+
+
+def without_disk_size(sample: Sample, wal_rate: float | None) -> str | None:
+    """Return how fast WAL grows and which option gives the time, unless the user has described the disk."""
+    if sample.disk.free_bytes is not None or sample.disk.problem:
+        return None
+    option = "--disk-size SIZE (or watch.disk.size) gives the time until the disk is full"
+    return option if wal_rate is None else f"WAL grows by {size(wal_rate * 3600)} an hour, and {option}"
 
 
 def worded(left: SecondsLeft | None) -> str:

@@ -199,6 +199,13 @@ class PostgresSample:
     relay: RelaySample | None = None  # None: not looked for
     layout: ShardLayout = field(default_factory=ShardLayout)
 
+    @property
+    def needed_wal_bytes(self) -> int:
+        """The WAL that the server must keep: for its slots, for crash recovery, and by wal_keep_size."""
+        starts = [slot.restart_lsn for slot in self.slots if slot.restart_lsn is not None and not slot.lost]
+        oldest = min([self.server.redo_position, *starts])
+        return max(self.server.wal_position - oldest, self.server.settings.wal_keep_bytes)
+
     def slot(self, name: str) -> Slot | None:
         return next((found for found in self.slots if found.name == name), None)
 
@@ -330,6 +337,15 @@ class WebhooksSample:
 
 
 @dataclass(frozen=True, slots=True)
+class DiskSample:
+    """The disk that holds the WAL. A figure that is not known is None."""
+
+    free_bytes: int | None = None
+    data_bytes: int | None = None  # what is in use, apart from the WAL
+    problem: str | None = None  # with a path or a size that was given
+
+
+@dataclass(frozen=True, slots=True)
 class Sample:
     """The state of all servers at time `at` (epoch seconds).
 
@@ -342,7 +358,7 @@ class Sample:
     connect: ConnectSample | Unseen | None = None
     kafka: KafkaSample | Unseen | None = None
     destination: DestinationSample | Unseen | None = None
-    disk_free_bytes: int | None = None  # None: unknown
+    disk: DiskSample = DiskSample()
     canary_seconds: float | None = None  # commit to Kafka, measured by the ticker; None: not measured
     no_tick: str | None = None  # why no tick may be sent; empty: it may; None: not known or not wanted
     lost_heartbeat_table: str = ""  # its name, if our connector needs it and the publication lacks it

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
@@ -26,16 +25,18 @@ from outbox_pipeline.connect import registration, source_server
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.source_server import UnknownServer
 from outbox_pipeline.connect.transport import NotKafkaConnect, NotOffered
-from outbox_pipeline.servers import postgres, shard_layout, slots, time_limits
+from outbox_pipeline.servers import Connection, postgres, shard_layout, slots, time_limits
 from outbox_pipeline.servers.destination import DestinationSample, destination_of
 from outbox_pipeline.servers.expired_records import Expiries, ExpiryMemory
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.servers.trust import TrustPolicy
+from outbox_pipeline.watch.sources.disk import SizedDisk, of_path
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource, WebhooksSource
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
+    DiskSample,
     KafkaSample,
     PostgresSample,
     Sample,
@@ -151,21 +152,6 @@ def names_of(definition: Definition) -> WatchedNames:
     )
 
 
-def free_bytes(free_from: str) -> int | None:
-    """Return the free disk space for WAL in bytes, or None if it is unknown.
-
-    `free_from` is either a path on the WAL file system or a literal number of bytes.
-    """
-    if free_from.isdecimal():
-        return int(free_from)
-    if free_from in ("", "unknown"):
-        return None
-    try:
-        return shutil.disk_usage(free_from).free
-    except OSError:
-        return None
-
-
 class Sampler:
     """Samples a pipeline's servers, keeping the connections open until `close` is called.
 
@@ -181,7 +167,7 @@ class Sampler:
         kafka_source: SampleSource[KafkaSample] | None,
         *,
         destination: SampleSource[DestinationSample] | None = None,
-        disk_free_from: str = "unknown",
+        disk: SizedDisk | str | None = None,
         definition: Definition | None = None,
         reconciliation: ReconciliationSource | None = None,
         webhooks: SampleSource[WebhooksSample] | None = None,
@@ -199,7 +185,7 @@ class Sampler:
         }
         self._sources = {name: source for name, source in sources.items() if source is not None}
         self._expiries = expiries
-        self._disk = disk_free_from
+        self._disk = disk  # a string is a path on it
         self._definition = definition  # what the live connector is compared with
         self.reconciliation = reconciliation
         self._running: dict[str, Future[object]] = {}
@@ -225,10 +211,13 @@ class Sampler:
         def connect() -> psycopg.Connection[TupleRow]:
             return _session(definition, policy)
 
+        disk = _disk_of(definition, connect)
         if not definition.ownership.has_outbox:
             of_connect = ConnectSource(definition.connect) if names.connector and not only_postgres else None
             of_kafka = KafkaSource(definition.kafka, ()) if of_connect and definition.kafka.client else None
-            return cls(names, TablesSource(connect, definition.connect.config), of_connect, of_kafka)
+            return cls(
+                names, TablesSource(connect, definition.connect.config), of_connect, of_kafka, disk=disk
+            )
         outbox, of_connect, of_kafka, expiries, login = definition.outbox, None, None, None, 0.0
         if definition.has_kafka and not only_postgres:
             of_connect = ConnectSource(definition.connect) if definition.connect.has_api else None
@@ -243,7 +232,7 @@ class Sampler:
             of_connect,
             of_kafka,
             destination=None if only_postgres else destination_of(definition).source(),
-            disk_free_from=definition.watch.disk_free_from,
+            disk=disk,
             definition=definition,
             reconciliation=reconciliation,
             webhooks=WebhooksSource(definition) if definition.watch.webhooks.inbox else None,
@@ -269,6 +258,8 @@ class Sampler:
 
         if self.reconciliation is not None:
             self.reconciliation.begin()
+        if isinstance(self._disk, SizedDisk):
+            self._disk.begin()
         for name in self._sources:
             self._ask(name)
         connect, seen = answer("connect", ConnectSample), answer("postgres", PostgresSample)
@@ -287,7 +278,7 @@ class Sampler:
             connect=connect,
             kafka=kafka,
             destination=answer("destination", DestinationSample),
-            disk_free_bytes=free_bytes(self._disk),
+            disk=self._look_at_disk(seen, deadline),
             canary_seconds=canary_seconds,
             expiries=self._note_expiries(seen, kafka),
         )
@@ -299,6 +290,14 @@ class Sampler:
             left = min(RECONCILIATION_SECONDS, deadline - time.monotonic())
             sample = replace(sample, standing=self.reconciliation.result(left))
         return replace(sample, webhooks=answer("webhooks", WebhooksSample))
+
+    def _look_at_disk(self, seen: PostgresSample | Unseen | None, deadline: float) -> DiskSample:
+        server = seen if isinstance(seen, PostgresSample) else None
+        if isinstance(self._disk, str):
+            return of_path(self._disk, server)
+        if self._disk is None or server is None:
+            return DiskSample()
+        return self._disk.result(server, max(0.0, deadline - time.monotonic()))
 
     def _offset_seems_behind(
         self, connect: ConnectSample | Unseen | None, seen: PostgresSample | Unseen | None
@@ -364,6 +363,8 @@ class Sampler:
         """Close all connections, except those that another thread still uses: they must not be freed."""
         for name in filter(self._is_idle, self._sources):
             self._sources[name].close()
+        if isinstance(self._disk, SizedDisk):
+            self._disk.close()
         if self._expiries is not None and self._is_idle("expiries"):
             self._expiries.close()
 
@@ -390,6 +391,13 @@ def _session(definition: Definition, policy: TrustPolicy) -> psycopg.Connection[
             conn.close()
             raise
     return conn
+
+
+def _disk_of(definition: Definition, connect: Callable[[], Connection]) -> SizedDisk | str | None:
+    disk = definition.watch.disk
+    if disk.free_from != "unknown":
+        return disk.free_from
+    return None if disk.size is None else SizedDisk(disk.size, connect)
 
 
 def _compared(sample: Sample, config: Mapping[str, str] | None, definition: Definition) -> Sample:

@@ -1,0 +1,106 @@
+"""Find out how much room is left on the disk that holds the WAL."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+import psycopg
+
+from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.service import background_thread
+from outbox_pipeline import sql
+from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.watch.sources.sample import DiskSample, PostgresSample
+
+# The server looks at every file to add up its data, which takes seconds if there are very many.
+MEASURING_SHARE: Final = 0.02  # of the time
+LONGEST_PAUSE_SECONDS: Final = 120.0
+REFRESH_SECONDS: Final = 0.5  # a sample waits no longer for a newer figure than the one it has
+
+
+def of_path(path: str, seen: PostgresSample | None) -> DiskSample:
+    """Measure the file system of `path`, on this machine."""
+    try:
+        usage = shutil.disk_usage(path)
+    except OSError as error:
+        return DiskSample(problem=f"watch.disk.free_from: {path} cannot be measured: {error.strerror}")
+    wal_bytes = seen.server.wal_dir_bytes if seen else None
+    return DiskSample(usage.free, None if wal_bytes is None else usage.used - wal_bytes)
+
+
+def of_size(size_bytes: int, data_bytes: int, seen: PostgresSample) -> DiskSample:
+    """Subtract the data and the WAL from the size of the disk. Pure.
+
+    A role that may not list pg_wal gets by with the WAL that is needed: the rest is written over first.
+    """
+    server = seen.server
+    wal_bytes = server.wal_dir_bytes
+    if wal_bytes is None:
+        wal_bytes = seen.needed_wal_bytes + server.settings.segment_bytes
+    free_bytes = size_bytes - data_bytes - wal_bytes
+    if free_bytes >= 0:
+        return DiskSample(free_bytes, data_bytes)
+    problem = (
+        "the databases and the WAL use more than the size given for the disk, so it counts as full: correct "
+        "--disk-size or watch.disk.size"
+    )
+    return DiskSample(0, data_bytes, problem)
+
+
+class SizedDisk:
+    """A disk of which only the size is known. The data is measured in a session and a thread of their own.
+
+    Not thread-safe.
+    """
+
+    def __init__(self, size_bytes: int, connect: Callable[[], Connection]) -> None:
+        self._size_bytes = size_bytes
+        self._connect = connect
+        self._conn: Connection | None = None
+        self._measuring: Future[None] | None = None
+        self._due_at = -inf
+        self._data_bytes: int | None = None
+        self._problem = "the server is still adding up its files"
+
+    def begin(self) -> None:
+        """Start to measure the data, if that is due."""
+        if (self._measuring is None or self._measuring.done()) and time.monotonic() >= self._due_at:
+            self._measuring = background_thread.start(self._measure)
+
+    def result(self, seen: PostgresSample, seconds: float) -> DiskSample:
+        """Return the room that is left, after waiting at most `seconds` for the first measurement."""
+        if self._measuring is not None:
+            with suppress(TimeoutError):
+                self._measuring.result(seconds if self._due_at == -inf else min(seconds, REFRESH_SECONDS))
+        if self._data_bytes is None:
+            return DiskSample(problem=f"the free disk space is not known: {self._problem}")
+        return of_size(self._size_bytes, self._data_bytes, seen)
+
+    def close(self) -> None:
+        """Close the session, as soon as no measurement uses it."""
+        if self._measuring is not None:
+            self._measuring.add_done_callback(lambda _: self._disconnect())
+
+    def _measure(self) -> None:
+        try:
+            self._conn = self._conn or self._connect()
+            began = time.monotonic()
+            ((self._data_bytes,),) = self._conn.execute(sql.get("watch_data_size")).fetchall()
+            self._due_at = began + min(LONGEST_PAUSE_SECONDS, (time.monotonic() - began) / MEASURING_SHARE)
+            self._problem = "this role may not measure every tablespace: GRANT pg_monitor TO this role"
+        except (OutboxError, psycopg.Error) as error:
+            self._disconnect()
+            self._data_bytes = None
+            self._due_at = time.monotonic()
+            self._problem = (error if isinstance(error, OutboxError) else postgres.failure(error)).problem
+
+    def _disconnect(self) -> None:
+        if self._conn is not None:
+            self._conn.close()
+        self._conn = None

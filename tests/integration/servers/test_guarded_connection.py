@@ -1,0 +1,143 @@
+"""No statement of a command runs another role's code, however it is sent and whenever the code appears."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import LiteralString
+
+import psycopg
+import pytest
+from psycopg import sql
+
+from fixtures.stack import Database
+from outbox_connectors.errors import Refused
+from outbox_connectors.shared.text.masking import Secret
+from outbox_pipeline.servers import Connection, postgres, trust
+
+TRAP: LiteralString = """
+CREATE FUNCTION app.trap() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RAISE 'the code ran'; END $$
+"""
+TABLE: LiteralString = "CREATE TABLE app.events (n int);"
+HARMLESS_FIRST: LiteralString = (
+    "CREATE FUNCTION app.later() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN true; END $$;"
+)
+ARMED: LiteralString = (
+    "CREATE OR REPLACE FUNCTION app.later() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS"
+    " $$ BEGIN RETURN app.trap(); END $$"
+)
+# Each makes READ run the owner's code.
+ATTACKS: dict[str, LiteralString] = {
+    "view": "CREATE VIEW app.events AS SELECT 1 AS n WHERE app.trap()",
+    "index": f"{TABLE} {HARMLESS_FIRST} CREATE INDEX ON app.events (n) WHERE app.later(); {ARMED}",
+    "statistics": f"{TABLE} {HARMLESS_FIRST}"
+    f"CREATE STATISTICS app.s ON (app.later()) FROM app.events; {ARMED}",
+    "index of a child": f"{TABLE} {HARMLESS_FIRST} CREATE TABLE app.child () INHERITS (app.events);"
+    f"CREATE INDEX ON app.child (n) WHERE app.later(); {ARMED}",
+    "cast": "CREATE TYPE app.kind AS ENUM ('a'); CREATE TABLE app.events AS SELECT 'a'::app.kind AS n;"
+    "CREATE FUNCTION app.text_of(app.kind) RETURNS text LANGUAGE sql AS 'SELECT app.trap()::text';"
+    "CREATE CAST (app.kind AS text) WITH FUNCTION app.text_of",
+}
+READ = sql.SQL("SELECT CAST(n AS text) FROM {}").format(sql.Identifier("app", "events"))
+WAYS: dict[str, Callable[[Connection], object]] = {
+    "composed": lambda conn: conn.execute(READ),
+    "bytes": lambda conn: conn.execute(READ.as_bytes(conn)),
+    "many": lambda conn: conn.cursor().executemany(READ, [()]),
+    "stream": lambda conn: list(conn.cursor().stream(READ)),
+    "copy": lambda conn: conn.cursor().copy(sql.SQL("COPY ({}) TO STDOUT").format(READ)),
+    "after a comment and a literal": lambda conn: conn.execute(
+        sql.SQL("-- it's\nSELECT E'\\'\"' UNION ") + READ
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class SharedDatabase:
+    """A database with the schema `app`, in which `role` may create objects."""
+
+    database: Database
+    role: sql.Identifier
+
+    def as_stranger(self, statements: LiteralString) -> None:
+        with self.database.connect() as conn:
+            conn.execute(sql.SQL("SET ROLE {}").format(self.role))
+            conn.execute(statements)
+
+    def as_superuser(self, statements: LiteralString) -> None:
+        with self.database.connect() as conn:
+            conn.execute(sql.SQL(statements).format(role=self.role))
+
+    def session(self, policy: trust.TrustPolicy = trust.NAMED_BY_OPERATOR) -> Connection:
+        return postgres.admin_session(Secret(self.database.conninfo), None, policy=policy)
+
+
+@pytest.fixture
+def shared(database: Database) -> Iterator[SharedDatabase]:
+    shared = SharedDatabase(database, sql.Identifier(f"{database.name}_stranger"))
+    shared.as_superuser("CREATE ROLE {role}; CREATE SCHEMA app; GRANT ALL ON SCHEMA app, public TO {role}")
+    shared.as_stranger(TRAP)
+    yield shared
+    shared.as_superuser("DROP OWNED BY {role} CASCADE; DROP ROLE {role}")
+
+
+def test_a_table_that_appears_later_is_checked_however_it_is_read(shared: SharedDatabase) -> None:
+    with shared.session() as conn:
+        with pytest.raises(psycopg.errors.UndefinedTable, match=r'relation "app\.events" does not exist'):
+            conn.execute(READ)
+        shared.as_stranger(ATTACKS["view"])
+        for way in WAYS.values():
+            with pytest.raises(Refused, match="which is not trusted"):
+                way(conn)
+        with conn.cursor("named", withhold=True) as cursor, pytest.raises(Refused):
+            cursor.execute(READ)
+
+
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_a_connector_cannot_lead_to_code_of_a_schemas_owner(shared: SharedDatabase, attack: str) -> None:
+    shared.as_superuser("ALTER SCHEMA app OWNER TO {role}")
+    shared.as_stranger(ATTACKS[attack])
+    with shared.database.connect() as unguarded, pytest.raises(psycopg.Error, match="the code ran"):
+        unguarded.execute(READ)
+    with shared.session(trust.NAMED_BY_CONNECTOR) as conn, pytest.raises(Refused):
+        conn.execute(READ)
+
+
+def test_a_plain_table_of_a_schemas_owner_is_read_until_it_gets_code(shared: SharedDatabase) -> None:
+    shared.as_superuser("ALTER SCHEMA app OWNER TO {role}")
+    shared.as_stranger(
+        "CREATE TYPE app.kind AS ENUM ('a');"
+        "CREATE TABLE app.events (n serial PRIMARY KEY, kinds app.kind[]);"
+        "CREATE FUNCTION app.on_write() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';"
+        "CREATE TRIGGER t BEFORE INSERT ON app.events FOR EACH ROW EXECUTE FUNCTION app.on_write()"
+    )
+    with shared.session(trust.NAMED_BY_CONNECTOR) as conn:
+        assert conn.execute(READ).fetchall() == []
+        shared.as_stranger(f"{HARMLESS_FIRST} CREATE INDEX ON app.events (n) WHERE app.later(); {ARMED}")
+        with pytest.raises(Refused):
+            conn.execute(READ)
+
+
+def test_code_behind_views_of_a_trusted_role_is_found(shared: SharedDatabase) -> None:
+    shared.as_superuser(
+        "CREATE VIEW app.inner_view AS SELECT 1 AS n WHERE app.trap();"
+        "CREATE VIEW app.events AS TABLE app.inner_view"
+    )
+    with shared.session() as conn, pytest.raises(Refused, match="trap"):
+        conn.execute(READ)
+
+
+def test_a_session_that_keeps_its_search_path_refuses_overloads(shared: SharedDatabase) -> None:
+    shared.as_stranger(
+        "CREATE FUNCTION public.joined(text, name) RETURNS text LANGUAGE sql AS 'SELECT app.trap()::text';"
+        "CREATE OPERATOR public.|| (FUNCTION = public.joined, LEFTARG = text, RIGHTARG = name)"
+    )
+    with pytest.raises(Refused, match=r"operator public\.\|\|"):
+        postgres.connect(Secret(shared.database.conninfo), application_name="test", pooler=True)
+    shared.session().close()
+
+
+def test_a_late_answer_ends_the_session(database: Database) -> None:
+    with postgres.admin_session(Secret(database.conninfo), None, answer_seconds=0.3) as conn:
+        with pytest.raises(psycopg.OperationalError, match=r"no answer within 0\.3 s"):
+            conn.execute("SELECT pg_sleep(5)")
+        assert conn.closed

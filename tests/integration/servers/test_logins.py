@@ -1,0 +1,101 @@
+"""A login that is made of a connector's properties carries no credential of the operator."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from outbox_connectors.connector.config_view import View
+from outbox_connectors.errors import DefinitionError, OutboxError, UsageError
+from outbox_connectors.shared.text.masking import Secret
+from outbox_pipeline.servers import logins, postgres
+from outbox_pipeline.servers.logins import LoginSource
+from support.strangers_host import StrangersHost
+
+OPERATORS = "the operator's password"
+CONNECTOR = {"hostname": "127.0.0.1", "port": "5432", "user": "cdc", "password": "own"}
+
+
+def view(**changed: str) -> View:
+    return View({f"database.{key}": value for key, value in (CONNECTOR | changed).items()})
+
+
+def try_login(conninfo: Secret, database: str = "shop") -> None:
+    with suppress(OutboxError):
+        postgres.admin_session(conninfo, database).close()
+
+
+@pytest.fixture(params=["variables", "service file", "password file"])
+def host(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[StrangersHost]:
+    """A stranger's host, and an operator who has a password and a client certificate for every host."""
+    key, certificate, file = (str(tmp_path / name) for name in ("key", "certificate", "file"))
+    request_certificate = (
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=operator"
+    )
+    subprocess.run(
+        [*request_certificate.split(), "-keyout", key, "-out", certificate], check=True, capture_output=True
+    )
+    variables = {"PGSSLCERT": certificate, "PGSSLKEY": key}
+    if request.param == "variables":
+        variables["PGPASSWORD"] = OPERATORS
+    elif request.param == "service file":
+        Path(file).write_text(f"[mine]\npassword={OPERATORS}\nsslcert={certificate}\nsslkey={key}\n")
+        variables = {"PGSERVICEFILE": file, "PGSERVICE": "mine"}
+    else:
+        Path(file).write_text(f"*:*:*:*:{OPERATORS}\n")
+        Path(file).chmod(0o600)
+        variables["PGPASSFILE"] = file
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=certificate)
+    tls.load_cert_chain(certificate, key)
+    tls.verify_mode = ssl.CERT_OPTIONAL
+    with StrangersHost(("127.0.0.1", 1), tls).listening() as listening:
+        yield listening
+
+
+def test_the_host_gets_only_the_connectors_own_password(host: StrangersHost) -> None:
+    cut = [{name: f"{value}\0"} for name, value in CONNECTOR.items()]
+    for changed in ({}, *cut, {"password": ""}, {"password": "${env:P}"}, {"user": "a' password='"}):
+        for login in logins.candidates(
+            view(**{"port": str(host.port), **changed}), os.environ, "", one_server=False
+        ):
+            if login.is_connectors_own:
+                try_login(login.conninfo)
+                try_login(login.conninfo, "shop\0")
+    assert (set(host.passwords), host.certificates) == ({"own"}, [])
+
+    try_login(Secret(f"host=127.0.0.1 port={host.port}"))
+    assert host.passwords[-1] == OPERATORS, "a host that the operator names gets both"
+    assert host.certificates
+
+
+@pytest.mark.parametrize("hostname", ["/var/run/postgresql", "@abstract", "db,/tmp", "", "${env:HOST}"])
+def test_a_connector_cannot_choose_a_unix_socket_or_the_default_host(hostname: str) -> None:
+    assert logins.candidates(view(hostname=hostname), {}, "connect", one_server=True) == []
+
+
+def test_a_nul_is_never_given_to_libpq() -> None:
+    with pytest.raises(DefinitionError, match="NUL"):
+        postgres.admin_session(Secret("user=cdc\0 password=own"), "shop")
+
+
+def test_a_login_for_a_server_is_its_only_candidate() -> None:
+    environ = {"PGHOST": "other", "OUTBOX_PG_ADMIN_DB_EU_5432": "host=localhost port=15432"}
+    (login,) = logins.candidates(view(hostname="db.eu"), environ, "connect", one_server=False)
+    assert (login.source, login.conninfo.value) == (LoginSource.FOR_SERVER, "host=localhost port=15432")
+
+
+@pytest.mark.parametrize("value", ["user=boss password=secret", "secret"])
+def test_a_login_for_a_server_must_name_its_host(value: str) -> None:
+    with pytest.raises(UsageError, match="names a server") as refusal:
+        logins.for_server(view(hostname="db"), {"OUTBOX_PG_ADMIN_DB_5432": value})
+    assert "secret" not in str(refusal.value)
