@@ -86,6 +86,7 @@ def tutorial(
     monkeypatch.setenv("OUTBOX_CONNECT_URL", stack.connect_url)
     monkeypatch.setenv("OUTBOX_KAFKA_BOOTSTRAP", stack.kafka)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.delenv("PGHOST", raising=False)
     monkeypatch.chdir(tmp_path)
     database = Database("postgres", server_on_small_disk.conninfo(), server_on_small_disk)
     access = server_access(stack.connect_url, stack.kafka, None)

@@ -62,7 +62,8 @@ class Target:
 
 def resume(target: Target, before: ConnectorStatus, *, dry_run: bool, force: bool) -> None:
     """Resume a connector. A paused one keeps its position in memory, so only a stopped one is checked."""
-    if before.state == "STOPPED" and not force:
+    # A stopped connector is UNASSIGNED for a moment after its configuration has changed.
+    if before.state in ("STOPPED", "UNASSIGNED") and not force:
         _check_start(target, "resume")
     if not dry_run:
         target.client.resume(target.name)
