@@ -6,7 +6,6 @@ A connector as in Debezium's tutorial reads a server with PostgreSQL's default o
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import tempfile
@@ -116,7 +115,7 @@ def status(tutorial: ExistingOutbox, *options: str) -> dict[str, Any]:
 
 def test_the_time_left_is_the_time_until_the_server_stops(tutorial: ExistingOutbox, small_disk: Path) -> None:
     with_size = ("--disk-size", f"{DISK_BYTES // MIB}MiB")
-    working = status(tutorial, *with_size)
+    working = status(tutorial, *with_size, "--no-history")
     assert abs(working["server"]["free_disk_bytes"] - shutil.disk_usage(small_disk).free) < 2 * MIB
     assert working["severity"] != "critical"
 
@@ -138,12 +137,12 @@ def test_the_time_left_is_the_time_until_the_server_stops(tutorial: ExistingOutb
     assert without_size["slot"]["seconds_left"] is None
     assert "an hour, and --disk-size SIZE" in without_size["cause"]
     in_time = [(full_at - at, answer) for at, answer in forecasts[2:] if full_at - at > 15]
-    assert len(in_time) >= 3, os.getloadavg()
+    assert len(in_time) >= 3
     for really_left, answer in in_time:
         left = answer["slot"]["seconds_left"]
         print(f"{really_left:.0f} s left; forecast {left['earliest']:.0f} to {left['expected']:.0f} s")
         assert (answer["verdict"], answer["severity"]) == ("connector_stopped", "critical")
         assert "the disk will be full in" in answer["cause"]
-        # PostgreSQL takes room for WAL in files of 16 MB, which last eight seconds here.
+        # PostgreSQL takes room for WAL in files of 16 MB, each of which lasts eight seconds here.
         assert left["expected"] == pytest.approx(really_left, rel=0.15, abs=10)
         assert left["earliest"] <= really_left + 8

@@ -296,12 +296,13 @@ def wal_room(points: Sequence[Point], postgres: PostgresSample, free_bytes: int)
     """Return how many more bytes of WAL can be written until the disk is full.
 
     The tables grow meanwhile, by as much for each byte of WAL as they did in `points`. New WAL is first
-    written over the files that are no longer needed, which gives the tables no room.
+    written over the files that are no longer needed, which gives the tables no room. WAL takes its room in
+    whole segments, so the last part of the disk is of no use.
     """
     wal_dir_bytes = postgres.server.wal_dir_bytes or 0
     recyclable = max(0, wal_dir_bytes - postgres.needed_wal_bytes)
     growth = _data_per_wal_byte(points)
-    room = (free_bytes + recyclable) / (1 + growth)
+    room = max(0, free_bytes + recyclable - postgres.server.settings.segment_bytes) / (1 + growth)
     return min(room, free_bytes / growth) if growth else room
 
 
