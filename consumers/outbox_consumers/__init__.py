@@ -1,9 +1,8 @@
 """Handle each event of the outbox once.
 
-Choose one of four entry points:
+Choose one of three entry points:
 
 - `Consumer` reads from Kafka and calls your handlers.
-- `Consumer.batches` reads from Kafka and yields batches of events to a loop that you write.
 - `claim` only detects duplicates. Use it in your own transaction, with your own Kafka client.
 - `DurableInbox` stores events as jobs in PostgreSQL, for handlers that run for a long time.
 """

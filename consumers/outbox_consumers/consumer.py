@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import math
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import psycopg
@@ -21,9 +21,11 @@ from outbox_consumers.failures.dead_letter import DeadLetterLimit, DeadLetterLim
 from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.process_crashes import ProcessCrashes
+from outbox_consumers.handlers.attempt import Attempts
+from outbox_consumers.handlers.executor import Executor
 from outbox_consumers.handlers.optional_tracing import trace_handlers
-from outbox_consumers.handlers.orm import check_handler, dsn_of, handler_session, orm_of
-from outbox_consumers.handlers.pool import Pool, PooledSession
+from outbox_consumers.handlers.orm import check_handler, dsn_of, handler_transactions, orm_of
+from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import (
     AsyncBatchHandler,
@@ -39,25 +41,21 @@ from outbox_consumers.handlers.routes import (
     Untyped,
     type_name,
 )
-from outbox_consumers.handlers.runner import SharedLoop, loop_in_thread
-from outbox_consumers.handlers.session import ConsumerSession, Database, located
-from outbox_consumers.handlers.transaction import Session
+from outbox_consumers.handlers.session import ConsumerSession, Database, connect, located
+from outbox_consumers.handlers.transaction import NewTransaction
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
-from outbox_consumers.loop import trial
-from outbox_consumers.loop.batches import Batches
-from outbox_consumers.loop.concurrent_loop import FINISH_SECONDS, ConcurrentLoop, Lanes
+from outbox_consumers.loop.dispatcher import Dispatcher
 from outbox_consumers.loop.embedded import Embedded, Host, StopRequest
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
+from outbox_consumers.loop.inbox_tables import InboxTables
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
-from outbox_consumers.loop.loop import Lane, Loop, LoopParts, LoopSettings
+from outbox_consumers.loop.loop import FINISH_SECONDS, Loop
 from outbox_consumers.loop.maintenance import InboxMaintenance, KeepIds
 from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
 from outbox_consumers.loop.topic_listing import TopicListing
-from outbox_consumers.loop.transaction import EventTransaction
-from outbox_consumers.loop.trial import Result
-from outbox_consumers.loop.unpark import Unparker
+from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.fleet import (
     Address,
@@ -107,8 +105,9 @@ class Consumer:
     - `expired` applies when Kafka has deleted records that the group has not read: "stop" or "continue".
     - `dsn` is a libpq connection string. If it is empty, the PG* environment variables apply.
     - `sessions` puts handlers into the transaction of your ORM: `sessionmaker(engine)`,
-      `async_sessionmaker(engine)` or `django.db.connection`. A handler then receives a new session, or that
-      connection, and `dsn` can be left out. The consumer opens one psycopg connection beside the ORM's.
+      `async_sessionmaker(engine)`, a scoped session such as Flask-SQLAlchemy's `db.session`, or
+      `django.db.connection`. A handler then receives a new session, or that connection, and `dsn` can be left
+      out. The consumer opens one psycopg connection beside the ORM's.
     - Set `pooler` if `dsn` points to a transaction pooler, such as PgBouncer with pool_mode=transaction. The
       consumer then keeps no state in the session. As a result, it cannot identify an event that crashes its
       process, because that needs a session-level lock.
@@ -116,8 +115,7 @@ class Consumer:
     Handlers that wait, for example for HTTP:
 
     - `concurrency` is how many handlers run at once: asynchronous ones in one event loop, others on threads.
-      Events with the same key still run one at a time and in order. Each event has a transaction of its own,
-      and a failing event holds up only its key.
+      Events with the same key still run one at a time and in order. A failing event holds up only its key.
     - `pool_size` limits the connections that these handlers share. A handler holds one from its first
       statement to its commit.
 
@@ -201,8 +199,8 @@ class Consumer:
         self._database = Database(
             dsn_of(dsn, self._orm), name, table, lock_timeout, idle_timeout, pooler=pooler
         )
-        budget = min(poll_budget(self._settings), (idle_timeout or math.inf) / 4)
-        self._loop_settings = LoopSettings(batch_size, budget, retry or RetryStrategy())
+        self._batch_size = batch_size
+        self._retry = retry or RetryStrategy()
         self._routes = Routes(unknown, stale, untyped, ignore)
         self._naming = IdentityRules({} if id_scope is None else id_scope)
         self._layout = foreign_layout(record)
@@ -221,7 +219,6 @@ class Consumer:
         event_type: str | type,
         *,
         on_failure: OnFailure = "block",
-        pipeline: bool = False,
         version: int | None = None,
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` as the handler for an event type.
@@ -230,10 +227,10 @@ class Consumer:
         class, given here or in the annotation `Event[OrderPlaced]`, `event.data` is an instance of it. A
         payload that does not fit becomes a dead letter that names the field, and the handler is not called.
 
-        The handler's writes through `conn` are committed in the same transaction that records the event in
-        the inbox. It behaves as it would alone in that transaction, although events may share one. If it
-        returns an awaitable, that is awaited, and `conn` is an AsyncConnection meanwhile. Tasks that it
-        leaves unfinished cannot use `conn`, and are cancelled if no other code shares the event loop.
+        Each event has a transaction of its own, which begins with the handler's first statement and also
+        records the event in the inbox, and a fresh copy of the `contextvars` context in which the consumer
+        was started. An asynchronous handler runs as a task, and its `conn` is an AsyncConnection. Tasks that
+        it leaves unfinished cannot use `conn`.
 
         `on_failure` decides what happens to an event whose handler raises an exception:
 
@@ -246,16 +243,12 @@ class Consumer:
         `version` is the version of `event.data` that the handler expects. Older payloads are converted by
         the functions registered with `upcast`. A payload that cannot be converted is rejected. Without
         `version`, all registered conversions are applied.
-
-        `pipeline=True` sends the statements of a batch without waiting for their results (psycopg's pipeline
-        mode). Reading a result waits for it. A database error is raised at a later statement; the batch is
-        then rolled back, and its events are handled one by one without pipeline mode.
         """
         name = type_name(event_type)
 
         def register(function: H) -> H:
-            check_handler(self._orm, function, pipeline=pipeline)
-            route = Route(name, function, 0, pipeline, on_failure, version)
+            check_handler(self._orm, function)
+            route = Route(name, function, on_failure=on_failure, version=version)
             self._routes.add(route, event_type)
             return function
 
@@ -271,9 +264,9 @@ class Consumer:
     ) -> Callable[[B], B]:
         """Register a function `(conn, events)` that gets up to `max_size` events of a type in one call.
 
-        This is five to ten times faster than one call per event if the function writes all events with one
-        statement. If it raises an exception, even `Skip`, its writes are rolled back and it is called with
-        each event alone. `on_failure` and `version` have the same meaning as in `handler`.
+        The events share one transaction, and its locks. That is many times faster if the function writes them
+        with one statement. If it raises an exception, even `Skip`, its writes are rolled back and it is
+        called with each event alone. `on_failure` and `version` have the same meaning as in `handler`.
         """
         name = type_name(event_type)
 
@@ -281,7 +274,7 @@ class Consumer:
             if max_size < 1:
                 raise UsageError(f"max_size={max_size}: a batch holds at least one event")
             check_handler(self._orm, function)
-            route = Route(name, function, max_size, False, on_failure, version=version)
+            route = Route(name, function, max_size, on_failure, version)
             self._routes.add(route, event_type)
             return function
 
@@ -355,27 +348,25 @@ class Consumer:
         return Embedded(self.name, [self._consume], self._stop, FINISH_SECONDS)
 
     def _consume_alone(self, stop: StopRequest) -> None:
-        with Stopping(stop.set), rare_collections(20 * self._loop_settings.batch_size):
-            self._consume(Host(None, stop.is_set))
+        with Stopping(stop.set), rare_collections(20 * self._batch_size):
+            self._consume(Host(stop.is_set))
 
     def _consume(self, host: Host) -> None:
         database = located(self._database)
         crashes = ProcessCrashes(
-            self.name, database.table, uuid.uuid4(), self._loop_settings.batch_size, disabled=database.pooler
+            self.name, database.table, uuid.uuid4(), self._batch_size, disabled=database.pooler
         )
         with ExitStack() as stack:
-            runner = host.runner
-            if runner is None and self._concurrency > 1:
-                runner = stack.enter_context(loop_in_thread())
-            session = ConsumerSession(database, crashes.join, runner=runner)
-            stack.enter_context(closing(session)).open()
-            source = self._source(database, session)
-            pool = stack.enter_context(closing(Pool(database, self._pool_size)))
+            session = stack.enter_context(closing(ConsumerSession(database, crashes.join)))
+            session.open()
+            offsets = Offsets(self._offset_rules, database, session, self.counters, self._naming.topic_ids)
+            source = GroupMember(self._settings, self.topics, self.counters, offsets, self._commit_timeout)
+            size = min(self._pool_size, self._concurrency)
+            pool = stack.enter_context(closing(Pool(partial(connect, database, "outbox consumer"), size)))
+            executor = stack.enter_context(closing(host.executor(self._concurrency)))
             try:
-                handlers = stack.enter_context(
-                    handler_session(self._orm, session, own_loop=host.runner is None)
-                )
-                loop = self._loop(source, session, handlers, crashes, pool, runner)
+                transactions = stack.enter_context(handler_transactions(self._orm, session, pool, executor))
+                loop = self._loop(source, session, crashes, executor, transactions)
                 if topic := self._dead_letter_topic:
                     TopicListing(self._settings, OPEN_SECONDS).require_dead_letter_topic(topic)
                 source.open()
@@ -389,85 +380,34 @@ class Consumer:
             loop.run(host.stopping)
         log.info("%s: stopped, %s", self.name, self.counters)
 
-    @contextmanager
-    def batches(self, *, max_size: int = 1000, wait: float = 0.0) -> Iterator[Batches]:
-        """Read batches of events in your own loop, as an alternative to registering handlers.
-
-            with app.batches(max_size=500) as batches:
-                for batch in batches:
-                    with batch.transaction() as (conn, events):
-                        ...
-
-        `wait` is how many seconds to wait for a batch to fill. The loop ends after `stop` is called.
-        This method installs no signal handlers. It raises the same errors as `run`.
-
-        By default, `batch.transaction` raises Stopped for a stale event. To continue instead, create the
-        consumer with stale="process" or stale="skip".
-        """
-        if self._orm is not None:
-            raise UsageError("batches() yields no session of an ORM", remedy="use @app.batch_handler")
-        with self._stop.run(), ExitStack() as stack:
-            database = located(self._database)
-            session = stack.enter_context(closing(ConsumerSession(database)))
-            source, reader = stack.enter_context(closing(self._source(database, session))), self._reader()
-            stack.callback(session.rollback)
-            session.open()
-            source.open()
-            yield Batches(
-                source,
-                session,
-                Inbox(self.name, database.table, reader.keep_stale),
-                reader,
-                self.counters,
-                max_size=max_size,
-                wait=wait,
-                stopping=self._stop.is_set,
-            )
-
-    def _source(self, database: Database, session: ConsumerSession) -> GroupMember:
-        offsets = Offsets(self._offset_rules, database, session, self.counters, self._naming.topic_ids)
-        return GroupMember(self._settings, self.topics, self.counters, offsets, self._commit_timeout)
-
-    def _reader(self) -> EventReader:
-        return EventReader(self._routes, self._naming, self.counters, self._layout)
-
     def _loop(
         self,
         source: GroupMember,
         session: ConsumerSession,
-        handlers: Session,
         crashes: ProcessCrashes,
-        pool: Pool,
-        runner: SharedLoop | None,
+        executor: Executor,
+        transactions: NewTransaction,
     ) -> Loop:
-        database = pool.database
-        name, table = self.name, database.table
+        name, table, group = self.name, session.database.table, str(self._settings["group.id"])
         copies = None
         if self._dead_letter_topic:
-            copies = DeadLetterTopic(
-                connection_settings(self._settings), self._dead_letter_topic, str(self._settings["group.id"])
-            )
-        letters = DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters)
-        trace_handlers(self._routes, self.name, str(self._settings["group.id"]))
-        reader = self._reader()
-        settings, concurrent = self._loop_settings, self._concurrency > 1
-
-        def lane_on(session: ConsumerSession, handlers: Session) -> Lane:
-            parked = Parked(name, table, self._naming, self._layout, pooled=concurrent)
-            claims = Inbox(name, table, reader.keep_stale)
-            transaction = EventTransaction(session, handlers, claims, letters, parked, self.counters)
-            return Lane(transaction, Unparker(transaction, self._routes, settings.retry))
-
-        @contextmanager
-        def open_lane(cancelled: Callable[[], bool]) -> Iterator[Lane]:
-            assert runner is not None
-            with closing(PooledSession(pool, runner.also_cancelled_by(cancelled))) as pooled:
-                handlers = pooled if self._orm is None else self._orm.session(database, pooled.runner)
-                with closing(handlers):
-                    yield lane_on(pooled, handlers)
-
-        parts = LoopParts(source, reader, lane_on(session, handlers), crashes, settings, self._state)
-        return ConcurrentLoop(parts, Lanes(self._concurrency, open_lane)) if concurrent else Loop(parts)
+            copies = DeadLetterTopic(connection_settings(self._settings), self._dead_letter_topic, group)
+        trace_handlers(self._routes, name, group)
+        reader = EventReader(self._routes, self._naming, self.counters, self._layout)
+        tables = InboxTables(
+            session,
+            Inbox(name, table),
+            Parked(name, table, self._naming, self._layout, pooled=self._concurrency > 1),
+            DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters),
+            self.counters,
+            reader.keep_stale,
+        )
+        attempts = Attempts(transactions, executor)
+        dispatcher = Dispatcher(
+            tables, executor, attempts, crashes, self._routes, self._retry, self._batch_size
+        )
+        budget = poll_budget(self._settings)
+        return Loop(source, reader, dispatcher, self._state, batch_size=self._batch_size, budget=budget)
 
     def test(self, events: Iterable[Event | OutboxEvent], conn: object = None) -> Result:
         """Run events through the handlers in a test's transaction, without Kafka, commits or retries.
@@ -476,14 +416,11 @@ class Consumer:
         Needs an open transaction and the inbox table. Each event gets one attempt, in a savepoint. The test
         can then query the handlers' writes and roll them back.
         """
-        return trial.run(self._routes, self.name, self._database.table, self._orm, conn, events)
+        return Trial(self._routes, self.name, self.table, self._orm).run(conn, events)
 
     async def test_async(self, events: Iterable[Event | OutboxEvent], session: Any) -> Result:
         """Do what `test` does, with the test's AsyncSession and in its event loop."""
-        if not hasattr(session, "run_sync"):
-            raise UsageError("test_async() needs the test's AsyncSession", remedy="otherwise call test()")
-        result: Result = await session.run_sync(lambda held: self.test(events, held))
-        return result
+        return await Trial(self._routes, self.name, self.table, self._orm).run_async(session, events)
 
     def health(self) -> Health:
         """Report whether `run` is polling Kafka and can reach the database. Safe to call from any thread."""
@@ -505,11 +442,7 @@ class Consumer:
         return self._maintenance.window(keep)
 
     def subscription(self) -> Subscription:
-        """Return this consumer's topics, its event types, and its rules for deriving event ids.
-
-        A consumer that reads events with `batches` has no handlers. Its subscription covers all event
-        types.
-        """
+        """Return this consumer's topics, its event types, and its rules for deriving event ids."""
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
         return Subscription(self.topics, types, self._naming, self._layout, ignored=self._routes.ignored)
 

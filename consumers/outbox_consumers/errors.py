@@ -9,12 +9,11 @@ OutboxError                            exit code
 │   ├── RefusedWindow                  7  the inbox would forget ids of events that Kafka can still redeliver
 │   └── SharedSession                  7  the dsn points to a transaction pooler, but pooler=True is not set
 └── Failed                             1
-    ├── BatchNotCommitted              1  a loop over `batches` never committed its batch
     ├── FencedConsumer                 1  Kafka removed this consumer from its group permanently
     ├── HandlerInterrupted             1  a handler ended with CancelledError or SystemExit; a failed attempt
     ├── InboxUnusable                  1  no inbox table, or one with the wrong definition
     │   └── InboxDenied                6  the database role lacks rights on the inbox
-    ├── NoConnection                   1  the ORM of `sessions` has no connection; the event is retried
+    ├── NoConnection                   1  a handler has no database connection; the event is retried
     ├── NotDelivered                   1  a dead letter was not copied to its topic; the event is retried
     ├── Stopped                        1  an event failed and its handler has on_failure="stop"
     │   ├── TooManyDeadLetters         1  too many events became dead letters
@@ -41,7 +40,6 @@ from outbox_connectors.shared.text.escaping import escape_log_record
 logging.getLogger("outbox_consumers").addFilter(escape_log_record)
 
 __all__ = [
-    "BatchNotCommitted",
     "Failed",
     "FencedConsumer",
     "HandlerInterrupted",
@@ -97,10 +95,6 @@ class InboxDenied(InboxUnusable):
     exit_code = Unreachable.exit_code
 
 
-class BatchNotCommitted(Failed):
-    """A loop over `Consumer.batches` neither committed nor skipped its batch."""
-
-
 class FencedConsumer(Failed):
     """Kafka removed this group member permanently, for example because of a duplicate group.instance.id."""
 
@@ -130,7 +124,7 @@ class UntypedRecords(Stopped):
 
 
 class NoConnection(Failed):
-    """The application's ORM has lost its database connection, or cannot get one. The event is retried."""
+    """A handler's database connection is lost, or none can be had. The event is retried."""
 
 
 class NotDelivered(Failed):

@@ -68,13 +68,24 @@ class Event(Generic[Data]):
     detects a redelivery of the same record, but not an event that was published twice.
     """
 
-    __slots__ = ("_attempt", "_data", "_place", "_raw_type", "_route", "id_text", "message", "packed_id")
+    __slots__ = (
+        "_attempt",
+        "_data",
+        "_place",
+        "_previous",
+        "_raw_type",
+        "_route",
+        "id_text",
+        "message",
+        "packed_id",
+    )
 
     message: Message
     packed_id: bytes
     id_text: bytes  # the text of an id that is not a UUID; not set for other events
     _attempt: int
-    _place: int  # index of its record in the RecordBatch
+    _place: int  # index of its record in the RecordBatch; once scheduled, in the order of arrival
+    _previous: Message | None  # once scheduled: the record before its own in its partition
     _raw_type: bytes | None  # not set for a record of our outbox's layout
     _data: Any
     _route: Any  # the handler that the consumer has chosen

@@ -12,6 +12,7 @@ STEPS names the steps of a process that reads from Kafka, and JOB_STEPS those of
 
 from __future__ import annotations
 
+import inspect
 import os
 import signal
 import subprocess
@@ -30,22 +31,22 @@ from outbox_consumers import application
 from outbox_consumers.durable import DurableInbox
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.durable.worker import JobWorker
+from outbox_consumers.failures import process_crashes
 from outbox_consumers.failures.dead_letter import DeadLetters
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.transaction import HandlerTransaction
-from outbox_consumers.inbox.claims import Inbox
-from outbox_consumers.loop import concurrent_loop, loop, unpark
 from outbox_consumers.loop.group_member import GroupMember
+from outbox_consumers.loop.unpark import Unparker
 
 # step -> (class, method, kill before or after it). In the order of the loop.
 STEPS: Final[Mapping[str, tuple[type, str, str]]] = {
     "fetched": (GroupMember, "fetch", "after"),
-    "begun": (HandlerTransaction, "__enter__", "after"),
-    "claimed": (Inbox, "claim", "after"),
+    "begun": (HandlerTransaction, "call", "before"),
     "handled": (HandlerTransaction, "call", "after"),
+    "claimed": (HandlerTransaction, "send_with_commit", "after"),
     "parked": (Parked, "park", "after"),
     "dead letter written": (DeadLetters, "add", "after"),
-    "unparked": (Parked, "remove", "after"),
+    "unparked": (Unparker, "take", "after"),
     "postponed": (Parked, "postpone", "after"),
     "about to commit": (HandlerTransaction, "commit", "before"),
     "committed": (HandlerTransaction, "commit", "after"),
@@ -55,13 +56,13 @@ STEPS: Final[Mapping[str, tuple[type, str, str]]] = {
 # The same for a worker of a durable inbox.
 JOB_STEPS: Final[Mapping[str, tuple[type, str, str]]] = {
     "job taken": (JobWorker, "_take", "after"),
-    "job worked": (JobWorker, "_call_handler", "after"),
+    "job worked": (HandlerTransaction, "call", "after"),
     "job postponed": (JobQueue, "fail", "after"),
     "job dead": (JobQueue, "mark_dead", "after"),
-    "job about to commit": (JobQueue, "finish", "after"),
+    "job about to commit": (JobQueue, "finish_one", "after"),
     "job committed": (JobWorker, "_adapt_take_size", "before"),
 }
-_MAY_BE_EMPTY: Final = ("_take", "fetch")  # an empty result does not count as a step
+_MAY_BE_EMPTY: Final = ("_take", "take", "fetch")  # an empty result does not count as a step
 
 
 @contextmanager
@@ -154,17 +155,24 @@ def _kill_at(place: tuple[type, str, str], nth: int) -> None:
     original = getattr(owner, name)
     calls = 0
 
-    @wraps(original)
-    def method(*arguments: Any, **named: Any) -> Any:
+    def reach(moment: str, result: object = None) -> None:
         nonlocal calls
-        result = None if when == "before" else original(*arguments, **named)
-        if name not in _MAY_BE_EMPTY or result:
+        if moment == when and (result or name not in _MAY_BE_EMPTY):
             calls += 1
-        if calls == nth:
-            os.kill(os.getpid(), signal.SIGKILL)
-        return original(*arguments, **named) if when == "before" else result
+            if calls == nth:
+                os.kill(os.getpid(), signal.SIGKILL)
 
-    setattr(owner, name, method)
+    def method(*arguments: Any, **named: Any) -> Any:
+        reach("before")
+        reach("after", result := original(*arguments, **named))
+        return result
+
+    async def coroutine(*arguments: Any, **named: Any) -> Any:
+        reach("before")
+        reach("after", result := await original(*arguments, **named))
+        return result
+
+    setattr(owner, name, wraps(original)(coroutine if inspect.iscoroutinefunction(original) else method))
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -172,8 +180,7 @@ def main(arguments: Sequence[str]) -> None:
     reference, step, nth = arguments
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
-    for module in (loop, concurrent_loop, unpark):  # successive kills may hit one innocent event
-        vars(module)["MAX_CRASHES"] = sys.maxsize
+    process_crashes.MAX_CRASHES = sys.maxsize  # successive kills may hit one innocent event
     run: Callable[[], None] = app.run
     if step:
         _kill_at({**STEPS, **JOB_STEPS}[step], int(nth))

@@ -23,7 +23,7 @@ def placed(conn: psycopg.Connection, event: Event) -> None:
 async def paid(conn: psycopg.AsyncConnection, event: Event) -> None: ...
 
 
-@app.handler("Packed", pipeline=True)
+@app.handler("Packed", on_failure="park")
 def packed(conn: psycopg.Connection, event: Event) -> None: ...
 
 

@@ -239,8 +239,8 @@ def reads_a_second_database(connection: Any, event: Event) -> None:
     write(event, Outcome.objects.using("second").filter(handler="").count())
 
 
+@case(refused=True, needs_commit=True)
 def closes(connection: Any, event: Event) -> None:
-    """Not a case: alone, Django would roll it back in silence."""
+    """Alone, Django would roll it back in silence."""
     write(event)
     close_old_connections()
-    connection.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import multiprocessing
 import os
@@ -29,7 +30,7 @@ from outbox_consumers.durable.lease import LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.durable.registered_worker import WorkerSession
 from outbox_consumers.durable.worker import JobWorker
-from outbox_consumers.handlers.session import ConsumerSession
+from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox import schema
 from outbox_consumers.loop.group_member import GroupMember
 from support.kept_sessions import query
@@ -271,9 +272,7 @@ def work_by_plan(dsn: str, plan: dict[str, Any], log: Path) -> None:
     install(self_kill)
     durable = new_inbox(dsn, lease=plan.get("lease", LEASE), **plan.get("settings", {}))
 
-    @durable.handler(
-        plan.get("kind", "Work"), max_attempts=plan.get("max_attempts"), together=plan.get("together", False)
-    )
+    @durable.handler(plan.get("kind", "Work"), max_attempts=plan.get("max_attempts"))
     def work(conn: psycopg.Connection[Any], event: Event) -> None:
         if plan.get("kills_at") == event.data["n"]:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -313,12 +312,14 @@ def install(self_kill: SelfKill) -> None:
             self_kill.after("take")
 
     call_after(JobQueue, "finish", finished)
+    call_after(JobQueue, "finish_one", finished)
+    call_after(HandlerTransaction, "commit", committed)
     call_after(JobQueue, "fail", lambda self, result: self_kill.after("fail"))
     call_after(WorkerSession, "commit", committed)
     call_after(JobWorker, "_take", taken)
     call_after(JobWorker, "_flush_handled", lambda self, result: self_kill.after("flush"))
     call_after(JobWriter, "enqueue", lambda self, result: self_kill.after("enqueue"))
-    call_after(ConsumerSession, "commit", lambda self, result: self_kill.after("received"))
+    call_after(HandlerTransaction, "commit", lambda self, result: self_kill.after("received"))
     call_after(GroupMember, "store", lambda self, result: self_kill.after("store"))
 
 
@@ -331,7 +332,12 @@ def call_after(owner: type, name: str, then: Callable[[object, object], None]) -
         then(self, result)
         return result
 
-    replace_method(owner, name, call)
+    async def awaited(self: object, *arguments: object, **named: object) -> object:
+        result = await method(self, *arguments, **named)
+        then(self, result)
+        return result
+
+    replace_method(owner, name, awaited if inspect.iscoroutinefunction(method) else call)
 
 
 def replace_method(owner: type, name: str, function: Callable[..., object]) -> None:

@@ -47,14 +47,12 @@ class Case:
     - `awaited`: it needs an AsyncConnection.
     - `refused`: it cannot keep the rule, so none of its events may count as done.
     - `needs_commit`: it leaves something behind that only the end of its transaction removes.
-    - `sees_batch`: the guide lists it as one that can tell that it shares a transaction.
     """
 
     function: Callable[..., Any]
     awaited: bool = False
     refused: bool = False
     needs_commit: bool = False
-    sees_batch: bool = False
 
 
 CASES: Final[dict[str, Case]] = {}
@@ -289,7 +287,7 @@ def breaks_a_deferred_constraint(conn: Conn, event: Event) -> None:
         conn.execute(OPEN, (event.type, event.data["n"]))
 
 
-@case(sees_batch=True)
+@case()
 def leaves_a_deferred_constraint_to_the_next(conn: Conn, event: Event) -> None:
     inserts(conn, event)
     conn.execute(OPEN, (event.type, event.data["n"]))
@@ -297,7 +295,7 @@ def leaves_a_deferred_constraint_to_the_next(conn: Conn, event: Event) -> None:
         conn.execute("INSERT INTO entry VALUES (%s, 3)", (event.type,))
 
 
-@case(sees_batch=True)
+@case(needs_commit=True)
 def reads_now(conn: Conn, event: Event) -> None:
     earlier = "SELECT count(*) FROM account WHERE handler = %s AND total = hashtext(now()::text)"
     conn.execute(WRITE, row(event, conn.execute(earlier, (event.type,)).fetchone()))
@@ -358,7 +356,7 @@ class _Service:
 CASES["is_decorated"] = Case(_logged(awaits), awaited=True)
 CASES["is_timed"] = Case(Histogram("seconds", "", registry=None).time()(awaits), awaited=True)
 CASES["is_an_object"] = Case(_Service(), awaited=True)
-CASES["is_a_lambda"] = Case(lambda conn, event: asyncio.wait_for(awaits(conn, event), 60), awaited=True)
+CASES["is_a_lambda"] = Case(lambda conn, event: awaits(conn, event), awaited=True)
 
 
 @case(awaited=True, refused=True)

@@ -13,9 +13,8 @@ from django.db import connection, connections, transaction
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import URL, create_engine, text
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
-from sqlalchemy.util import greenlet_spawn
 
 from outbox_consumers import Event, Skip
 from support import django_handlers, sqlalchemy_handlers
@@ -103,26 +102,31 @@ class Orm:
                 runner.run(self.sessions.kw["bind"].dispose())
         return failed
 
-    def in_a_test(self, work: Callable[[Any], object]) -> None:
-        """Call `work` with a synchronous session, or Django's connection, and roll back what it did."""
+    def in_a_test(self, work: Callable[[Any], Any]) -> None:
+        """Call `work` with a session, or Django's connection, and roll back what it did."""
         if self.name == "django":
             with transaction.atomic():
                 work(connection)
                 transaction.set_rollback(True)
             return
-        bind = self.sessions.kw["bind"]
-        engine = getattr(bind, "sync_engine", bind)
+        engine = self.sessions.kw["bind"]
 
-        def joined() -> None:
+        async def awaited() -> None:
             try:
-                with engine.connect() as conn:
-                    conn.begin()
-                    with Session(conn, join_transaction_mode="create_savepoint") as session:
-                        work(session)
+                async with engine.connect() as conn:
+                    await conn.begin()
+                    async with AsyncSession(conn, join_transaction_mode="create_savepoint") as session:
+                        await work(session)
             finally:
-                engine.dispose()
+                await engine.dispose()
 
-        asyncio.run(greenlet_spawn(joined)) if self.asynchronous else joined()
+        if self.asynchronous:
+            asyncio.run(awaited())
+            return
+        with engine.connect() as conn:
+            conn.begin()
+            with Session(conn, join_transaction_mode="create_savepoint") as session:
+                work(session)
 
 
 def _commit_unless_failed(session: Session) -> None:

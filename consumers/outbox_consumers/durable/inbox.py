@@ -152,7 +152,6 @@ class DurableInbox(JobApplication):
         *,
         max_attempts: int | None = None,
         timeout: float | None = None,
-        together: bool = False,
         version: int | None = None,
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` for an event type, or for a payload class as `Consumer` does.
@@ -168,11 +167,6 @@ class DurableInbox(JobApplication):
 
         A call that takes longer than `timeout` seconds counts as a failure. Its running statement is
         cancelled, and its writes are never committed.
-
-        `together=True` is for handlers that are always quick. Calls that take less than 10 ms then share a
-        transaction, which is committed after about 20 ms. That is about four times as fast as one transaction
-        per job. If one call fails, the shared transaction is rolled back and each job is handled again
-        separately.
 
         `version` is the version of `event.data` that the handler expects. Older payloads are converted to it
         (see `upcast`), and newer ones are rejected. Without `version`, all upcasts are applied.
@@ -190,7 +184,6 @@ class DurableInbox(JobApplication):
                     version=version,
                     max_attempts=attempts,
                     timeout=timeout,
-                    together=together,
                 ),
                 event_type,
             )

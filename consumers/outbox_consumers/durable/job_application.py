@@ -24,7 +24,9 @@ from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.durable.lease import LeaseRenewal
 from outbox_consumers.durable.registered_worker import RegisteredWorker, WorkerSession
 from outbox_consumers.errors import UsageError
-from outbox_consumers.handlers.orm import Orm, handler_session
+from outbox_consumers.handlers.executor import Executor
+from outbox_consumers.handlers.orm import Orm, handler_transactions
+from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Embedded, Host, Part, StopRequest
@@ -115,7 +117,8 @@ class JobApplication(ABC):
         if self._orm is not None:  # a mistake is reported once, and not by each worker again and again
             with (
                 closing(WorkerSession(self._database)) as own,
-                handler_session(self._orm, own, own_loop=True),
+                closing(Executor()) as executor,
+                handler_transactions(self._orm, own, Pool(own.connection, 1), executor),
             ):
                 pass
             self._orm.before_fork()
@@ -140,7 +143,7 @@ class JobApplication(ABC):
         """Run one worker in this thread until SIGTERM, SIGINT or `stop`. Raises the same errors as `run`."""
         require_real_threads()
         with self._stop.run(), Stopping(self._stop.set):
-            self._work("", Host(None, self._stop.is_set))
+            self._work("", Host(self._stop.is_set))
 
     def receive(self) -> None:
         """Store Kafka events as jobs, in this thread, until SIGTERM, SIGINT or `stop`.

@@ -301,7 +301,7 @@ class LeaseRenewal:
             conn.execute(sql.get("durable_cancel_handler"), {"label": self.label})
             session = self._worker_conn
             if session is not None and not session.closed:
-                psycopg.Connection.cancel_safe(session, timeout=5)  # it may be an AsyncConnection now
+                session.cancel_safe(timeout=5)
 
 
 def _connect(database: Database) -> psycopg.Connection[Any]:

@@ -24,8 +24,10 @@ from typing import Any, Final
 import psycopg
 from psycopg.rows import dict_row
 
+from outbox_connectors.shared.clients.drivers import run
 from outbox_consumers.durable.jobs import LeasedJob, leased_job
 from outbox_consumers.failures.dead_letter import storable
+from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import OwnStatements, Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues
 from outbox_consumers.records.record_layout import RecordLayout
@@ -60,22 +62,19 @@ class JobQueue(KeyQueues):
             self._plans_until = time.monotonic() + PLAN_SECONDS
         return sorted(jobs, key=lambda job: (-job.priority, job.position))
 
-    def finish(
-        self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob], *, prepare: bool = False
-    ) -> int:
-        """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped.
+    def finish(self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob]) -> int:
+        """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped."""
+        ended = transaction.execute(self._finish, _fences(worker, jobs))
+        run(transaction, self.advancing([queue for (queue,) in ended]))
+        return len(ended)
 
-        `prepare` is only for the session that calls `take`.
-        """
-        if len(jobs) != 1 or not prepare:
-            ended = transaction.execute(self._finish, _fences(worker, jobs))
-            self.advance(transaction, [queue for (queue,) in ended])
-            return len(ended)
-        ended = transaction.execute(self._finish_one, _fence(worker, jobs[0]), prepare=True)
+    async def finish_one(self, transaction: HandlerTransaction, worker: int, job: LeasedJob) -> bool:
+        """Mark a job as done in its handler's transaction. Returns False if this worker has lost it."""
+        ended = await transaction.execute(self._finish_one, _fence(worker, job), prepare=True)
         if ended and (queue := ended[0][0]) is not None:
             values = {"consumer": self._consumer, "queue": queue}
-            transaction.execute(self._sql["durable_advance_one"], values, prepare=True)
-        return len(ended)
+            await transaction.execute(self._sql["durable_advance_one"], values, prepare=True)
+        return bool(ended)
 
     def fail(
         self,
@@ -99,7 +98,7 @@ class JobQueue(KeyQueues):
         """
         values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn)}
         ended = cursor_of(conn).execute(self._sql["durable_mark_dead"], values).fetchall()
-        self.advance(OwnStatements(conn), [queue for (queue,) in ended])
+        run(OwnStatements(conn), self.advancing([queue for (queue,) in ended]))
         return len(ended) == 1
 
     def give_back(

@@ -6,7 +6,7 @@ import logging
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -18,10 +18,9 @@ from outbox_consumers.durable.jobs import WorkCounters, missing
 from outbox_consumers.durable.lease import JobsInProgress, Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.errors import ReadOnlyDatabase
-from outbox_consumers.handlers.orm import Orm, handler_session
+from outbox_consumers.handlers.orm import Orm
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
-from outbox_consumers.handlers.runner import PrivateLoop
-from outbox_consumers.handlers.session import ConsumerSession, Database, Status, connect
+from outbox_consumers.handlers.session import ConsumerSession, Database, connect
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Host
 from outbox_consumers.records.record_layout import RecordLayout
@@ -33,26 +32,7 @@ DATABASE_ERRORS: Final = (psycopg.Error, ReadOnlyDatabase)  # the latter during 
 
 
 class WorkerSession(ConsumerSession):
-    """The PostgreSQL session of a job worker. Not thread-safe.
-
-    A transaction begins with a handler's first statement, not before. A slow handler spends most of its time
-    waiting for other systems. Keeping a transaction open during that wait would hold back vacuum and could
-    trigger PostgreSQL's idle-in-transaction time-out.
-    """
-
-    def connection(self) -> psycopg.Connection[Any]:
-        """Return the open connection; connect if there is none or it is broken.
-
-        The next transaction is READ COMMITTED, whatever a handler chose for the last one. Raises
-        psycopg.OperationalError while the server cannot be reached.
-        """
-        conn = super().connection()
-        if conn.isolation_level != psycopg.IsolationLevel.READ_COMMITTED and self.status() == Status.IDLE:
-            conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
-        return conn
-
-    def begin(self) -> psycopg.Cursor[Any]:
-        return cursor_of(self.connection())
+    """The PostgreSQL session of a job worker, on which a statement begins a transaction. Not thread-safe."""
 
     def _connect(self) -> psycopg.Connection[Any]:
         conn = connect(self.database, "outbox worker")
@@ -91,29 +71,30 @@ class RegisteredWorker(ABC):
         self._worker_id = self._former_id = 0  # the former id is kept until it has been unregistered
         self._registered_conn: psycopg.Connection[Any] | None = None
         self._outages = 0
-        self._started: Callable[[], object] = bool
-
-    def run_in(self, host: Host) -> None:
-        self._session.runner, self._started = host.runner or self._session.runner, host.started
-        self.run(host.stopping)
 
     def run(self, stopping: Callable[[], bool]) -> None:
-        """Process jobs until `stopping` returns True, then finish the current job and release the rest.
+        self.run_in(Host(stopping))
+
+    def run_in(self, host: Host) -> None:
+        """Process jobs until the host is stopping, then finish the current job and release the rest.
 
         Raises Unreachable, ReadOnlyDatabase or InboxUnusable if startup fails. If the database becomes
         unreachable later, the worker waits for it.
         """
         with closing(self._session), ExitStack() as running:
             self._session.open()
-            own_loop = isinstance(self._session.runner, PrivateLoop)
-            running.enter_context(handler_session(self._settings.orm, self._session, own_loop=own_loop))
+            running.enter_context(self._prepared_for(host))
             self._ensure_registered()
             self.renewal.start()
             running.callback(self.renewal.stop)
             running.callback(self._unregister)
-            self._started()
-            while not stopping():
-                self._work_once(stopping)
+            host.started()
+            while not host.stopping():
+                self._work_once(host.stopping)
+
+    def _prepared_for(self, host: Host) -> AbstractContextManager[object]:
+        """Surround the run with whatever its handlers need."""
+        return nullcontext()
 
     @abstractmethod
     def _work_once(self, stopping: Callable[[], bool]) -> None:

@@ -6,9 +6,6 @@
                                      v
                               ROLLBACK, then schedule a retry or mark as dead
 
-Quick handlers registered with `together=True` share a transaction. If it fails, each handler is called again
-in its own transaction.
-
 The statement that marks a job as done runs in the handler's transaction and checks that this worker still
 holds the job. A worker that has lost its lease therefore commits nothing, however late it resumes.
 """
@@ -17,8 +14,10 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import psycopg
@@ -31,22 +30,32 @@ from outbox_consumers.durable.registered_worker import (
     RegisteredWorker,
     WorkerSettings,
 )
-from outbox_consumers.errors import Reject
 from outbox_consumers.event import about
-from outbox_consumers.failures.dead_letter import describe, stored_error
+from outbox_consumers.failures.classification import (
+    Disposition,
+    FailureKind,
+    FailurePolicy,
+    classify_attempt,
+    decide,
+)
+from outbox_consumers.failures.dead_letter import FailureHistory, describe, stored_error
 from outbox_consumers.failures.process_crashes import CrashedTooOften
 from outbox_consumers.failures.tracebacks import exc_info
-from outbox_consumers.handlers.retry import TRANSIENT, is_transient
+from outbox_consumers.handlers.attempt import Attempts, Superseded
+from outbox_consumers.handlers.executor import Call, run_blocking
+from outbox_consumers.handlers.orm import handler_transactions
+from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import OwnStatements
+from outbox_consumers.loop.embedded import Host
 
 log = logging.getLogger("outbox_consumers")
 
 UNKNOWN_SECONDS: Final = 30.0  # until a job without a handler becomes ready again
 TAKE_SECONDS: Final = 0.5  # target duration of the jobs that are taken at once
-QUICK_CALL_SECONDS: Final = 0.01  # a handler that takes longer gets a transaction of its own
-GROUP_SECONDS: Final = 0.02  # maximum duration of a transaction that quick handlers share
+QUICK_CALL_SECONDS: Final = 0.01  # a job that takes longer is marked as done at once, even without writes
+GROUP_SECONDS: Final = 0.02  # for so long, quick jobs without writes wait to be marked as done together
 MAX_TAKE: Final = 200
 
 
@@ -63,12 +72,26 @@ class JobWorker(RegisteredWorker):
     ) -> None:
         super().__init__(name, settings, counters, now)
         self._routes = routes
-        self._group: list[LeasedJob] = []  # handled in the open, shared transaction
-        self._shared: HandlerTransaction | None = None
+        self._attempts: Attempts  # set when it runs
         self._handled_count = 0  # jobs without effects, handled since the last flush
         self._group_began = 0.0  # when the first job since the last flush was handled
         self._take_size = 1
         self._unknown_types: set[str] = set()
+
+    @contextmanager
+    def _prepared_for(self, host: Host) -> Iterator[None]:
+        pool = Pool(self._session.connection, 1)
+        with (
+            closing(host.executor(1)) as executor,
+            handler_transactions(self._settings.orm, self._session, pool, executor) as transactions,
+        ):
+            self._attempts = Attempts(transactions, executor)
+            yield
+
+    def _ensure_registered(self) -> None:
+        """Also label the transactions on an ORM's connections, so that others can end them."""
+        super()._ensure_registered()
+        self._session.database = replace(self._session.database, label=self.renewal.label)
 
     def _work_once(self, stopping: Callable[[], bool]) -> None:
         try:
@@ -89,7 +112,6 @@ class JobWorker(RegisteredWorker):
         self._adapt_take_size(len(jobs), self._now() - begun)
 
     def _finish(self) -> None:
-        self._flush_group()
         self._flush_handled()
         self._give_back(self._jobs.take_waiting())
 
@@ -105,12 +127,9 @@ class JobWorker(RegisteredWorker):
     def _handle(self, job: LeasedJob) -> None:
         route = self._routes.find(job.event.raw_type)
         if route is None:
-            self._flush_group()
             self._defer_unknown(job)
             return
         quick = route.seconds <= QUICK_CALL_SECONDS and not job.suspect
-        if not (quick and route.together):
-            self._flush_group()
         if not quick:
             self._flush_handled()
         if job.suspect:
@@ -118,81 +137,45 @@ class JobWorker(RegisteredWorker):
             self._give_back(self._jobs.take_waiting())
             self._take_size = 1
         if job.attempts >= route.max_attempts:
-            self._flush_group()
             self._mark_dead(job, job.attempts, CrashedTooOften("its worker died each time"))
-        elif quick and route.together:
-            self._handle_together(job, route)
         else:
-            self._handle_alone(job, route)
+            self._attempt(job, route)
 
-    def _transaction(self, *, shared: bool = False) -> HandlerTransaction:
-        """Return a transaction for handlers. On an ORM's connection, its label lets others end it."""
-        own, orm = self._session, self._settings.orm
-        if orm is None:
-            return own.transaction(shared=shared)
-        labelled = replace(own.database, label=self.renewal.label)
-        return orm.session(labelled, own.runner).transaction(shared=shared)
+    def _attempt(self, job: LeasedJob, route: Route) -> None:
+        begun, later = self._now(), False
 
-    def _call_handler(self, transaction: HandlerTransaction, job: LeasedJob, route: Route) -> None:
-        begun = self._now()
-        self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
-        try:
-            transaction.call(route, [job.event])
-        finally:
+        async def finish(transaction: HandlerTransaction) -> None:
+            nonlocal later
             self._jobs.end()
             route.note_duration(self._now() - begun)
+            later = (
+                not transaction.begun and route.seconds <= QUICK_CALL_SECONDS and self._settings.orm is None
+            )
+            if not later and not await self._queue.finish_one(transaction, self._worker_id, job):
+                raise Superseded
 
-    def _handle_together(self, job: LeasedJob, route: Route) -> None:
-        """Run the job's handler in a transaction that is shared with other jobs.
-
-        If the handler fails, the shared transaction is rolled back. Each of its jobs is then run again in a
-        separate transaction.
-        """
-        self._flush_handled()
-        self._group.append(job)
+        self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
         try:
-            if self._shared is None:
-                self._group_began = self._now()
-                self._shared = self._transaction(shared=True)
-            self._call_handler(self._shared, job, route)
+            try:
+                run_blocking(self._attempts.make(Call(), route, [job.event], finish))
+            finally:
+                self._jobs.end()
+        except Superseded:
+            self._count_fenced(1)
         except Exception as error:
-            log.info("%r failed in a shared transaction: %s", job.event, describe(error))
-            self._redo_alone()
+            route.note_duration(self._now() - begun)
+            self._record_failure(job, route, error)
         except BaseException:
-            self._give_back(self._roll_back_group())
+            self._give_back([job])
             raise
         else:
-            if self._shared.stateful or self._now() - self._group_began > GROUP_SECONDS:
-                self._flush_group()
-
-    def _flush_group(self) -> None:
-        """Mark the current group of jobs as done, and commit the transaction that they share.
-
-        If marking or committing fails, each job is run again in its own transaction.
-        """
-        if self._shared is None:
-            return
-        written = self._shared.begun
-        try:
-            done = self._queue.finish(self._shared, self._worker_id, self._group)
-            if done == len(self._group) or not written:
-                self._shared.commit()
-                self._shared, self._group, jobs = None, [], self._group
-                self._counters.done += done
-                self._count_fenced(len(jobs) - done)
-                return
-        except Exception as error:
-            log.info(
-                "could not mark %d jobs as done in one transaction: %s", len(self._group), describe(error)
-            )
-        self._redo_alone()
+            if later:
+                self._add_handled(job)
+            else:
+                self._counters.done += 1
 
     def _flush_handled(self) -> None:
-        """Mark finished jobs as done if their handlers wrote nothing to the database, then commit.
-
-        Do not call this method while the `together=True` transaction has uncommitted writes, because they
-        would be committed too.
-        """
+        """Mark finished jobs as done if their handlers wrote nothing to the database, then commit."""
         jobs, self._handled_count = self._jobs.take_handled(), 0
         if not jobs:
             return
@@ -216,69 +199,28 @@ class JobWorker(RegisteredWorker):
         if now - self._group_began > GROUP_SECONDS:
             self._flush_handled()
 
-    def _redo_alone(self) -> None:
-        """Roll back the transaction that several jobs share, and handle each job again in a separate one.
-
-        If the connection broke during COMMIT, the shared transaction may have been committed after all.
-        Handling the jobs again is still safe: the worker finds each job already done, and rolls back the
-        repeated writes.
-        """
-        jobs = self._roll_back_group()
-        for at, job in enumerate(jobs):
-            route = self._routes.find(job.event.raw_type)
-            if route is None or not self.renewal.is_held():
-                self._give_back(jobs[at:])
-                return
-            self._handle_alone(job, route)
-
-    def _roll_back_group(self) -> list[LeasedJob]:
-        if self._shared is not None:
-            self._shared.rollback()
-        self._shared, self._group, jobs = None, [], self._group
-        return jobs
-
-    def _handle_alone(self, job: LeasedJob, route: Route) -> None:
-        """Call a handler in a transaction of its own, so that an error affects no other job."""
-        try:
-            transaction = self._transaction()
-            try:
-                self._call_handler(transaction, job, route)
-                later = not transaction.begun and route.seconds <= QUICK_CALL_SECONDS
-                if not later and self._queue.finish(transaction, self._worker_id, [job], prepare=True):
-                    transaction.commit()
-                    self._counters.done += 1
-                    return
-            finally:
-                transaction.rollback()
-            self._add_handled(job) if later else self._count_fenced(1)
-        except Exception as error:
-            self._session.rollback()
-            self._record_failure(job, route, error)
-        except BaseException:
-            self._session.rollback()
-            self._give_back([job])
-            raise
-
     def _record_failure(self, job: LeasedJob, route: Route, error: Exception) -> None:
         """Schedule a retry of a failed job, or mark it as dead.
 
         This is also safe when the outcome of a COMMIT is unknown. If the transaction did commit, the job is
         already done and the update matches no row.
         """
-        if is_transient(error, connected=self._session.usable()):
+        kind = classify_attempt(error).kind
+        policy = FailurePolicy("dead_letter", route.max_attempts, self._settings.retry)
+        decision = decide(kind, FailureHistory(job.attempts), policy, datetime.now(UTC), random.random())
+        attempts, delay = decision.history.attempts, decision.delay
+        if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
             self._counters.transient += 1
             log.warning(
                 "%r: %s; trying again soon", job.event, describe(error),
                 exc_info=exc_info(error), extra=about(job.event),
             )  # fmt: skip
-            self._give_back([job], TRANSIENT.delay(1, random.random()))
+            self._give_back([job], delay)
             return
         self._counters.failed += 1
-        attempts = job.attempts + 1
-        if isinstance(error, Reject) or attempts >= route.max_attempts:
+        if decision.disposition is Disposition.DEAD_LETTER:
             self._mark_dead(job, attempts, error)
             return
-        delay = self._settings.retry.delay(attempts, random.random())
         log.error(
             "%r failed, attempt %d, trying again in %.1f s: %s", job.event, attempts, delay, describe(error),
             exc_info=exc_info(error), extra=about(job.event, attempts),
@@ -322,10 +264,7 @@ class JobWorker(RegisteredWorker):
         self._give_back([job], UNKNOWN_SECONDS)
 
     def _give_back(self, jobs: Sequence[LeasedJob], delay: float = 0) -> None:
-        """Release jobs so that any worker can take them after `delay` seconds, and commit.
-
-        Do not call this while `together=True` handlers have uncommitted writes: it would commit them too.
-        """
+        """Release jobs so that any worker can take them after `delay` seconds, and commit."""
         if jobs and self._worker_id:
             given = self._write(lambda conn: self._queue.give_back(conn, self._worker_id, jobs, delay))
             self._counters.given_back += given or 0

@@ -1,15 +1,20 @@
-"""Classify an error, and decide where its event goes. The consumer loop acts on the decision."""
+"""Classify an error, and decide what becomes of its event, parked event or job. The caller acts on it."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import datetime
 from enum import Enum, auto
+from typing import Final
 
 from psycopg.errors import IdleInTransactionSessionTimeout
 
 from outbox_consumers.errors import InboxUnusable, NoConnection, Reject, Stopped
-from outbox_consumers.handlers.retry import is_transient
-from outbox_consumers.handlers.routes import OnFailure
+from outbox_consumers.failures.dead_letter import FailureHistory
+from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
+from outbox_consumers.handlers.routes import DEFAULT_ATTEMPTS, OnFailure
+
+SETBACKS_BEFORE_PARKING: Final = 3
 
 
 class FailureKind(Enum):
@@ -29,17 +34,11 @@ class Failure:
     error: Exception
 
 
-def classify(error: Exception, *, connected: bool, of_attempt: bool = False) -> Failure:
-    """Classify an error that was raised while events were handled.
+def classify(error: Exception, *, connected: bool) -> Failure:
+    """Classify an error. `connected` says whether the connection that it may come from is still usable.
 
-    Call this after rolling back. `connected` says whether the database connection is still usable. The
-    error is raised again if the consumer has to stop: no usable inbox, or a handler or a limit asks for it.
-
-    `of_attempt` says that a handler's transaction failed. If the server ended it for being idle, the handler
-    was too slow, which must not pass for an outage: it would be retried forever.
+    It is raised again if the consumer has to stop: no usable inbox, or a handler or a limit asks for it.
     """
-    if of_attempt and isinstance(error, IdleInTransactionSessionTimeout):
-        return Failure(FailureKind.EVENT, error)
     if isinstance(error, InboxUnusable | Stopped):
         raise error
     if isinstance(error, NoConnection):
@@ -49,29 +48,83 @@ def classify(error: Exception, *, connected: bool, of_attempt: bool = False) -> 
     return Failure(FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT, error)
 
 
+def classify_attempt(error: Exception) -> Failure:
+    """Classify the error of an attempt, which reports a lost connection as NoConnection.
+
+    If the server ended the transaction for being idle, the handler was too slow. That must not pass for an
+    outage, which would be retried forever.
+    """
+    if isinstance(error, IdleInTransactionSessionTimeout):
+        return Failure(FailureKind.EVENT, error)
+    return classify(error, connected=True)
+
+
 class Disposition(Enum):
     """Where an event goes after a failed attempt."""
 
-    RETRY = auto()  # stays at the head of its partition or parked queue until the delay is over
+    RETRY = auto()  # stays at the head of its partition or queue until the delay is over
     PARKED = auto()  # moves from its partition to the queue of its aggregate
-    DEAD_LETTER = auto()  # becomes a dead letter, with a copy on the dead letter topic if one is set
+    DEAD_LETTER = auto()  # becomes a dead letter or a dead job
     STOP = auto()  # stops the consumer, which resumes at this event after a restart
 
 
-def disposition(kind: FailureKind, on_failure: OnFailure, *, exhausted: bool) -> Disposition:
-    """Decide whether to retry, park or dead-letter a failed event, or to stop the consumer.
+@dataclass(frozen=True, slots=True)
+class FailurePolicy:
+    """What to do with an event that fails. `max_attempts` is None if it is never given up."""
 
-    An outage or a transient error is not the event's fault, so it leads to a retry. For a transient error,
-    `exhausted` means that it keeps recurring: an event that may be parked then stops blocking its partition.
+    on_failure: OnFailure
+    max_attempts: int | None
+    retry: RetryStrategy
+
+    @classmethod
+    def of_event(cls, on_failure: OnFailure, retry: RetryStrategy) -> FailurePolicy:
+        """Return the policy for an event from Kafka whose handler has this `on_failure`."""
+        if on_failure in ("dead_letter", "stop"):
+            return cls(on_failure, retry.max_attempts or DEFAULT_ATTEMPTS, retry)
+        return cls(on_failure, retry.max_attempts if on_failure == "park" else None, retry)
+
+    @classmethod
+    def of_parked_event(cls, on_failure: OnFailure, retry: RetryStrategy) -> FailurePolicy:
+        """Return the policy for a parked event, which either waits in its queue or becomes a dead letter.
+
+        Giving up lets later events of its key proceed, which "stop" allows only if the strategy sets a limit.
+        """
+        limit = retry.max_attempts if on_failure == "stop" else cls.of_event(on_failure, retry).max_attempts
+        return cls("dead_letter", limit, retry)
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """Where a failed event goes, its failures including this one, and the seconds until its next attempt."""
+
+    disposition: Disposition
+    history: FailureHistory
+    delay: float
+
+
+def decide(
+    kind: FailureKind, history: FailureHistory, policy: FailurePolicy, now: datetime, chance: float
+) -> Decision:
+    """Decide what follows a failed attempt. `chance` is a random number in [0, 1).
+
+    An outage or a transient error is not the event's fault, and uses up none of its attempts. If transient
+    errors keep recurring, an event that may be parked stops blocking its partition.
     """
-    if kind is FailureKind.TRANSIENT and on_failure == "park" and exhausted:
-        return Disposition.PARKED
-    if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
-        return Disposition.RETRY
+    if kind is FailureKind.OUTAGE:
+        return Decision(Disposition.RETRY, history, TRANSIENT.delay(1, chance))
+    since = history.since or now
+    if kind is FailureKind.TRANSIENT:
+        history = FailureHistory(history.attempts, history.setbacks + 1, since)
+        parked = policy.on_failure == "park" and history.setbacks >= SETBACKS_BEFORE_PARKING
+        delay = TRANSIENT.delay(history.setbacks, chance)
+        return Decision(Disposition.PARKED if parked else Disposition.RETRY, history, delay)
+    history = FailureHistory(history.attempts + 1, history.setbacks, since)
     if kind is FailureKind.REJECTED:
-        return Disposition.DEAD_LETTER
-    if on_failure == "park":
-        return Disposition.PARKED
-    if on_failure == "block" or not exhausted:
-        return Disposition.RETRY
-    return Disposition.STOP if on_failure == "stop" else Disposition.DEAD_LETTER
+        disposition = Disposition.DEAD_LETTER
+    elif policy.on_failure == "park":
+        disposition = Disposition.PARKED
+    elif policy.max_attempts is None or history.attempts < policy.max_attempts:
+        disposition = Disposition.RETRY
+    else:
+        disposition = Disposition.STOP if policy.on_failure == "stop" else Disposition.DEAD_LETTER
+    return Decision(disposition, history, policy.retry.delay(history.attempts, chance))

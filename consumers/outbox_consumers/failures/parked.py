@@ -19,7 +19,7 @@ import psycopg
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
-from outbox_connectors.shared.clients.drivers import Rows
+from outbox_connectors.shared.clients.drivers import Rows, Steps
 from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import (
@@ -33,7 +33,7 @@ from outbox_consumers.failures.dead_letter import (
 )
 from outbox_consumers.handlers.routes import REJECT_STALE
 from outbox_consumers.identity import IdentityRules
-from outbox_consumers.inbox.claims import Inbox, Statements, cursor_of
+from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues, queue_of
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
 from outbox_consumers.records.record_layout import RecordLayout
@@ -73,34 +73,23 @@ class Parked:
         pooled: bool = False,
     ) -> None:
         self._taken_seconds = POOLED_TAKEN_SECONDS if pooled else TAKEN_SECONDS
-        self._claims = Inbox(consumer, table)
         self._name = consumer + sql.PARKED_SUFFIX
         self._naming = naming
         self._layout = layout
         self._queues = KeyQueues(self._name, table)
         self._sql = sql.of(table)
 
-    def split(
-        self, transaction: Statements, events: Sequence[Event]
-    ) -> tuple[Sequence[Event], Sequence[Event]]:
-        """Split events into those to handle now, and those to park because their key has parked events.
+    def waiting(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
+        """Return the events that have to be parked because their key has parked events.
 
-        Call this after inserting the events' ids into the inbox, not before. After a rebalance, the
-        partition's previous consumer may still be parking events from the same batch. The insert waits for
-        that consumer's transaction to end, so this method sees those events.
-
-        An event that is too old for the inbox's duplicate check always goes into the first list, where it
-        is rejected as a dead letter. If it were parked, it would later reach its handler.
+        An event that is too old for the inbox's duplicate check never waits, but becomes a dead letter.
+        If it were parked, it would later reach its handler.
         """
-        if not events or self._run(transaction, "parked_any") == [(False,)]:
-            return events, ()
+        if not events or self._run(statements, "parked_any") == [(False,)]:
+            return []
         queues = [None if event._route is REJECT_STALE else queue_of(event) for event in events]
-        held = {queue for (queue,) in self._run(transaction, "parked_find_queues", queues=list(set(queues)))}
-        free: list[Event] = []
-        waiting: list[Event] = []
-        for event, queue in zip(events, queues, strict=True):
-            (waiting if queue in held else free).append(event)
-        return free, waiting
+        held = {queue for (queue,) in self._run(statements, "parked_find_queues", queues=list(set(queues)))}
+        return [event for event, queue in zip(events, queues, strict=True) if queue in held]
 
     def park(
         self,
@@ -115,14 +104,14 @@ class Parked:
             "queue": queue_of(event),
             "delay": delay,
         }
-        values["headers"] = json.dumps(cast(Jsonb, values["headers"]).obj)  # as text, for every driver
+        values["headers"] = json.dumps(cast(Jsonb, values["headers"]).obj)
         transaction.execute(self._sql["parked_add"], values, prepare=True)
 
     def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
         """Return the oldest event that is due and first in its queue, or None if there is none.
 
         The attempt is counted in the table. Commit before making it, so that the count survives a crash.
-        End it with `remove`, `postpone` or `give_back`.
+        End it with `removing`, `postpone` or `give_back`.
         """
         self._queues.sort_new(conn)
         self._queues.activate_due(conn)
@@ -136,14 +125,12 @@ class Parked:
         history = FailureHistory(found["attempts"], 0, found["created_at"])
         return ParkedEvent(found["position"], found["taken"] - 1, event, history)
 
-    def identified(self, transaction: Statements, stored: Event) -> Event | None:
-        """Return a parked event ready for handling, or None if it turns out to be a duplicate.
+    def identified(self, stored: Event) -> Event:
+        """Return a parked event ready for handling.
 
         If `stored` has no event type, its Kafka record is decoded again, because the application may have
-        fixed its RecordLayout since the event was parked. If decoding still fails, the error is raised.
-
-        Decoding may give the event a new id. If the inbox already has that id, the event is a duplicate. If
-        not, the id is inserted into the inbox in the caller's transaction.
+        fixed its RecordLayout since the event was parked. That may give it a new id, which has to be claimed.
+        If decoding still fails, the error is raised.
         """
         if stored.raw_type is not None:
             return stored
@@ -151,17 +138,16 @@ class Parked:
         if isinstance(event, MappedEvent) and event.error is not None:
             raise event.error
         event._attempt = stored.attempt
-        is_new = event.id == stored.id or self._claims.insert_missing(transaction, [event])
-        return event if is_new else None
+        return event
 
-    def remove(self, transaction: Statements, parked: ParkedEvent) -> bool:
+    def removing(self, parked: ParkedEvent) -> Steps[bool]:
         """Delete a taken event and let the next one of its key follow.
 
         Returns False if the event must not be handled now: it was discarded, taken by another process, or
         overtaken by an older event that was redriven.
         """
-        removed = self._run(transaction, "parked_remove", **_fence(parked))
-        self._queues.advance(transaction, [queue for (queue,) in removed])
+        removed = yield self._sql["parked_remove"], _fence(parked)
+        yield from self._queues.advancing([queue for (queue,) in removed])
         return bool(removed)
 
     def postpone(

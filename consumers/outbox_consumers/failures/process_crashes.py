@@ -2,7 +2,7 @@
 
 1. Each running process registers itself in a table and holds an advisory lock.
 2. A starting process looks for registrations whose lock is free. These belong to processes that crashed.
-3. If it finds one, it handles its first batch one event at a time. It counts each attempt in the database
+3. If it finds one, it handles its first events in single attempts. It counts each attempt in the database
    beforehand, so that the count survives another crash.
 4. An event that has caused MAX_CRASHES crashes becomes a dead letter.
 
@@ -13,23 +13,29 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 from uuid import UUID
 
 import psycopg
 
-from outbox_connectors.shared.clients.drivers import PackedIds
 from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.inbox.claims import cursor_of
 
 log = logging.getLogger("outbox_consumers")
 
-MAX_CRASHES: Final = 3
+MAX_CRASHES = 3
 
 
 class CrashedTooOften(Exception):
     """The process crashed repeatedly while it handled an event."""
+
+
+def crashed_too_often(crashes: int) -> CrashedTooOften | None:
+    """Return the error with which an event is given up after so many crashes; None if it is tried again."""
+    if crashes < MAX_CRASHES:
+        return None
+    return CrashedTooOften(f"the process crashed {crashes} times while it handled this event")
 
 
 class ProcessCrashes:
@@ -82,18 +88,6 @@ class ProcessCrashes:
         """Unregister this process on a clean shutdown, so that its exit is not mistaken for a crash."""
         if not self._disabled:
             self._run(conn, "leave_members", member=self._member)
-
-    def not_handled(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> list[Event]:
-        """Return the events that the inbox table does not yet record as handled.
-
-        An event that was handled successfully cannot be the cause of a process crash.
-        """
-        ids = PackedIds.of([event.packed_id for event in events])
-        cursor = cursor_of(conn).execute(
-            self._sql["seen_events"], {"consumer": self._consumer, "ids": ids}, binary=True
-        )
-        seen = {row[0] for row in cursor}
-        return [event for event in events if event.packed_id not in seen]
 
     def was_counted(self, conn: psycopg.Connection[Any], event: Event) -> bool:
         return self._run(conn, "find_attempt", event_id=event.id).fetchone() is not None

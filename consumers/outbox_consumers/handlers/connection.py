@@ -1,339 +1,258 @@
 """What a handler receives as `conn`: a psycopg connection on which it cannot end the transaction.
 
-The handler's object shares its attributes with the session's own connection, and changes its class. A wrapper
-would not do: a decorator hides whether a handler is asynchronous until its coroutine exists, and by then the
-coroutine holds the connection. So that same object has to become an AsyncConnection.
+Each attempt has a new object, which sends its statements over the libpq connection (`pgconn`) of a pooled
+one. psycopg passes all its I/O through the method `wait`. That is where the object borrows the connection and
+begins the transaction, and where it refuses a task that has outlived the handler.
 """
 
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, field
-from functools import cache, wraps
-from typing import Any, Final, NoReturn
+from contextlib import asynccontextmanager, contextmanager
+from typing import Any, Final, NoReturn, Protocol
 
 import psycopg
 from psycopg import pq
-from psycopg._cursor_base import BaseCursor
-from psycopg.abc import PQGen
-from psycopg.generators import execute
+from psycopg.adapt import AdaptersMap
 from psycopg.sql import Composable
 
-from outbox_consumers.errors import TransactionEndedByHandler, UsageError
-from outbox_consumers.handlers.statements import StatementKind, kind_of
+from outbox_consumers.handlers.executor import run_blocking
 
-# PostgreSQL runs the query of a holdable cursor at COMMIT, and this query fails. So nobody can commit before
-# the cursor is closed, and it can be closed only in the transaction that declared it.
-OPEN_GUARD: Final = (
-    b"DECLARE outbox_guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')"
-)
-CLOSE_GUARD: Final = b"CLOSE outbox_guard;"
-_RESTORED: Final = ("lock", "cursor_factory", "server_cursor_factory", "row_factory")  # after each call
-_IDLE: Final = pq.TransactionStatus.IDLE
-_CANCEL_SECONDS: Final = 5.0  # for the requests that cancel a statement
-# How often to look whether a task has left a dead socket, for which it needs a few turns of the event loop.
-_LOOKS, _LOOK_SECONDS = 50, 0.01
+_NOT_CONNECTED: Final = pq.PGconn.connect_start(b"not a connection string")
 
 
-@dataclass(slots=True)
-class TransactionState:
-    """What is known about the transaction in which handlers run."""
+class Owner(Protocol):
+    """What a handler's connection needs of its transaction."""
 
-    guarded: bool = False  # OPEN_GUARD was executed
-    stateful: bool = False  # a handler left something that the next one would see
-    role: bool = False  # a handler may have changed the role
-    setting: bool = False  # the statement about to be sent is of the kind SETTING
-    statements: list[Coroutine[Any, Any, Any]] = field(default_factory=list)  # that a handler has to await
+    notice_handlers: list[Callable[[psycopg.errors.Diagnostic], None]]
+    coroutines: list[Coroutine[Any, Any, Any]]  # that the handler has to await
 
+    @property
+    def begun(self) -> bool:
+        """Whether a statement has been sent."""
 
-def transaction_ended(savepoint: str = "with conn.transaction():") -> TransactionEndedByHandler:
-    """Return the error for a handler that tried to end the transaction."""
-    return TransactionEndedByHandler(
-        "a handler tried to end the transaction that records its event, or to make it read only",
-        remedy="return from the handler to commit, raise an exception to roll back, "
-        f"or use `{savepoint}` for a savepoint",
-    )
+    def pooled(self) -> psycopg.Connection[Any]:
+        """Return the connection that carries the statements. A task may not have borrowed it yet."""
 
+    async def borrow(self) -> None:
+        """Wait until no other transaction uses that connection."""
 
-def call_has_ended() -> UsageError:
-    """Return the error for a task or thread that uses `conn` after its handler has returned."""
-    return UsageError(
-        "a handler's connection was used after the handler had returned",
-        remedy="let the handler wait for every task that uses its connection",
-    )
+    async def begin(self, level: psycopg.IsolationLevel | None) -> None:
+        """Borrow the connection, and begin the transaction unless it has begun."""
 
+    def inspect(self, statement: str) -> None:
+        """Take note of the handler's next statement, or refuse it."""
 
-def cut_off(conn: psycopg.BaseConnection[Any]) -> None:
-    """End all traffic on a connection. Unlike `close`, this keeps the number of its socket in use."""
-    with socket.fromfd(conn.fileno(), socket.AF_UNSPEC, socket.SOCK_STREAM) as copy:
-        copy.shutdown(socket.SHUT_RDWR)
+    def require_running(self) -> None:
+        """Raise if the handler has returned."""
+
+    def ended_by_handler(self) -> Exception:
+        """Return the error for a handler that tries to end the transaction."""
 
 
-async def _cancel_statement(conn: Any) -> None:
-    """Cancel a task's statement, or the server would keep its locks until it ends.
+class SharingConnection(psycopg.BaseConnection[Any]):
+    """A connection object that uses the libpq connection, adapters and prepared statements of another."""
 
-    The request is repeated, because the server ignores one that arrives before the statement has begun.
-    """
-    now = asyncio.get_running_loop().time
-    deadline = now() + _CANCEL_SECONDS
-    while True:
-        with suppress(psycopg.Error, OSError, asyncio.CancelledError):
-            await conn.cancel_safe(timeout=_CANCEL_SECONDS)
-        with suppress(asyncio.CancelledError):
-            await asyncio.sleep(_LOOK_SECONDS)
-        if not conn.lock.held or now() > deadline:
-            return
-
-
-class _CallLock:
-    """The lock of one asynchronous call's connection object. psycopg takes it for each statement."""
-
-    def __init__(self, lock: Any) -> None:
-        self._lock = lock if hasattr(lock, "__aenter__") else asyncio.Lock()
-        self.waiting = 0  # tasks that want it
-        self.held = self.ended = False
-
-    async def __aenter__(self) -> None:
-        if not self.ended:
-            self.waiting += 1
-            try:
-                await self._lock.__aenter__()
-            finally:
-                self.waiting -= 1
-            self.held = not self.ended
-            if self.held:
-                return
-            await self._lock.__aexit__(None, None, None)
-        raise call_has_ended()
-
-    async def __aexit__(self, *_: object) -> None:
-        self.held = False
-        await self._lock.__aexit__(None, None, None)
-
-
-def _refuse_late(*arguments: Any, **options: Any) -> NoReturn:
-    raise call_has_ended()
-
-
-def _refuse(*arguments: Any, **options: Any) -> NoReturn:
-    raise transaction_ended()
-
-
-def _noted(method: Callable[..., Any]) -> Any:
-
-    @wraps(method)
-    def call(self: Any, *arguments: Any, **options: Any) -> Any:
-        coroutine = method(self, *arguments, **options)
-        self.connection.state.statements.append(coroutine)
-        return coroutine
-
-    return call
-
-
-@cache
-def _inspecting(factory: Any) -> Any:
-    """Derive from a cursor class one that inspects its statements."""
-    if issubclass(factory, _InspectingCursor):
-        return factory
-    awaited = ("execute", "executemany") if issubclass(factory, psycopg.AsyncCursor) else ()
-    members = {name: _noted(getattr(factory, name)) for name in awaited}
-    return type(factory.__name__, (_InspectingCursor, factory), members)
-
-
-def _cursor_factory(name: str) -> Any:
-    """Return a property by which any cursor class that a handler chooses inspects its statements."""
-    return property(
-        lambda conn: _inspecting(vars(conn)[name]), lambda conn, new: vars(conn).update({name: new})
-    )
-
-
-class _GuardedConnection(psycopg.BaseConnection[Any]):
-    state: TransactionState
-    cursor_factory = _cursor_factory("cursor_factory")
-    server_cursor_factory = _cursor_factory("server_cursor_factory")
+    def __init__(self, pooled: Callable[[], psycopg.Connection[Any]]) -> None:
+        super().__init__(_NOT_CONNECTED)
+        self.pooled: Callable[[], psycopg.Connection[Any]] | None = pooled  # None once it is given back
 
     def __del__(self, *_: object) -> None:
-        """Do not warn: the session closes the connection."""
+        """Do not warn: the pool closes the connection."""
 
-    def _start_query(self) -> PQGen[None]:
-        """Run by psycopg before each statement of any cursor. A job's transaction begins here."""
-        state = self.state
-        if not state.guarded:
-            setting, state.setting = state.setting, False
-            if (
-                not (setting or self._autocommit or self._pipeline)
-                and self.pgconn.transaction_status == _IDLE
-            ):
-                self.pgconn.send_query(self._get_tx_start_command() + b";" + OPEN_GUARD)  # one round trip
-                result = (yield from execute(self.pgconn))[-1]
-                if result.status != pq.ExecStatus.COMMAND_OK:
-                    raise psycopg.errors.error_from_result(result, encoding=self.pgconn._encoding)
-                state.guarded = True
-                return
-            yield from super()._start_query()
-            if not setting:
-                yield from self._exec_command(OPEN_GUARD)
-                state.guarded = True
-        elif self.pgconn.transaction_status == _IDLE:
-            raise transaction_ended()
+    @property
+    def pgconn(self) -> pq.abc.PGconn:
+        if self.pooled is None:
+            return _NOT_CONNECTED
+        pooled = self.pooled()
+        # The names of prepared statements belong to the server's session. psycopg has no public way to share
+        # them, and without them each statement would be planned again.
+        self._prepared = pooled._prepared
+        return pooled.pgconn
+
+    @pgconn.setter
+    def pgconn(self, value: pq.abc.PGconn) -> None:
+        """Ignore the constructor's."""
+
+    @property
+    def adapters(self) -> AdaptersMap:
+        return psycopg.adapters if self.pooled is None else self.pooled().adapters
+
+
+class OwnConnection(SharingConnection, psycopg.Connection[Any]):
+    """The connection for our own statements in the transaction of a synchronous handler."""
+
+
+class AsyncOwnConnection(SharingConnection, psycopg.AsyncConnection[Any]):
+    """The connection for our own statements in the transaction of an asynchronous handler."""
+
+
+class _GuardedConnection(SharingConnection):
+    cursor_factory: Any
+    _CURSOR: Any
+
+    def __init__(self, owner: Owner) -> None:
+        super().__init__(owner.pooled)
+        self.owner = owner
+        self.cursor_factory = self._CURSOR
+        self.users = 0  # statements and savepoint blocks that have not ended
+        self._level: psycopg.IsolationLevel | None = None
+
+    @property
+    def isolation_level(self) -> psycopg.IsolationLevel | None:
+        return self._level
+
+    @isolation_level.setter
+    def isolation_level(self, value: psycopg.IsolationLevel | None) -> None:
+        if self.owner.begun:
+            raise psycopg.ProgrammingError("can't change 'isolation_level' now: the transaction has begun")
+        self._level = None if value is None else psycopg.IsolationLevel(value)
+
+    def add_notice_handler(self, callback: Callable[[psycopg.errors.Diagnostic], None]) -> None:
+        self.owner.notice_handlers.append(callback)
+
+    def remove_notice_handler(self, callback: Callable[[psycopg.errors.Diagnostic], None]) -> None:
+        self.owner.notice_handlers.remove(callback)
+
+    def refuse(self, *arguments: Any, **options: Any) -> NoReturn:
+        raise self.owner.ended_by_handler()
+
+    @contextmanager
+    def _in_use(self) -> Iterator[None]:
+        self.owner.require_running()
+        self.users += 1
+        try:
+            yield
+        finally:
+            self.users -= 1
+
+
+def _inspect(cursor: Any, query: Any) -> None:
+    if isinstance(query, Composable):
+        query = query.as_string(cursor)
+    elif isinstance(query, bytes):
+        query = query.decode(errors="replace")
+    elif not isinstance(query, str):  # a template string has its text in parts
+        query = " ".join(getattr(query, "strings", [str(query)]))
+    cursor.connection.owner.inspect(query)
+
+
+class _Cursor(psycopg.Cursor[Any]):
+    def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        _inspect(self, query)
+        return super().execute(query, *arguments, **options)
+
+
+class _AsyncCursor(psycopg.AsyncCursor[Any]):
+    connection: AsyncHandlerConnection
+
+    def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        _inspect(self, query)
+        return self.connection.expect_await(super().execute(query, *arguments, **options))
+
+    def executemany(self, *arguments: Any, **options: Any) -> Any:
+        return self.connection.expect_await(super().executemany(*arguments, **options))
 
 
 class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
-    """The class of a handler's connection."""
+    """The connection of a synchronous handler."""
 
-    commit = rollback = close = set_autocommit = set_read_only = _refuse
+    _CURSOR = _Cursor
+    commit = rollback = close = set_autocommit = set_read_only = _GuardedConnection.refuse
 
-    @contextmanager
-    def transaction(
-        self, savepoint_name: str | None = None, force_rollback: bool = False
-    ) -> Iterator[psycopg.Transaction]:
-        """Open a savepoint. Outside a transaction psycopg would commit the block, so one is begun first."""
-        if not self.state.guarded:
-            self.execute("SELECT")
-        with super().transaction(savepoint_name, force_rollback) as part:
-            yield part
+    def set_isolation_level(self, value: psycopg.IsolationLevel | None) -> None:
+        self.isolation_level = value
+
+    def cursor(self, *arguments: Any, **options: Any) -> Any:
+        self.owner.require_running()
+        return super().cursor(*arguments, **options)
+
+    def wait(self, *arguments: Any, **options: Any) -> Any:
+        self.owner.require_running()
+        run_blocking(self.owner.begin(self._level))
+        return super().wait(*arguments, **options)
 
 
 class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
-    """The class of a handler's connection once its result is awaited."""
+    """The connection of an asynchronous handler."""
 
-    execute = _noted(psycopg.AsyncConnection.execute)
-    commit = rollback = close = set_autocommit = set_read_only = _refuse
+    _CURSOR = _AsyncCursor
+    commit = rollback = close = set_autocommit = set_read_only = _GuardedConnection.refuse
 
-    def expect_await(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Note a call such as `outbox.add_async`, which the handler has to await like a statement."""
-        self.state.statements.append(coroutine)
+    def expect_await(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Note and return a call, such as that of `outbox.add_async`, which the handler has to await."""
+        self.owner.coroutines.append(coroutine)
+        return coroutine
+
+    async def set_isolation_level(self, value: psycopg.IsolationLevel | None) -> None:
+        self.isolation_level = value
+
+    def cursor(self, *arguments: Any, **options: Any) -> Any:
+        self.owner.require_running()
+        return super().cursor(*arguments, **options)
+
+    def execute(self, *arguments: Any, **options: Any) -> Any:
+        return self.expect_await(self._execute(*arguments, **options))
+
+    async def _execute(self, *arguments: Any, **options: Any) -> Any:
+        self.owner.require_running()
+        await self.owner.borrow()  # whichever is free first; a cursor has to choose one when it is made
+        return await super().execute(*arguments, **options)
+
+    async def wait(self, *arguments: Any, **options: Any) -> Any:
+        with self._in_use():
+            await self.owner.begin(self._level)
+            self.owner.require_running()
+            return await super().wait(*arguments, **options)
 
     @asynccontextmanager
-    async def transaction(
-        self, savepoint_name: str | None = None, force_rollback: bool = False
-    ) -> AsyncIterator[psycopg.AsyncTransaction]:
-        if not self.state.guarded:
-            await self.execute("SELECT")
-        async with super().transaction(savepoint_name, force_rollback) as part:
-            yield part
+    async def transaction(self, *arguments: Any, **options: Any) -> AsyncIterator[psycopg.AsyncTransaction]:
+        with self._in_use():
+            await self.owner.borrow()
+            async with super().transaction(*arguments, **options) as savepoint:
+                yield savepoint
 
 
-class _InspectingCursor(BaseCursor[Any, Any]):
-    def _start_query(self, query: Any = None) -> PQGen[None]:
-        if query is not None and isinstance(self._conn, _GuardedConnection):
-            text = query if query.__class__ is str else self._text(query)
-            kind = kind_of(text)
-            if kind is StatementKind.REFUSED:
-                raise transaction_ended()
-            if kind is not StatementKind.PLAIN:
-                state = self._conn.state
-                state.stateful, state.setting = True, kind is StatementKind.SETTING
-                state.role |= "role" in text.lower()
-        return super()._start_query(query)
+async def send(pgconn: pq.abc.PGconn, statements: str, *, asynchronous: bool) -> str:
+    """Execute statements in one round trip, and return the last command tag. Raises the first error.
 
-    def _text(self, query: Any) -> str:
-        if isinstance(query, Composable):
-            return query.as_string(self)
-        if isinstance(query, bytes):
-            return query.decode(errors="replace")
-        return " ".join(getattr(query, "strings", [str(query)]))  # a template string has its text in parts
-
-
-class _PipelineCursor(_InspectingCursor, psycopg.Cursor[Any]):
-    """The cursor of a handler with `pipeline=True`. It waits for a result where psycopg would guess."""
-
-    _sent = False  # whether it has sent a statement
-
-    @property
-    def rowcount(self) -> int:
-        self._await_result()
-        return super().rowcount
-
-    @property
-    def statusmessage(self) -> str | None:
-        self._await_result()
-        return super().statusmessage
-
-    @property
-    def description(self) -> list[psycopg.Column] | None:
-        self._await_result()
-        return super().description
-
-    @property
-    def rownumber(self) -> int | None:
-        self._await_result()
-        return super().rownumber
-
-    def _await_result(self) -> None:
-        if self.pgresult is None and self._conn._pipeline:
-            self._conn._pipeline.sync()
-
-    def _start_query(self, query: Any = None) -> PQGen[None]:
-        if self._sent and self.pgresult is None and self._conn._pipeline:
-            yield from self._conn._pipeline._sync_gen()  # or the last result would pass for the next one
-        yield from super()._start_query(query)
-
-    def _maybe_prepare_gen(self, *arguments: Any, **options: Any) -> PQGen[None]:
-        yield from super()._maybe_prepare_gen(*arguments, **options)
-        self._sent = True
-        if self._conn._pipeline:
-            # Without a Sync the server does not count the session as idle, and never ends a hung handler.
-            self._conn._pipeline._enqueue_sync()
+    A cancellation is raised only after the answer, so that the connection remains usable. libpq's `exec`
+    would give the last error, which hides why the server ended a session.
+    """
+    pgconn.send_query(statements.encode())
+    results: list[pq.abc.PGresult] = []
+    cancellations: list[asyncio.CancelledError] = []
+    while True:
+        if asynchronous:
+            await _until_readable(pgconn, cancellations)
+        if (result := pgconn.get_result()) is None:
+            break
+        results.append(result)
+    if cancellations:
+        raise cancellations[0]
+    for result in results:
+        if result.status == pq.ExecStatus.FATAL_ERROR:
+            error = psycopg.errors.error_from_result(result)
+            raise error if error.sqlstate else psycopg.OperationalError(str(error))
+    return (results[-1].command_status or b"").decode()
 
 
-class HandlerView:
-    """A context manager for a handler's call, which gets `connection`. It can be entered repeatedly."""
-
-    def __init__(self, conn: psycopg.Connection[Any], state: TransactionState) -> None:
-        self.pipelined = False
-        self._shared = vars(conn)
-        self._shared["state"] = state
-        self._own = {name: self._shared[name] for name in _RESTORED}
-        self.connection = self._new_connection()
-
-    def __enter__(self) -> None:
-        if self.pipelined:
-            self.connection.cursor_factory = _PipelineCursor
-
-    def make_asynchronous(self) -> None:
-        conn = self.connection
-        conn.__class__ = AsyncHandlerConnection
-        conn.lock = _CallLock(conn.lock)
-        conn.cursor_factory, conn.server_cursor_factory = psycopg.AsyncCursor, psycopg.AsyncServerCursor
-
-    async def take_from_tasks(self) -> bool:
-        """End the call inside an event loop where its tasks live on. Returns whether one used the connection.
-
-        If one was in a statement or a block, the connection is closed, but only after the task has left the
-        socket: the loop would otherwise take the next socket with that number for this one, and not watch it.
-        """
-        conn = self.connection
-        with suppress(asyncio.CancelledError):  # this must run to its end; the runner knows that it cancelled
-            await asyncio.sleep(0)  # a task that was just created gets to its first statement
-        self._detach()
-        if not (conn.lock.held or conn._num_transactions or conn._pipeline):
-            return bool(conn.lock.waiting)
-        await _cancel_statement(conn)
-        with suppress(psycopg.Error, OSError):
-            cut_off(conn)
-        for _ in range(_LOOKS):
-            if conn.lock.held:  # to the last if the task awaits something else, such as the rows of its COPY
-                with suppress(asyncio.CancelledError):
-                    await asyncio.sleep(_LOOK_SECONDS)
-        conn.pgconn.finish()
-        return True
-
-    def __exit__(self, *_: object) -> None:
-        if self.connection.__class__ is AsyncHandlerConnection:
-            self._detach()
-        self._shared.update(self._own)
-
-    def _detach(self) -> None:
-        """Leave the handler's tasks with an object that cannot send anything."""
-        self.connection.lock.ended = True
-        self.connection.__dict__ = self._shared | {"wait": _refuse_late, "state": TransactionState()}
-        self.connection = self._new_connection()
-
-    def _new_connection(self) -> Any:
-        conn = object.__new__(HandlerConnection)
-        conn.__dict__ = self._shared
-        return conn
+async def _until_readable(pgconn: pq.abc.PGconn, cancellations: list[asyncio.CancelledError]) -> None:
+    """Wait until `get_result` does not block (libpq docs, Asynchronous Command Processing)."""
+    loop = asyncio.get_running_loop()
+    while pgconn.is_busy():
+        socket, ready = pgconn.socket, asyncio.Event()
+        unsent = pgconn.flush()
+        loop.add_reader(socket, ready.set)
+        if unsent:
+            loop.add_writer(socket, ready.set)
+        try:
+            await ready.wait()
+        except asyncio.CancelledError as cancellation:
+            cancellations.append(cancellation)
+        finally:
+            loop.remove_reader(socket)
+            if unsent:
+                loop.remove_writer(socket)
+        pgconn.consume_input()

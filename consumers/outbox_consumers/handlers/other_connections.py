@@ -22,34 +22,33 @@ log = logging.getLogger("outbox_consumers")
 class Transaction(Protocol):
     """What is needed here of a `HandlerTransaction`."""
 
-    django_alias: str | None
+    django_connection: Any
     refusal: Exception | None
 
 
 # While a handler runs: its event type and its transaction.
 # A context variable follows the handler into the threads of `sync_to_async`.
 RUNNING: Final[ContextVar[tuple[str, Transaction] | None]] = ContextVar("outbox_handler", default=None)
-# Marks the connection that holds the transaction: another thread has another one of the same alias.
-HOLDS_TRANSACTION: Final = "outbox_transaction"
 # No context follows a handler into a thread that it starts. So a write is suspect if it comes, while a
 # handler runs, from a thread that has never called a handler or served a request.
-_running_in_threads: Final[dict[int, str]] = {}  # event types, by thread
+_running: Final[dict[Transaction, str]] = {}  # event types
 _thread: Final = threading.local()
 
 
 def begin_call(event_type: str, transaction: Transaction) -> Token[Any]:
     """Note that a handler runs. Pass the result to `end_call`."""
-    _running_in_threads[threading.get_ident()] = event_type
+    _watch_django()
+    _running[transaction] = event_type
     return RUNNING.set((event_type, transaction))
 
 
-def end_call(token: Token[Any]) -> None:
+def end_call(token: Token[Any], transaction: Transaction) -> None:
     """Note that the handler has ended."""
-    _running_in_threads.pop(threading.get_ident(), None)
+    del _running[transaction]
     RUNNING.reset(token)
 
 
-def watch() -> None:
+def _watch_django() -> None:
     """Inspect the statements of this thread's Django connections, and of all that connect later."""
     signals = sys.modules.get("django.db.backends.signals")
     if signals is not None and sys.modules["django.conf"].settings.configured:
@@ -76,9 +75,10 @@ def _watch(connection: Any, **_: object) -> None:
 
 def _inspect(execute: Callable[..., Any], statement: object, values: object, many: bool, context: Any) -> Any:
     running, connection = RUNNING.get(), context["connection"]
-    if running is not None and not hasattr(connection, HOLDS_TRANSACTION) and writes(str(statement)):
+    if running is not None and connection is not running[1].django_connection and writes(str(statement)):
         event_type, transaction = running
-        if (alias := transaction.django_alias) is not None:
+        if transaction.django_connection is not None:
+            alias = transaction.django_connection.alias
             where = "another thread" if alias == connection.alias else f"the database {connection.alias!r}"
             transaction.refusal = UsageError(  # the handler may never hear of an error in another thread
                 f"the handler of {event_type} writes through {where}, outside the transaction of its event",
@@ -86,8 +86,8 @@ def _inspect(execute: Callable[..., Any], statement: object, values: object, man
             )
             raise transaction.refusal
         _warn(event_type, connection.alias)
-    elif running is None and not hasattr(_thread, "known") and _running_in_threads and writes(str(statement)):
-        for event_type in list(_running_in_threads.values())[:1]:
+    elif running is None and not hasattr(_thread, "known") and _running and writes(str(statement)):
+        for event_type in list(_running.values())[:1]:
             _warn_of_thread(event_type)
     return execute(statement, values, many, context)
 

@@ -1,183 +1,335 @@
-"""The transaction of handlers that receive a psycopg connection."""
+"""The transaction of a handler that receives a psycopg connection."""
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Awaitable, Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any, Protocol
+import logging
+import socket
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
 
 import psycopg
+from psycopg import pq
 from psycopg.pq import TransactionStatus as Status
 
-from outbox_connectors.shared.clients.drivers import Rows
+from outbox_connectors.shared.clients.drivers import PackedIds, Rows
 from outbox_connectors.shared.clients.drivers.protocol import Values
-from outbox_consumers.errors import SwallowedDatabaseError, UsageError
+from outbox_connectors.shared.clients.drivers.psycopg3 import PackedIdsDumper
+from outbox_consumers.errors import ReadOnlyDatabase, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.connection import (
-    CLOSE_GUARD,
-    OPEN_GUARD,
-    HandlerView,
-    TransactionState,
-    transaction_ended,
+    AsyncHandlerConnection,
+    AsyncOwnConnection,
+    HandlerConnection,
+    OwnConnection,
+    send,
 )
-from outbox_consumers.handlers.runner import Runner, SharedLoop, resolved
-from outbox_consumers.handlers.transaction import HandlerTransaction
-from outbox_consumers.inbox.claims import OwnStatements
+from outbox_consumers.handlers.executor import CANCEL_SECONDS, run_blocking
+from outbox_consumers.handlers.pool import Pool
+from outbox_consumers.handlers.routes import Route
+from outbox_consumers.handlers.session import Database, require_commit
+from outbox_consumers.handlers.statements import (
+    CHECK_CONSTRAINTS,
+    IN_A_TEST,
+    OPEN_GUARD,
+    StatementKind,
+    TransactionSettings,
+    kind_of,
+    local_settings,
+)
+from outbox_consumers.handlers.transaction import (
+    FoundAsynchronous,
+    HandlerTransaction,
+    NewTransaction,
+    OuterTransactionLost,
+    no_connection,
+    used_afterwards,
+)
+
+log = logging.getLogger("outbox_consumers")
+
+_LOOK_SECONDS: Final = 0.01  # between two looks whether a task has left the connection
+_LEAVE_SECONDS: Final = 0.5  # for a task to leave a dead socket
 
 
-class PlainSession(Protocol):
-    """A psycopg connection, and the way in which its transactions begin and end."""
+def plain_transactions(database: Database, pool: Pool) -> NewTransaction:
+    """Return the source of transactions on the connections of a pool."""
+    opening = local_settings(database) if database.pooler else ()
+    return partial(PlainTransaction, pool, TransactionSettings(opening, idle_timeout=database.idle_timeout))
 
-    @property
-    def runner(self) -> Runner:
-        """The event loop of asynchronous handlers."""
 
-    def begin(self) -> psycopg.Cursor[Any]:
-        """Begin a transaction, now or with the next statement, and return a cursor for own statements."""
-
-    def commit(self, first: bytes = b"", /) -> None:
-        """Execute the statements `first` and commit. Raise unless the commit is confirmed."""
-
-    def rollback(self) -> None:
-        """Roll back."""
+def savepoints_in(conn: object) -> NewTransaction:
+    """Return a source of transactions that are savepoints on the connection of a test."""
+    if not isinstance(conn, psycopg.Connection):
+        raise UsageError(
+            "test() needs a psycopg connection, which is what the consumer's handlers receive",
+            remedy="use testing.connection(dsn), or give the consumer sessions=",
+        )
+    if conn.info.transaction_status == Status.IDLE:
+        if conn.autocommit:
+            raise UsageError("test() needs an open transaction", remedy="use testing.connection(dsn)")
+        conn.execute("SELECT")
+    return partial(SavepointTransaction, Pool(lambda: conn, 1), IN_A_TEST)
 
 
 class PlainTransaction(HandlerTransaction):
-    """A transaction on a psycopg connection."""
+    """A transaction that holds a connection of the pool from its first statement to its end."""
 
-    def __init__(self, session: PlainSession, *, shared: bool = False) -> None:
-        super().__init__(shared=shared)
-        self.cursor = session.begin()
-        self.connection = self.cursor.connection
-        self._own = OwnStatements(self.connection)
-        self._session = session
-        self._state = TransactionState()
-        self._view = HandlerView(self.connection, self._state)
-        self._first = True  # no earlier call has left anything in the transaction
-        self._savepoint = False  # one was set before this call
-        self._left_running = False  # a task of the handler was still using the connection
-
-    @property
-    def stateful(self) -> bool:
-        return self._state.stateful
+    def __init__(self, pool: Pool, settings: TransactionSettings, asynchronous: bool) -> None:
+        super().__init__(settings, asynchronous=asynchronous)
+        self.notice_handlers: list[Callable[[psycopg.errors.Diagnostic], None]] = []
+        self.coroutines: list[Coroutine[Any, Any, Any]] = []
+        self._pool = pool
+        self._request: Future[psycopg.Connection[Any]] | None = None
+        self._pooled: psycopg.Connection[Any] | None = None
+        self._borrowed = False
+        self._begun = False
+        self._running = False  # the handler
+        self._next_is_setting = False
+        self._handler_conn: HandlerConnection | AsyncHandlerConnection | None = None
 
     @property
     def begun(self) -> bool:
-        return self.connection.pgconn.transaction_status != Status.IDLE
+        return self._begun
 
-    @property
-    def server_encoding(self) -> str:
-        return self._own.server_encoding
+    # -- For the handler's connection
 
-    def execute(self, statement: bytes, values: Values, *, prepare: bool = False) -> Rows:
-        return self._own.execute(statement, values, prepare=prepare)
-
-    def restart(self) -> None:
-        self._session.rollback()
-        self._state.guarded = False
-        self.cursor = self._session.begin()  # a pooled session has given its connection back
-        self.connection = self.cursor.connection
-        self._own = OwnStatements(self.connection)
-
-    @contextmanager
-    def calling(self, events: Sequence[Event]) -> Iterator[psycopg.Connection[Any]]:
-        self._open_guard(savepoint=False)
-        self.called += events
-        with self._view:
-            yield self._view.connection
-        self._verify()
-
-    @contextmanager
-    def pipeline(self) -> Iterator[None]:
-        """Run the calls of the block in pipeline mode. One call may then raise the error of another."""
-        self._open_guard(savepoint=False)
-        self._view.pipelined = True
+    def pooled(self) -> psycopg.Connection[Any]:
+        """Return the connection that carries the statements. A task cannot wait here, so it only chooses."""
+        if self._pooled is not None:
+            return self._pooled
+        if not self.asynchronous:
+            run_blocking(self.borrow())
+            return self.pooled()
+        if self._request is not None:  # a statement waits for any connection, or has waited
+            if self._request.done():
+                self._take_result(self._request)
+                return self.pooled()
+            self._pool.give_back(self._request)
+            self._request = None
         try:
-            with self.connection.pipeline():
-                yield
-        finally:
-            self._view.pipelined = False
-        self._verify()
+            self._pooled = self._pool.choose()
+        except psycopg.OperationalError as error:
+            self.refusal = no_connection(error)
+            raise self.refusal from error
+        return self._pooled
 
-    @contextmanager
-    def _calling(self) -> Iterator[object]:
-        self._first = not self._state.guarded
-        self._savepoint = self._first and self._open_guard(savepoint=not self._shared)
-        with self._view:
-            yield self._view.connection
+    async def borrow(self) -> None:
+        """Wait until no other transaction uses the connection. Raises NoConnection if there is none."""
+        while not self._borrowed:
+            request = self._request = self._request or self._pool.request(self._pooled)
+            if self.asynchronous and not request.done():
+                await _until_done(request)
+            if request is self._request:
+                self._take_result(request)
+            elif not self._running:
+                raise used_afterwards("connection")
 
-    def _open_guard(self, *, savepoint: bool) -> bool:
-        """Keep handlers from committing what the transaction holds. Returns whether a savepoint was set."""
-        if self._state.guarded or not self.begun:
-            return False
-        self.cursor.execute(OPEN_GUARD + (b"; SAVEPOINT outbox_handler" if savepoint else b""), prepare=False)
-        self._state.guarded = True
-        return savepoint
+    async def begin(self, level: psycopg.IsolationLevel | None = None) -> None:
+        """Borrow the connection, and begin and guard the transaction in one round trip."""
+        await self.borrow()
+        self._note_activity()
+        if self._begun and self._status() == Status.IDLE:
+            self.refusal = self.ended_by_handler()
+            raise self.refusal
+        if self._guarded:
+            return
+        statements = [] if self._begun else [self._begin_statement(level)]
+        # The guard takes a snapshot, after which SET TRANSACTION would fail.
+        self._guarded = not self._next_is_setting or bool(self._settings.opening)
+        if self._guarded:
+            statements += [*self._settings.opening, OPEN_GUARD]
+        self._begun = True
+        self._next_is_setting = False
+        if statements:
+            await self._send(statements)
 
-    def _await(self, result: Awaitable[object]) -> object:
-        if self._view.pipelined:
-            if inspect.iscoroutine(result):
-                result.close()
-            raise UsageError("pipeline=True is for handlers that are not asynchronous", remedy="leave it out")
-        self._view.make_asynchronous()
-        return self._session.runner.call(self._awaited(result))
+    def inspect(self, statement: str) -> None:
+        kind = kind_of(statement)
+        if kind is StatementKind.REFUSED:
+            raise self.ended_by_handler()
+        self._next_is_setting = kind is StatementKind.SETTING
 
-    async def _awaited(self, result: object) -> object:
+    def require_running(self) -> None:
+        if not self._running:
+            raise used_afterwards("connection")
+
+    def _take_result(self, request: Future[psycopg.Connection[Any]]) -> None:
+        if self._borrowed:
+            return
         try:
-            result = await resolved(result)
-            if any(inspect.getcoroutinestate(one) != inspect.CORO_CLOSED for one in self._state.statements):
-                raise UsageError(
-                    "an asynchronous handler returned without awaiting one of its statements",
-                    remedy="write `await conn.execute(...)`; give a synchronous handler no async decorator",
-                )
-            return result
+            self._pooled = request.result()
+        except Exception as error:
+            unreachable = isinstance(error, psycopg.OperationalError | ReadOnlyDatabase)
+            self.refusal = no_connection(error) if unreachable else error
+            raise self.refusal from None
+        self._borrowed = True
+        self._pooled.add_notice_handler(self._pass_notice)
+
+    def _pass_notice(self, notice: psycopg.errors.Diagnostic) -> None:
+        for handler in self.notice_handlers:
+            handler(notice)
+
+    # -- The call
+
+    async def _call(self, route: Route, events: Sequence[Event]) -> None:
+        if self._pool.empty:  # so that no handler is called during an outage, and a task has one to choose
+            await self.borrow()
+            self._give_back()
+        conn = self._handler_conn = (AsyncHandlerConnection if self.asynchronous else HandlerConnection)(self)
+        self._running = True
+        try:
+            await self._invoke(route, conn, events)
         finally:
-            while self._state.statements:
-                if inspect.getcoroutinestate(one := self._state.statements.pop()) == inspect.CORO_CREATED:
-                    one.close()
-            if isinstance(self._session.runner, SharedLoop):  # a private loop cancels the tasks instead
-                self._left_running = await self._view.take_from_tasks()
+            if self.asynchronous:
+                await self._take_from_tasks(conn)
+            self._running = self._next_is_setting = False
 
-    def _accept_skip(self) -> bool:
-        if self.connection.pgconn.transaction_status != Status.INERROR:
-            return True
-        if self._shared or not self._first:
-            return False
-        if self._savepoint:
-            self.cursor.execute("ROLLBACK TO SAVEPOINT outbox_handler")
-        else:
-            self.restart()
-        return True
+    def _unexpected_awaitable(self) -> BaseException:
+        return FoundAsynchronous()
 
-    def _verify(self) -> None:
-        status = self.connection.pgconn.transaction_status
-        if self._left_running:
-            raise UsageError(
-                "a handler returned while one of its tasks was using the connection",
-                remedy="let the handler wait for every task that uses its connection",
+    async def _take_from_tasks(self, conn: HandlerConnection | AsyncHandlerConnection) -> None:
+        """Fail the attempt if the handler has left a statement unfinished, and end one that is running."""
+        await _sleep(0)  # a task that was just created gets to its first statement
+        self._running = False
+        states = [inspect.getcoroutinestate(coroutine) for coroutine in self.coroutines]
+        for coroutine, state in zip(self.coroutines, states, strict=True):
+            if state == inspect.CORO_CREATED:
+                coroutine.close()
+        in_use = conn.users > 0 or (self._begun and not self._is_at_rest())
+        if in_use or any(state != inspect.CORO_CLOSED for state in states):
+            self.refusal = UsageError(
+                "an asynchronous handler returned without awaiting one of its statements",
+                remedy="write `await conn.execute(...)`, wait for every task that uses the connection, "
+                "and give a synchronous handler no async decorator",
             )
-        if status == Status.INERROR:
-            raise SwallowedDatabaseError(
-                "a handler caught a database error and returned, so PostgreSQL would roll everything back",
-                remedy="let the error propagate, or wrap the statement in `with conn.transaction():`",
-            )
-        if status == Status.IDLE and self._state.guarded:
-            raise transaction_ended()
-        if status == Status.ACTIVE and not self._view.pipelined:
-            raise UsageError(
-                "a handler returned while a statement was running", remedy="read all of its result"
-            )
-        if self._state.role:  # a tenant's role has no rights on the inbox
-            self._state.role = False
-            self.cursor.execute("RESET ROLE")
+        if in_use and self._begun:
+            await self._close_under_task(conn)
 
-    def _explain(self, error: BaseException) -> None:
-        if isinstance(error, psycopg.errors.InvalidCursorName) and "outbox_guard" in str(error):
-            raise transaction_ended() from error
+    def _is_at_rest(self) -> bool:
+        pgconn = self.pooled().pgconn
+        return pgconn.transaction_status != Status.ACTIVE and (
+            self.pooled().closed or pgconn.pipeline_status == pq.PipelineStatus.OFF
+        )
 
-    def _commit(self) -> None:
-        self._session.commit(CLOSE_GUARD if self._state.guarded else b"")
+    async def _close_under_task(self, conn: HandlerConnection | AsyncHandlerConnection) -> None:
+        """Cancel a task's statement, or the server would keep its locks, and then close the connection.
 
-    def _rollback(self) -> None:
-        self._session.rollback()
+        The request is repeated, because the server ignores one that arrives before the statement has begun.
+        The task must leave the socket before it is closed: the event loop would otherwise take the next
+        socket with that number for this one, and not watch it.
+        """
+        now, pooled = asyncio.get_running_loop().time, self.pooled()
+        deadline = now() + CANCEL_SECONDS
+        while conn.users and self._status() == Status.ACTIVE and now() < deadline:
+            with suppress(psycopg.Error, OSError, asyncio.CancelledError):
+                await AsyncOwnConnection(self.pooled).cancel_safe(timeout=CANCEL_SECONDS)
+            await _sleep(_LOOK_SECONDS)
+        with (
+            suppress(psycopg.Error, OSError),
+            socket.fromfd(pooled.fileno(), socket.AF_UNSPEC, socket.SOCK_STREAM) as copy,
+        ):
+            copy.shutdown(socket.SHUT_RDWR)
+        deadline = now() + _LEAVE_SECONDS
+        while conn.users and now() < deadline:
+            await _sleep(_LOOK_SECONDS)
+        pooled.close()
+
+    # -- Our own statements
+
+    def _status(self) -> Status:
+        return Status(self.pooled().pgconn.transaction_status)
+
+    def _begin_statement(self, level: psycopg.IsolationLevel | None) -> str:
+        return f"BEGIN ISOLATION LEVEL {level.name.replace('_', ' ') if level else 'READ COMMITTED'}"
+
+    def _own_connection(self) -> Any:
+        return (AsyncOwnConnection if self.asynchronous else OwnConnection)(self.pooled)
+
+    async def _send(self, statements: Sequence[str]) -> str:
+        return await send(self.pooled().pgconn, ";".join(statements), asynchronous=self.asynchronous)
+
+    async def _execute(self, statement: str | bytes, values: Values, *, prepare: bool) -> Rows:
+        await self.begin()
+        cursor = self._own_connection().cursor(binary=True)
+        cursor.adapters.register_dumper(PackedIds, PackedIdsDumper)
+        await _completed(cursor.execute(statement, values, prepare=None if prepare else False))
+        rows: Rows = await _completed(cursor.fetchall()) if cursor.pgresult.nfields else []
+        return rows
+
+    async def _commit(self, first: Sequence[str]) -> None:
+        await self.begin()
+        require_commit(await self._send([*first, "COMMIT"]))
+
+    async def close(self) -> None:
+        try:
+            if self._borrowed and not self.pooled().closed:
+                await self._roll_back()
+        finally:
+            self._give_back()
+            if self._handler_conn is not None:
+                self._handler_conn.pooled = None
+
+    async def _roll_back(self) -> None:
+        """psycopg's `rollback` also forgets the prepared statements: a stale one may be the cause."""
+        try:
+            if self._status() in (Status.INTRANS, Status.INERROR):
+                await _completed(self._own_connection().rollback())
+        except psycopg.Error as error:
+            log.warning("closing the database connection: %s", error)
+        finally:
+            if self._status() not in (Status.IDLE, Status.UNKNOWN):
+                self.pooled().close()
+
+    def _give_back(self) -> None:
+        if self._borrowed:
+            self.pooled().remove_notice_handler(self._pass_notice)
+        if self._request is not None:
+            self._pool.give_back(self._request)
+        self._request = self._pooled = None
+        self._borrowed = self._begun = False
+
+
+class SavepointTransaction(PlainTransaction):
+    """A savepoint in the transaction of a test."""
+
+    def _begin_statement(self, level: psycopg.IsolationLevel | None) -> str:
+        return "SAVEPOINT outbox_event"
+
+    async def _commit(self, first: Sequence[str]) -> None:
+        await self.begin()
+        await self._send([*first, CHECK_CONSTRAINTS, "RELEASE outbox_event"])
+        self._begun = False
+
+    async def _roll_back(self) -> None:
+        try:
+            if self._begun:
+                await self._send(["ROLLBACK TO outbox_event", "RELEASE outbox_event"])
+        except psycopg.Error as error:
+            raise OuterTransactionLost from error
+
+
+async def _completed(result: Any) -> Any:
+    """Return the result of a method that is a coroutine only on an asynchronous connection."""
+    return await result if inspect.iscoroutine(result) else result
+
+
+async def _sleep(seconds: float) -> None:
+    with suppress(asyncio.CancelledError):  # this must run to its end; the call knows that it was cancelled
+        await asyncio.sleep(seconds)
+
+
+async def _until_done(future: Future[Any]) -> None:
+    """Wait for a future of another thread. A cancellation of this task leaves it alone."""
+    loop, done = asyncio.get_running_loop(), asyncio.Event()
+
+    def wake(_: object) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(done.set)
+
+    future.add_done_callback(wake)
+    await done.wait()

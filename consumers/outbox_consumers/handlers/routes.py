@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args, get_origin, get_type_hints
 
@@ -18,7 +19,6 @@ from psycopg import Connection
 from outbox_connectors.event.payload_classes import is_payload_class, reader_of
 from outbox_consumers.errors import Reject, UnknownEventType, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.handlers.retry import RetryStrategy
 
 # The first parameter is a connection or a session of any driver or ORM.
 Handler: TypeAlias = Callable[[Any, Event], object]
@@ -47,7 +47,6 @@ class Route:
     function: Callable[[Any, Any], object]
     # Used by a Consumer.
     batch_of: int = 0  # maximum number of events per call; 0: the function takes one event, not a list
-    pipeline: bool = False
     on_failure: OnFailure = "block"
     # Used by both.
     version: int | None = None  # of the payload that the function takes; None: any
@@ -57,8 +56,11 @@ class Route:
     # Used by a worker of a DurableInbox.
     max_attempts: int = DEFAULT_JOB_ATTEMPTS
     timeout: float | None = None  # seconds for one call
-    together: bool = False  # quick calls may share a transaction
     seconds: float = _NOT_CALLED  # estimated duration of a call
+    asynchronous: bool = field(init=False)  # its calls are tasks; also set once it has returned a coroutine
+
+    def __post_init__(self) -> None:
+        self.asynchronous = is_asynchronous(self.function)
 
     def prepare(self, events: Sequence[Event]) -> None:
         events[0]._route = self
@@ -72,22 +74,10 @@ class Route:
         """Update the estimated duration of this route's handler after a call that took `seconds`.
 
         After a slower call, the estimate jumps to `seconds`. After a faster call, it falls by at most 10 %.
-        Workers use the estimate to recognise fast handlers, and commit the jobs of those in batches.
+        Workers use the estimate to recognise fast handlers, whose jobs they finish together if they
+        have written nothing.
         """
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
-
-    def gives_up(self, attempts: int, retry: RetryStrategy) -> bool:
-        """Return whether a Consumer should stop retrying an event after `attempts` failures.
-
-        The limit depends on this handler's `on_failure`:
-
-        - "block": no limit.
-        - "park": `retry.max_attempts`, or no limit if that is not set.
-        - "dead_letter" and "stop": `retry.max_attempts`, or DEFAULT_ATTEMPTS if that is not set.
-        """
-        if self.on_failure in ("dead_letter", "stop") and retry.max_attempts is None:
-            return attempts >= DEFAULT_ATTEMPTS
-        return self.on_failure != "block" and retry.exhausted(attempts)
 
 
 class Routes:
@@ -151,8 +141,6 @@ class Routes:
         _check_signature(route.function, "events" if route.batch_of else "event")
         if _is_generator(inspect.unwrap(route.function)):
             raise generator_refused(route)
-        if route.pipeline and inspect.iscoroutinefunction(inspect.unwrap(route.function)):
-            raise UsageError("pipeline=True is for handlers that are not asynchronous", remedy="leave it out")
         route.payload_class = _payload_class(route, declared)
         key = route.event_type.encode()
         if key in self.by_type:
@@ -181,6 +169,15 @@ class Routes:
         if event_type in self.ignored:
             return None
         return self.by_type.get(event_type, self.fallback)
+
+
+def is_asynchronous(function: Callable[..., object]) -> bool:
+    """Return whether a handler is a coroutine function, also behind a decorator, a partial or `__call__`."""
+    while isinstance(function, partial):
+        function = function.func
+    return any(
+        map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__))
+    )
 
 
 def type_name(declared: object) -> str:

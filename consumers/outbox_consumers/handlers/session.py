@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -24,10 +25,8 @@ from outbox_consumers.errors import (
     Unreachable,
     UsageError,
 )
-from outbox_consumers.handlers.plain import PlainTransaction
-from outbox_consumers.handlers.runner import PrivateLoop, Runner
 from outbox_consumers.inbox import row_security
-from outbox_consumers.inbox.claims import cursor_of, inbox_missing
+from outbox_consumers.inbox.claims import OwnStatements, cursor_of, inbox_missing
 
 log = logging.getLogger("outbox_consumers")
 
@@ -76,13 +75,8 @@ class ConsumerSession:
     """A database connection that is replaced when it breaks. Used by one thread."""
 
     def __init__(
-        self,
-        database: Database,
-        on_connect: Callable[[psycopg.Connection[Any]], None] | None = None,
-        *,
-        runner: Runner | None = None,
+        self, database: Database, on_connect: Callable[[psycopg.Connection[Any]], None] | None = None
     ) -> None:
-        self.runner = runner or PrivateLoop()
         self.database = database
         self._on_connect = on_connect
         self._conn: psycopg.Connection[Any] | None = None
@@ -108,13 +102,17 @@ class ConsumerSession:
                 self._on_connect(self._conn)
         return self._conn
 
-    def transaction(self, *, shared: bool = False) -> PlainTransaction:
-        return PlainTransaction(self, shared=shared)
-
-    def begin(self) -> psycopg.Cursor[Any]:
-        cursor = cursor_of(self.connection())
-        self.database.begin(cursor)
-        return cursor
+    @contextmanager
+    def transaction(self) -> Iterator[OwnStatements]:
+        """Commit the statements of the block, or roll back if it raises."""
+        statements = OwnStatements(self.connection())
+        try:
+            if statements.cursor.connection.autocommit:
+                self.database.begin(statements.cursor)
+            yield statements
+            self.commit()
+        finally:
+            self.rollback()
 
     def usable(self) -> bool:
         return self._conn is not None and not self._conn.closed
@@ -122,32 +120,20 @@ class ConsumerSession:
     def status(self) -> pq.TransactionStatus:
         return Status.UNKNOWN if self._conn is None else Status(self._conn.pgconn.transaction_status)
 
-    def commit(self, first: bytes = b"", /) -> None:
-        """Execute the statements `first`, commit, and verify that the transaction was really committed.
-
-        Raises UnprovenTransaction if it was not. PostgreSQL turns the COMMIT of a failed transaction into a
-        ROLLBACK, and psycopg does not report that.
-        """
+    def commit(self) -> None:
+        """Commit. Raises UnprovenTransaction unless the server confirms it."""
         status = self.status()
         if status == Status.IDLE:
             raise UnprovenTransaction("cannot commit: no transaction is open")
         if status not in (Status.INTRANS, Status.INERROR) or self._conn is None:
             raise psycopg.OperationalError(f"cannot commit: the transaction status is {status.name}")
-        if (tag := self._last_tag(self._conn, first + b"COMMIT")) != "COMMIT":
-            raise UnprovenTransaction(f"PostgreSQL answered COMMIT with {tag}")
-
-    def _last_tag(self, conn: psycopg.Connection[Any], statements: bytes) -> str | None:
-        cursor = cursor_of(conn).execute(statements, prepare=False)
-        while cursor.nextset():
-            pass
-        return cursor.statusmessage
+        require_commit(cursor_of(self._conn).execute("COMMIT", prepare=False).statusmessage)
 
     def rollback(self) -> None:
         """Roll back the open transaction, or close the connection if the rollback fails. Never raises.
 
-        After an error in pipeline mode, psycopg 3.3 may regard a statement as prepared although the server
-        never prepared it. Every later use of that statement would fail. A failed transaction is therefore
-        ended with psycopg's `rollback` method, which also clears the cache of prepared statements.
+        A failed transaction is ended with psycopg's `rollback` method, which also forgets the prepared
+        statements: a stale one may be the cause.
         """
         status = self.status()
         if status == Status.IDLE or self._conn is None:
@@ -164,14 +150,22 @@ class ConsumerSession:
             self._conn.close()
 
     def close(self) -> None:
-        """Close the connection, which rolls back any open transaction, and the event loop."""
-        self.runner.close()
+        """Close the connection, which rolls back any open transaction."""
         if self._conn is not None:
             self._conn.close()
             self._conn = None
 
     def _connect(self) -> psycopg.Connection[Any]:
         return connect(self.database, "outbox consumer")
+
+
+def require_commit(tag: str | None) -> None:
+    """Raise UnprovenTransaction unless `tag`, the server's answer to COMMIT, confirms it.
+
+    PostgreSQL turns the COMMIT of a failed transaction into a ROLLBACK, and psycopg does not report that.
+    """
+    if tag != "COMMIT":
+        raise UnprovenTransaction(f"PostgreSQL answered COMMIT with {tag}")
 
 
 def located(database: Database) -> Database:

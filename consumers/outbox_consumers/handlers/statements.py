@@ -1,11 +1,26 @@
-"""Tell from the text of a handler's statement what it does to the transaction around it."""
+"""The statements that surround a handler's own, and what a handler's statement does to its transaction."""
 
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
 from typing import Final
+
+from psycopg.sql import quote
+
+from outbox_connectors.shared.clients.drivers import sqlstate_of
+from outbox_consumers import sql
+from outbox_consumers.handlers.session import Database
+
+# PostgreSQL runs the query of a holdable cursor at COMMIT, and this query fails. So nobody can commit before
+# the cursor is closed, and it can be closed only in the transaction that declared it.
+_NO_SETTING: Final = "a handler must not commit"
+OPEN_GUARD: Final = f"DECLARE outbox_guard CURSOR WITH HOLD FOR SELECT current_setting('{_NO_SETTING}')"
+CLOSE_GUARD: Final = "CLOSE outbox_guard"
+# For a test, which never commits: fail as a commit would, and leave the constraints deferred.
+CHECK_CONSTRAINTS: Final = "SAVEPOINT outbox_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO outbox_check"
 
 _LONGEST_CACHED: Final = 4096  # characters
 _NOT_CODE: Final = re.compile(
@@ -17,20 +32,50 @@ _ENDING: Final = re.compile(
     r"|rollback(?!(?:\s+work|\s+transaction)?\s+to\b))\b"
 )
 _SETTING: Final = re.compile(r"\s*(?:set|lock)\b[^;]*;?\s*")
-_STATEFUL: Final = re.compile(
-    r"(?:^|;)\s*(?!(?:select|insert|update|delete|merge|with|values|table|copy|call|show)\b)[a-z]"
-)
 _WRITING: Final = re.compile(
     r"(?:^|[;()])\s*(?:insert|update|delete|merge|truncate|call|create|alter|drop)\s", re.IGNORECASE
 )
 
 
+@dataclass(frozen=True, slots=True)
+class TransactionSettings:
+    """The statements that set up a handler's transaction, and the one that undoes its SET ROLE.
+
+    A handler may take the role of a tenant, which has no rights on the inbox.
+    """
+
+    opening: tuple[str, ...] = ()
+    restore_role: str = "RESET ROLE"
+    idle_timeout: float = 0.0  # seconds after which the server ends an idle transaction; 0: never
+
+
+IN_A_TEST: Final = TransactionSettings(
+    ("SELECT set_config('outbox.role', current_setting('role'), true)",),
+    "SELECT set_config('role', current_setting('outbox.role'), true)",
+)
+
+
+def local_settings(database: Database) -> tuple[str, ...]:
+    """Return statements that apply the consumer's settings to one transaction, on a session of others."""
+    settings = sql.get("set_transaction") % {name: quote(value) for name, value in database.timeouts.items()}
+    if database.label:
+        return settings, f"SET LOCAL application_name = {quote(database.label)}"
+    return (settings,)
+
+
+def is_guard_error(error: BaseException) -> bool:
+    """Return whether the guard has prevented a commit, or was gone when it was to be closed."""
+    state = sqlstate_of(error)
+    return (state == "42704" and _NO_SETTING in str(error)) or (
+        state == "34000" and "outbox_guard" in str(error)
+    )
+
+
 class StatementKind(Enum):
     """What a statement does to its transaction."""
 
-    PLAIN = auto()  # reads or writes rows
-    STATEFUL = auto()  # may leave something that lasts until the commit: ON COMMIT DROP, a notification
-    SETTING = auto()  # the same, but takes no snapshot, so that an isolation level can still be chosen
+    PLAIN = auto()
+    SETTING = auto()  # takes no snapshot, so that an isolation level can still be chosen after it
     REFUSED = auto()  # ends the transaction, or makes it read only
 
 
@@ -45,14 +90,10 @@ def writes(text: str) -> bool:
 
 
 def _kind(text: str) -> StatementKind:
-    text = text.lower()
-    code = _NOT_CODE.sub(" ", text)
+    code = _NOT_CODE.sub(" ", text.lower())
     if _ENDING.search(code):
         return StatementKind.REFUSED
-    if _SETTING.fullmatch(code):
-        return StatementKind.SETTING
-    stateful = _STATEFUL.search(code) or "set_config" in text or "pg_notify" in text  # these may be quoted
-    return StatementKind.STATEFUL if stateful else StatementKind.PLAIN
+    return StatementKind.SETTING if _SETTING.fullmatch(code) else StatementKind.PLAIN
 
 
 _cached_kind: Final = lru_cache(maxsize=1024)(_kind)

@@ -1,181 +1,208 @@
-"""Call handlers, verify what they left, and commit. Every path that calls a handler does it here.
+"""The transaction of one attempt: what all drivers and ORMs have in common.
 
-The rule: a handler behaves as it would alone, in a transaction of its own.
+It begins with its first statement, ours or the handler's. A guard (see `statements`) keeps anyone else from
+committing it, and closing the guard proves that it is still the same transaction and has not failed.
+
+Methods that do I/O are coroutines. In the transaction of a synchronous handler they block and never suspend.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager
-from typing import Protocol, Self
+from typing import Any, TypeAlias
 
-from outbox_connectors.shared.clients.drivers import Rows
+import psycopg
+from psycopg.pq import TransactionStatus as Status
+
+from outbox_connectors.shared.clients.drivers import Rows, sqlstate_of
 from outbox_connectors.shared.clients.drivers.protocol import Values
-from outbox_consumers.errors import HandlerInterrupted, Skip
+from outbox_consumers.errors import (
+    NoConnection,
+    SwallowedDatabaseError,
+    TransactionEndedByHandler,
+    UsageError,
+)
 from outbox_consumers.event import Event
-from outbox_consumers.handlers import other_connections
+from outbox_consumers.handlers.retry import is_database_error, is_transient
 from outbox_consumers.handlers.routes import Route, generator_refused
+from outbox_consumers.handlers.statements import CLOSE_GUARD, TransactionSettings, is_guard_error
+
+NewTransaction: TypeAlias = Callable[[bool], "HandlerTransaction"]  # takes whether it is for a task
 
 
-class Session(Protocol):
-    """Where the transactions of handlers come from, one at a time."""
+class FoundAsynchronous(BaseException):
+    """A handler that looked synchronous has returned a coroutine, which has not begun to run."""
 
-    def transaction(self, *, shared: bool = False) -> HandlerTransaction:
-        """Return a transaction, which begins now or with its first statement.
 
-        Set `shared` if several events may be handled: the exception of a call then only means that its event
-        has to be tried alone.
-        """
-        ...
+class OuterTransactionLost(TransactionEndedByHandler):
+    """A handler has ended the transaction of a test, in which its own was a savepoint."""
 
-    def close(self) -> None:
-        """Release what the session holds, on the thread that used it."""
-        ...
+    def __init__(self) -> None:
+        super().__init__("a handler has ended the transaction of the test", remedy="return from it to commit")
 
 
 class HandlerTransaction(ABC):
-    """A transaction for the writes of handlers and the record that their events are done.
+    """A transaction for the writes of a handler and the record that its event is done. Always `close` it."""
 
-        with session.transaction() as transaction:
-            inbox.claim(transaction, [event])
-            transaction.call(route, [event])
+    savepoint_advice = "with conn.transaction():"  # how a handler sets a savepoint
+    django_connection: Any = None  # the one that holds the transaction, if any
 
-    The block commits, or rolls back if it raises.
-    """
-
-    django_alias: str | None = None  # of the Django connection that holds the transaction
-    refusal: Exception | None = None  # of something that the running handler did; it fails the call
-
-    def __init__(self, *, shared: bool) -> None:
-        self.called: list[Event] = []
-        self._shared = shared
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is None:
-            self.commit()
-        else:
-            self.rollback()
-
-    @property
-    @abstractmethod
-    def stateful(self) -> bool:
-        """Whether a handler left something, such as SET LOCAL, that no other handler may see."""
+    def __init__(self, settings: TransactionSettings, *, asynchronous: bool) -> None:
+        self.asynchronous = asynchronous
+        self.refusal: Exception | None = None  # fails the attempt even if the handler catches it
+        self._settings = settings
+        self._guarded = False
+        self._role_restored = True  # no handler has run since
+        self._with_commit: list[str] = []
+        self._active_at = 0.0
+        self._longest_pause = 0.0
 
     @property
     @abstractmethod
     def begun(self) -> bool:
         """Whether there is anything to commit."""
 
-    @property
-    @abstractmethod
-    def server_encoding(self) -> str:
-        """The database's encoding, such as "UTF8"."""
+    async def call(self, route: Route, events: Sequence[Event]) -> None:
+        """Call the handler, and take its connection or session from it when it has ended."""
+        self._role_restored = False
+        await self._call(route, events)
+
+    def verify(self) -> None:
+        """Raise unless the transaction can go on after its handler."""
+        if self.refusal is not None:
+            raise self.refusal
+        if not self.begun:
+            return
+        status = self._status()
+        if status == Status.INERROR:
+            raise self._swallowed()
+        if status == Status.IDLE and self._guarded:
+            raise self.ended_by_handler()
+        if status == Status.ACTIVE:
+            raise UsageError(
+                "a handler returned while a statement was running", remedy="read all of its result"
+            )
+
+    async def execute(self, statement: str | bytes, values: Values, *, prepare: bool = False) -> Rows:
+        """Execute one of our own statements, and return its rows. `prepare` lets its plan be kept."""
+        if self.begun and not self._role_restored:
+            await self._send([self._settings.restore_role])
+        self._role_restored = True
+        return await self._execute(statement, values, prepare=prepare)
+
+    def send_with_commit(self, statement: str) -> None:
+        """Execute a statement without parameters just before the commit, at no cost of a round trip."""
+        self._with_commit.append(statement)
+
+    async def commit(self) -> None:
+        """Commit durably. Raises unless the server has confirmed it."""
+        if self.begun or self._with_commit:
+            await self._commit([CLOSE_GUARD, self._settings.restore_role, *self._with_commit])
+        else:
+            await self._commit_nothing()
+
+    def explain(self, error: BaseException) -> Exception | None:
+        """Return a better error than the driver's, if there is one. Call it before `close`."""
+        if not self.begun or not (is_database_error(error) or isinstance(error, ConnectionError)):
+            return None
+        # After a commit that the server refused, a pool may have closed a connection that was in order.
+        if self._status() == Status.UNKNOWN and (sqlstate_of(error) is None or is_transient(error)):
+            self._note_activity()
+            if 0 < self._settings.idle_timeout <= self._longest_pause:
+                text = "the handler kept its transaction idle for longer than idle_timeout"
+                return psycopg.errors.IdleInTransactionSessionTimeout(text)
+            return no_connection(error)
+        if sqlstate_of(error) == psycopg.errors.InFailedSqlTransaction.sqlstate:
+            return self._swallowed()
+        return self.ended_by_handler() if is_guard_error(error) else None
+
+    def ended_by_handler(self) -> TransactionEndedByHandler:
+        """Return the error for a handler that tried to end the transaction."""
+        return TransactionEndedByHandler(
+            "a handler tried to end the transaction that records its event, or to make it read only",
+            remedy="return from the handler to commit, raise an exception to roll back, "
+            f"or use `{self.savepoint_advice}` for a savepoint",
+        )
+
+    async def has_failed(self) -> bool:
+        """Return whether a database error has aborted the transaction."""
+        return self.refusal is None and self.begun and self._status() == Status.INERROR
 
     @abstractmethod
-    def execute(self, statement: bytes, values: Values, *, prepare: bool = False) -> Rows:
-        """Execute one of our own statements, and return its rows."""
+    async def close(self) -> None:
+        """Roll back unless committed, and give the connection back. It may be called twice."""
 
-    @property
-    def restartable(self) -> bool:
-        return not self.called
-
-    @abstractmethod
-    def restart(self) -> None:
-        """Roll back our own statements and begin again."""
-
-    def call(self, route: Route, events: Sequence[Event]) -> None:
-        """Call a handler with one event, or a batch handler with several. Returns if they are done.
-
-        Otherwise it raises an Exception, and the transaction must be rolled back.
-        """
-        if not self.called:
-            other_connections.watch()
-        self.called += events
-        running = other_connections.begin_call(route.event_type, self)
-        try:
-            if route.span is None:
-                self._run(route, events)
-            else:
-                with route.span(events):
-                    self._run(route, events)
-        except Skip:
-            if len(events) > 1 or not self._accept_skip():
-                raise
-        except Exception as error:
-            self._explain(error)
-            raise
-        except KeyboardInterrupt:
-            raise
-        except BaseException as error:
-            raise HandlerInterrupted(f"the handler ended with {error!r}") from error
-        finally:
-            other_connections.end_call(running)
-        self._verify()
-
-    @contextmanager
-    def pipeline(self) -> Iterator[None]:
-        yield
-
-    def commit(self) -> None:
-        """Commit, or roll back and raise."""
-        try:
-            self._commit()
-        except BaseException as error:
-            try:
-                self._explain(error)
-            finally:
-                self.rollback()
-            raise
-
-    def rollback(self) -> None:
-        """Roll back, also what handlers have changed in the payloads."""
-        for event in self.called:
-            event.forget_data()
-        self._rollback()
-
-    def _run(self, route: Route, events: Sequence[Event]) -> None:
-        route.prepare(events)
-        with self._calling() as argument:
-            result = route.function(argument, list(events) if route.batch_of else events[0])
-            if result is None:
-                return
+    async def _invoke(self, route: Route, argument: object, events: Sequence[Event]) -> None:
+        result = route.function(argument, list(events) if route.batch_of else events[0])
+        while result is not None:
             if isinstance(result, Future):
-                result = result.result()
-            if inspect.isawaitable(result):
-                result = self._await(result)
-            if inspect.isgenerator(result) or inspect.isasyncgen(result):
+                result = await asyncio.wrap_future(result) if self.asynchronous else result.result()
+            elif inspect.isawaitable(result) and self.asynchronous:
+                result = await result
+            elif inspect.isawaitable(result):
+                if inspect.iscoroutine(result):
+                    result.close()
+                raise self._unexpected_awaitable()
+            elif inspect.isgenerator(result) or inspect.isasyncgen(result):
                 raise generator_refused(route)
+            else:
+                return
+
+    def _note_activity(self) -> None:
+        now = time.monotonic()
+        if self._active_at:
+            self._longest_pause = max(self._longest_pause, now - self._active_at)
+        self._active_at = now
+
+    def _swallowed(self) -> SwallowedDatabaseError:
+        return SwallowedDatabaseError(
+            "a handler caught a database error and went on, so PostgreSQL would roll everything back",
+            remedy=f"let the error propagate, or wrap the statement in `{self.savepoint_advice}`",
+        )
+
+    async def _commit_nothing(self) -> None:
+        """Finish a transaction that has sent no statement."""
+        return
 
     @abstractmethod
-    def _calling(self) -> AbstractContextManager[object]:
-        """Surround one call, and provide the handler's first argument."""
+    async def _call(self, route: Route, events: Sequence[Event]) -> None:
+        """Pass the handler's first argument to `_invoke`."""
 
     @abstractmethod
-    def _await(self, result: Awaitable[object]) -> object:
-        """Await what the handler returned."""
+    def _unexpected_awaitable(self) -> BaseException:
+        """Return what to raise if a handler that looked synchronous returns an awaitable."""
 
     @abstractmethod
-    def _accept_skip(self) -> bool:
-        """Undo a database error that a handler answered with Skip. Returns False if it has to be alone."""
+    def _status(self) -> Status:
+        """Return the status of a transaction that has begun; UNKNOWN if its connection is lost."""
 
     @abstractmethod
-    def _verify(self) -> None:
-        """Raise unless the transaction can go on after a call."""
+    async def _send(self, statements: Sequence[str]) -> object:
+        """Execute statements without parameters, in one round trip."""
 
     @abstractmethod
-    def _explain(self, error: BaseException) -> None:
-        """Raise a better error than the driver's, if there is one."""
+    async def _execute(self, statement: str | bytes, values: Values, *, prepare: bool) -> Rows:
+        """Begin the transaction if necessary, and execute a statement."""
 
     @abstractmethod
-    def _commit(self) -> None:
-        """Commit. Raise unless the commit is confirmed."""
+    async def _commit(self, first: Sequence[str]) -> None:
+        """Begin the transaction if necessary, execute the statements `first`, and commit."""
 
-    @abstractmethod
-    def _rollback(self) -> None:
-        """Roll back. It may be called twice."""
+
+def no_connection(error: BaseException) -> NoConnection:
+    """Return the error for a connection that is lost or cannot be had."""
+    cause = getattr(error, "orig", None) or error
+    return NoConnection(str(cause).strip().partition("\n")[0] or type(cause).__name__)
+
+
+def used_afterwards(what: str) -> UsageError:
+    """Return the error for a task or thread that goes on using a handler's connection or session."""
+    return UsageError(
+        f"a handler's {what} was used after the handler had returned",
+        remedy=f"let the handler wait for every task that uses its {what}",
+    )

@@ -7,7 +7,7 @@ event (PostgreSQL docs, INSERT, in READ COMMITTED).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, get_args, overload
@@ -16,6 +16,7 @@ from uuid import UUID
 import psycopg
 from psycopg import errors, pq
 from psycopg.rows import tuple_row
+from psycopg.sql import quote
 
 from outbox_connectors.shared.clients.drivers import (
     PackedIds,
@@ -282,100 +283,60 @@ class Statements(Protocol):
     def server_encoding(self) -> str:
         """The database's encoding, such as "UTF8"."""
 
-    def execute(self, statement: bytes, values: Values, *, prepare: bool = False) -> Rows:
+    def execute(self, statement: str | bytes, values: Values, *, prepare: bool = False) -> Rows:
         """Execute a statement and return its rows. `prepare` says that its plan may be kept."""
-
-
-class ClaimingTransaction(Statements, Protocol):
-    """A transaction that may be begun again while nothing but a claim was tried in it."""
-
-    def restart(self) -> None:
-        """Roll back and begin again."""
-
-    @property
-    def restartable(self) -> bool:
-        """Whether no handler has been called."""
 
 
 class OwnStatements:
     """The `Statements` of a psycopg connection."""
 
     def __init__(self, conn: psycopg.Connection[Any]) -> None:
-        self._cursor = cursor_of(conn)
+        self.cursor = cursor_of(conn)
 
     @property
     def server_encoding(self) -> str:
-        return self._cursor.connection.info.parameter_status("server_encoding") or ""
+        return self.cursor.connection.info.parameter_status("server_encoding") or ""
 
-    def execute(self, statement: bytes, values: Values, *, prepare: bool = False) -> Rows:
-        cursor = self._cursor.execute(statement, values, prepare=None if prepare else False, binary=True)
+    def execute(self, statement: str | bytes, values: Values, *, prepare: bool = False) -> Rows:
+        cursor = self.cursor.execute(statement, values, prepare=None if prepare else False, binary=True)
         return cursor.fetchall() if cursor.pgresult is not None and cursor.pgresult.nfields else []
 
 
 class Inbox:
-    """Detects duplicate events for one consumer by inserting their ids into the inbox table.
+    """The ids of the events that one consumer has handled."""
 
-    Normally a claim is a plain INSERT, which fails on a duplicate. While the `careful` flag is set, it is an
-    INSERT ... ON CONFLICT, which skips duplicates but is twice as expensive.
-
-    The flag is set at the start and whenever a duplicate is found. The caller also sets it after a
-    rebalance, because Kafka then redelivers records. A batch without duplicates clears the flag.
-
-    `keep_stale` is asked whether to handle a new event that may have been handled and forgotten.
-    """
-
-    def __init__(
-        self,
-        consumer: str,
-        table: str,
-        keep_stale: Callable[[Event], bool] = lambda event: True,
-    ) -> None:
-        self.careful = True
-        self._keep_stale = keep_stale
+    def __init__(self, consumer: str, table: str) -> None:
         self._sql = sql.of(table)
         self._consumer = consumer
+        self._quoted_consumer = quote(consumer)
 
-    def claim(self, transaction: ClaimingTransaction, events: Sequence[Event]) -> Sequence[Event]:
-        """Claim a batch of events and return the ones that are not duplicates.
+    def handled(self, statements: Statements, events: Sequence[Event]) -> set[bytes]:
+        """Return the ids of those events that are in the inbox. Takes no lock."""
+        return {row[0] for row in statements.execute(self._sql["seen_events"], self._values(events))}
 
-        Nothing but handlers may have used the transaction, because it may be restarted. When no duplicates
-        are expected and no handler has been called, a plain INSERT is tried first.
-        """
-        fresh = self._insert(transaction, events)
-        dropped = [event for event in self.stale(transaction, fresh) if not self._keep_stale(event)]
-        if not dropped:
-            return fresh
-        self.give_back(transaction, dropped)
-        return first_occurrences(fresh, {e.packed_id for e in fresh} - {e.packed_id for e in dropped})
-
-    def stale(self, transaction: Statements, events: Sequence[Event]) -> list[Event]:
+    def stale(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
+        """Return those of some new events that the inbox may have forgotten."""
         if not _old([event.packed_id for event in events]):
             return []
-        found = transaction.execute(self._sql["read_window"], {"consumer": self._consumer}, prepare=True)
+        found = statements.execute(self._sql["read_window"], {"consumer": self._consumer}, prepare=True)
         window = (found[0][0] if found else None) or b""
         return [event for event in events if _forgotten(event.packed_id, event, window)]
 
-    def _insert(self, transaction: ClaimingTransaction, events: Sequence[Event]) -> Sequence[Event]:
-        if not self.careful and transaction.restartable:
-            try:
-                transaction.execute(self._sql["claim_new"], self._values(events), prepare=True)
-                return events
-            except Exception as error:
-                if sqlstate_of(error) != errors.UniqueViolation.sqlstate:
-                    raise
-            self.careful = True
-            transaction.restart()
-        fresh = self.insert_missing(transaction, events)
-        self.careful = len(fresh) < len(events)
-        return fresh
+    def claim(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
+        """Claim events, and return those that are not duplicates."""
+        return run(transaction, self.claiming(events))
 
-    def insert_missing(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
-        rows = transaction.execute(self._sql["claim"], self._values(events), prepare=True)
+    def claiming(self, events: Sequence[Event]) -> Steps[Sequence[Event]]:
+        rows = yield self._sql["claim"], self._values(events)
         return events if len(rows) == len(events) else first_occurrences(events, {row[0] for row in rows})
 
-    def give_back(self, transaction: Statements, events: Sequence[Event]) -> None:
-        """Delete the ids of claimed but unhandled events from the inbox, so they can be claimed again."""
-        transaction.execute(self._sql["give_back"], self._values(events), prepare=True)
+    def claim_statement(self, events: Sequence[Event]) -> str:
+        """Return a statement without parameters that claims events, and fails if one is a duplicate."""
+        if len(events) == 1:
+            name, ids = "claim_one", events[0].packed_id.hex()
+        else:
+            name, ids = "claim_new", "{" + b"".join([event.packed_id for event in events]).hex(",", 16) + "}"
+        return self._sql[name].decode() % {"consumer": self._quoted_consumer, "ids": f"'{ids}'"}
 
     def _values(self, events: Sequence[Event]) -> dict[str, object]:
         ids = PackedIds.of([event.packed_id for event in events])

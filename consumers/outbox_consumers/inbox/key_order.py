@@ -27,9 +27,10 @@ from typing import Any, Final
 
 import psycopg
 
+from outbox_connectors.shared.clients.drivers import Steps
 from outbox_consumers import sql
 from outbox_consumers.event import Event
-from outbox_consumers.inbox.claims import Statements, cursor_of
+from outbox_consumers.inbox.claims import cursor_of
 
 SORT_AT_ONCE: Final = 2000
 ACTIVATE_AT_ONCE: Final = 1000
@@ -131,15 +132,15 @@ class KeyQueues:
     def activate_due(self, conn: psycopg.Connection[Any]) -> None:
         self._run(cursor_of(conn), "durable_make_due_ready", limit=ACTIVATE_AT_ONCE)
 
-    def advance(self, transaction: Statements, queues: Sequence[bytes | None]) -> None:
+    def advancing(self, queues: Sequence[bytes | None]) -> Steps[None]:
         """Let the next job in each of these queues run.
 
-        Call this after finishing a queue's first job, in the same transaction. None entries are ignored.
+        Run this after finishing a queue's first job, in the same transaction. None entries are ignored.
         """
         named = [queue for queue in queues if queue is not None]
         if named:
             values = {"consumer": self._consumer, "queues": named}
-            transaction.execute(self._sql["durable_advance"], values)
+            yield self._sql["durable_advance"], values
 
     def _run(self, cursor: psycopg.Cursor[Any], name: str, **values: object) -> psycopg.Cursor[Any]:
         return cursor.execute(self._sql[name], {"consumer": self._consumer, **values}, prepare=False)

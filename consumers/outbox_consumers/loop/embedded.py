@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from outbox_connectors.shared.service import background_thread
-from outbox_consumers.handlers.runner import CANCEL_SECONDS, HandlerCancelled, SharedLoop
+from outbox_consumers.handlers.executor import CANCEL_SECONDS, Executor, HandlerCancelled
 
 log = logging.getLogger("outbox_consumers")
 
@@ -43,9 +43,13 @@ class StopRequest(threading.Event):
 class Host:
     """What a consumer or worker needs of the program around it. It calls `started` once its checks passed."""
 
-    runner: SharedLoop | None  # None: the program has no event loop
     stopping: Callable[[], bool]
     started: Callable[[], object] = bool
+    loop: asyncio.AbstractEventLoop | None = None  # None: the program has no event loop
+    cancelling: Callable[[], bool] | None = None  # whether handlers are to be cancelled
+
+    def executor(self, concurrency: int) -> Executor:
+        return Executor(concurrency, self.loop, self.cancelling)
 
 
 Part: TypeAlias = Callable[[Host], None]  # runs in a thread until `stopping()` is true
@@ -71,10 +75,11 @@ class Embedded:
 
         If this is cancelled, so are the handlers, and it still waits for the threads.
         """
-        runner = SharedLoop(self._loop, lambda: self._cancelling)
         with self._stop.run():
             threads = [
-                _in_thread(part, Host(runner, self._stopping, partial(self._set, started)))
+                _in_thread(
+                    part, Host(self._stopping, partial(self._set, started), self._loop, self._must_cancel)
+                )
                 for part, started in zip(self._parts, self._started, strict=True)
             ]
             try:
@@ -123,6 +128,9 @@ class Embedded:
     def _set(self, event: asyncio.Event) -> None:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(event.set)
+
+    def _must_cancel(self) -> bool:
+        return self._cancelling
 
     def _stopping(self) -> bool:
         return self._ending or self._stop.is_set() or self._loop.is_closed()

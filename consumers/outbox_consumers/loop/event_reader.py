@@ -23,9 +23,8 @@ from outbox_consumers.errors import Reject, UntypedRecords
 from outbox_consumers.event import Event, about
 from outbox_consumers.handlers.routes import REJECT_UNREADABLE, Route, Routes
 from outbox_consumers.identity import ID_HEADER, NIL, TYPE_HEADER, IdentityRules, packed_uuid, unless_blank
-from outbox_consumers.inbox.claims import stale_event
 from outbox_consumers.processes.counters import ConsumerCounters
-from outbox_consumers.records.mapped_event import MappedEvent, read_event
+from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
@@ -127,10 +126,13 @@ class EventReader:
             self._require_types(batch)
         return batch
 
-    def event(self, message: Message) -> Event:
-        event = read_event(message, self._naming, self._layout)
-        self._note_id(event)
-        return event
+    def first_undecoded(self, batch: RecordBatch) -> tuple[Event, Exception] | None:
+        """Return the first event that could not be decoded for a reason outside its record, and why."""
+        for event in batch.events if self._layout is not None else ():
+            error = getattr(event, "error", None)
+            if error is not None and not isinstance(error, Reject):
+                return event, error
+        return None
 
     def _note_id(self, event: Event) -> None:
         text = getattr(event, "id_text", b"")
@@ -148,17 +150,14 @@ class EventReader:
     def keep_stale(self, event: Event) -> bool:
         """Apply the `stale` policy to an event that the inbox may have forgotten; return whether to keep it.
 
-        "skip" takes it for a duplicate. "dead_letter" replaces its handler with one that rejects it, or
-        raises Stopped if it has none: `Consumer.batches` creates no dead letters.
+        "skip" takes it for a duplicate. "dead_letter" replaces its handler with one that rejects it.
         """
         topic, partition, offset = event.position
-        if offset > self._stale.get((topic, partition), -1):  # not again when its batch is retried
+        if offset > self._stale.get((topic, partition), -1):  # not again when it is looked up again
             self._stale[topic, partition] = offset
             self._counters.stale += 1
         if self._routes.stale is None:
             return self._routes.trusts_stale
-        if not hasattr(event, "_route"):
-            raise stale_event(repr(event))
         event._route = self._routes.stale
         return True
 

@@ -1,7 +1,8 @@
-"""Decide which events may be handled at the same time, and up to which record offsets may be stored.
+"""Decide which events may be handled next, and up to which record offsets may be stored.
 
-- Events with the same key in the same partition run one after another. Events without a key have no order.
-- Of the events that may run, the one that arrived first goes first.
+- The events of one queue run one after another. A queue is a partition, or with `by_key` a key in it.
+  Events without a key then have no order.
+- Of the queues that may run, the one whose first event arrived first goes first.
 - A partition is finished up to its oldest unfinished event. Finished events after that one are forgotten: if
   Kafka delivers them again, the inbox knows them.
 """
@@ -9,107 +10,151 @@
 from __future__ import annotations
 
 import heapq
-from collections import OrderedDict, deque
-from collections.abc import Collection, Hashable
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import count
-from typing import Generic, TypeAlias, TypeVar
 
-Partition: TypeAlias = tuple[str, int]
-Record = TypeVar("Record")
-Work = TypeVar("Work")
+from confluent_kafka import Message
+
+from outbox_consumers.event import Event
+from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory
+from outbox_consumers.loop.group_member import Partition
+from outbox_consumers.loop.inbox_tables import Lookup
 
 
 @dataclass(slots=True, eq=False)
-class Entry(Generic[Work]):
-    """An unfinished event. `number` is its place in the order of arrival."""
+class EventQueue:
+    """Unfinished events that keep their order."""
 
-    work: Work
     partition: Partition
-    key: Hashable | None
-    number: int
+    key: Hashable
+    events: list[Event]
+    history: FailureHistory = NO_FAILURES  # of the first event
+    singles: int = 0  # so many of the first events were in a batch that failed
+    lookup: Lookup | None = None  # what the inbox said about all its events
 
 
 @dataclass(slots=True)
-class _Progress(Generic[Record, Work]):
-    last: Record | None = None
-    stored: Record | None = None
-    # In the order of arrival, each with the record before its own.
-    unfinished: OrderedDict[Entry[Work], Record | None] = field(default_factory=OrderedDict)
-    by_key: dict[Hashable, deque[Entry[Work]]] = field(default_factory=dict)
+class _Progress:
+    last: Message | None = None
+    stored: Message | None = None
+    queues: dict[Hashable, EventQueue] = field(default_factory=dict)
+    size: int = 0  # unfinished events
 
 
-class Schedule(Generic[Record, Work]):
-    """The unfinished events of a consumer. An entry from `take` must be passed to `finish` or `postpone`."""
+class Schedule:
+    """The unfinished events of a consumer. A queue from `take` must be passed to `put_back`."""
 
-    def __init__(self) -> None:
-        self._partitions: dict[Partition, _Progress[Record, Work]] = {}
-        self._numbers = count()
-        self._ready: list[tuple[int, Entry[Work]]] = []  # a heap
-        self._later: list[tuple[float, int, Entry[Work]]] = []  # a heap
+    def __init__(self, *, by_key: bool) -> None:
+        self._by_key = by_key
+        self._partitions: dict[Partition, _Progress] = {}
+        self._ids: set[bytes] = set()
+        self._arrived = 0
+        self._ready: list[tuple[int, EventQueue]] = []  # a heap
+        self._later: list[tuple[float, int, EventQueue]] = []  # a heap
 
-    def __contains__(self, entry: Entry[Work]) -> bool:
-        return entry.partition in self._partitions and entry in self._partitions[entry.partition].unfinished
+    def __contains__(self, queue: EventQueue) -> bool:
+        progress = self._partitions.get(queue.partition)
+        return progress is not None and progress.queues.get(queue.key) is queue
 
     @property
     def ready(self) -> int:
+        """The number of queues that may be taken."""
         return len(self._ready)
 
+    def ready_queues(self) -> Iterator[EventQueue]:
+        """Iterate over the queues that may be taken, roughly in their order."""
+        return (queue for _, queue in self._ready)
+
     def sizes(self) -> dict[Partition, int]:
-        return {partition: len(progress.unfinished) for partition, progress in self._partitions.items()}
+        return {partition: progress.size for partition, progress in self._partitions.items()}
 
     def held(self) -> int:
         """Return the number of events that wait for a retry, their own or that of an earlier one."""
-        return sum(len(self._partitions[e.partition].by_key.get(e.key, (e,))) for *_, e in self._later)
+        return sum(len(queue.events) for *_, queue in self._later)
 
-    def add(self, partition: Partition, record: Record, work: Work | None, key: Hashable | None) -> None:
-        if (progress := self._partitions.get(partition)) is None:
-            progress = self._partitions[partition] = _Progress()
-        before, progress.last = progress.last, record
-        if work is None:
-            return
-        entry = Entry(work, partition, key, next(self._numbers))
-        progress.unfinished[entry] = before
-        queue = deque[Entry[Work]]() if key is None else progress.by_key.setdefault(key, deque())
-        queue.append(entry)
-        if len(queue) == 1:
-            heapq.heappush(self._ready, (entry.number, entry))
+    def add(
+        self, partition: Partition, records: Sequence[Message], events: Sequence[Event], first: int = 0
+    ) -> int:
+        """Add the next records of a partition, and the events that were read from them.
 
-    def take(self, limit: int, now: float) -> list[Entry[Work]]:
+        An event's `_place` is that of its record, where `records[0]` has the place `first`. It becomes its
+        place in the order of arrival. Returns how many events were left out because an unfinished one has the
+        same id.
+        """
+        progress = self._partitions.setdefault(partition, _Progress())
+        fresh = []
+        for event in events:
+            if event.packed_id not in self._ids:
+                self._ids.add(event.packed_id)
+                place = event._place - first
+                event._previous = records[place - 1] if place else progress.last
+                event._place = self._arrived + place
+                fresh.append(event)
+        self._arrived += len(records)
+        progress.last = records[-1]
+        progress.size += len(fresh)
+        if self._by_key:
+            for event in fresh:
+                self._append(partition, event.raw_key or event._place, [event])
+        elif fresh:
+            self._append(partition, None, fresh)
+        return len(events) - len(fresh)
+
+    def _append(self, partition: Partition, key: Hashable, events: list[Event]) -> None:
+        queues = self._partitions[partition].queues
+        if (queue := queues.get(key)) is None:
+            queues[key] = EventQueue(partition, key, events)
+            self.put_back(queues[key])
+        else:
+            queue.events += events
+            queue.lookup = None
+
+    def take(self, now: float) -> EventQueue | None:
         while self._later and self._later[0][0] <= now:
             heapq.heappush(self._ready, heapq.heappop(self._later)[1:])
-        return [heapq.heappop(self._ready)[1] for _ in range(min(limit, len(self._ready)))]
+        return heapq.heappop(self._ready)[1] if self._ready else None
 
-    def postpone(self, entry: Entry[Work], due: float) -> None:
-        """Offer an event again at the time `due`. Later events of its key keep waiting."""
-        if entry in self:
-            heapq.heappush(self._later, (due, entry.number, entry))
-
-    def finish(self, entry: Entry[Work]) -> None:
-        if entry not in self:
+    def finish(self, queue: EventQueue, events: Sequence[Event]) -> None:
+        """Remove some events from a queue that was taken."""
+        if not events or queue not in self:
             return
-        progress = self._partitions[entry.partition]
-        del progress.unfinished[entry]
-        if entry.key is not None:
-            queue = progress.by_key[entry.key]
-            queue.popleft()
-            if queue:
-                heapq.heappush(self._ready, (queue[0].number, queue[0]))
-            else:
-                del progress.by_key[entry.key]
+        if queue.events[0] is events[0]:
+            queue.history = NO_FAILURES
+        if queue.events[len(events) - 1] is events[-1]:
+            del queue.events[: len(events)]
+        else:
+            finished = set(events)
+            queue.events = [event for event in queue.events if event not in finished]
+        queue.singles = max(0, queue.singles - len(events))
+        self._ids.difference_update([event.packed_id for event in events])
+        self._partitions[queue.partition].size -= len(events)
+
+    def put_back(self, queue: EventQueue, due: float = 0.0) -> None:
+        """Offer a queue again: at once, or at the time `due`."""
+        if queue not in self:
+            return
+        if not queue.events:
+            del self._partitions[queue.partition].queues[queue.key]
+        elif due:
+            heapq.heappush(self._later, (due, queue.events[0]._place, queue))
+        else:
+            heapq.heappush(self._ready, (queue.events[0]._place, queue))
 
     def drop(self, partitions: Collection[Partition]) -> None:
-        """Forget all about these partitions. Entries of theirs that were taken are ignored from now on."""
+        """Forget all about these partitions. Queues of theirs that were taken are ignored from now on."""
         for partition in partitions:
-            self._partitions.pop(partition, None)
-        self._ready = sorted(one for one in self._ready if one[-1] in self)
-        self._later = sorted(one for one in self._later if one[-1] in self)
+            for queue in self._partitions.pop(partition, _Progress()).queues.values():
+                self._ids.difference_update(event.packed_id for event in queue.events)
+        self._ready = sorted(entry for entry in self._ready if entry[-1] in self)
+        self._later = sorted(entry for entry in self._later if entry[-1] in self)
 
-    def advance(self) -> list[Record]:
+    def advance(self) -> list[Message]:
         """Return the record up to which a partition is finished, for those that moved since the last call."""
         moved = []
         for progress in self._partitions.values():
-            record = next(iter(progress.unfinished.values()), progress.last)
+            record = progress.last
+            if firsts := [queue.events[0] for queue in progress.queues.values() if queue.events]:
+                record = min(firsts, key=lambda event: event._place)._previous
             if record is not None and record is not progress.stored:
                 progress.stored = record
                 moved.append(record)

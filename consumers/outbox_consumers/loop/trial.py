@@ -5,28 +5,34 @@ Nothing is committed.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any
 
 import psycopg
 from confluent_kafka import Message
-from psycopg.pq import TransactionStatus
 
 from outbox_connectors.event import record_of
 from outbox_connectors.record import OutboxEvent
-from outbox_connectors.shared.clients.drivers import sqlstate_of
+from outbox_connectors.shared.clients.drivers import run_async, sqlstate_of
 from outbox_consumers.errors import Reject, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.handlers.connection import transaction_ended
+from outbox_consumers.failures.classification import Disposition, FailureKind, FailurePolicy, decide
+from outbox_consumers.failures.dead_letter import NO_FAILURES
+from outbox_consumers.handlers.attempt import Attempts, Superseded
+from outbox_consumers.handlers.executor import Call, Executor, HandlerCancelled, run_blocking
 from outbox_consumers.handlers.orm import Orm
-from outbox_consumers.handlers.plain import PlainTransaction
+from outbox_consumers.handlers.plain import savepoints_in
+from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.handlers.runner import PrivateLoop, Runner
-from outbox_consumers.handlers.transaction import Session
-from outbox_consumers.inbox.claims import Inbox, cursor_of, inbox_missing
+from outbox_consumers.handlers.transaction import HandlerTransaction, NewTransaction, OuterTransactionLost
+from outbox_consumers.inbox.claims import Inbox, inbox_missing
 from outbox_consumers.inbox.key_order import queue_of
+
+_DO_NOTHING = Route("", lambda conn, event: None)
 
 
 @dataclass(slots=True)
@@ -52,99 +58,98 @@ class Result:
     errors: list[Exception] = field(default_factory=list)
 
 
-class SavepointSession:
-    """A session whose transactions are savepoints in the transaction of a test."""
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """Makes one attempt to handle each event, in a savepoint of the transaction that a test holds."""
 
-    def __init__(self, conn: object, runner: Runner) -> None:
-        if not isinstance(conn, psycopg.Connection):
+    routes: Routes
+    consumer: str
+    table: str
+    orm: Orm | None
+
+    def run(self, held: object, events: Iterable[Event | OutboxEvent]) -> Result:
+        savepoints = nullcontext(savepoints_in(held)) if self.orm is None else self.orm.savepoints_in(held)
+        if self.orm is not None and self.orm.asynchronous:
             raise UsageError(
-                "test() needs a psycopg connection, which is what the consumer's handlers receive",
-                remedy="use testing.connection(dsn), or give the consumer sessions=",
+                "the consumer's sessions are asynchronous",
+                remedy="write `await app.test_async(events, async_session)`",
             )
-        if conn.autocommit and conn.info.transaction_status == TransactionStatus.IDLE:
-            raise UsageError("test() needs an open transaction", remedy="use testing.connection(dsn)")
-        self.runner = runner
-        self._cursor = cursor_of(conn)
-        self._open = False
+        with savepoints as new_transaction:
+            return run_blocking(self._run(new_transaction, Call(), events))
 
-    def transaction(self, *, shared: bool = False) -> PlainTransaction:
-        return PlainTransaction(self, shared=shared)
+    async def run_async(self, session: Any, events: Iterable[Event | OutboxEvent]) -> Result:
+        session = session() if callable(session) else session
+        if self.orm is None or not hasattr(session, "run_sync"):
+            raise UsageError("test_async() needs the test's AsyncSession", remedy="otherwise call test()")
+        orm, call = self.orm, Call(asynchronous=True)
+        call.task = asyncio.current_task()
+        with ExitStack() as stack:
+            new_transaction = await session.run_sync(
+                lambda held: stack.enter_context(orm.savepoints_in(held))
+            )
+            try:
+                return await self._run(new_transaction, call, events)
+            except HandlerCancelled:
+                raise asyncio.CancelledError from None
 
-    def close(self) -> None:
-        """Leave the connection to the test."""
-
-    def begin(self) -> psycopg.Cursor[Any]:
-        self._open = True
-        return self._cursor.execute("SAVEPOINT outbox_event")
-
-    def commit(self, first: bytes = b"", /) -> None:
-        """Check deferred constraints as a commit would, leave them deferred, and release the savepoint."""
-        check = b"SAVEPOINT outbox_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO outbox_check;"
-        self._cursor.execute(first + check + b"RELEASE outbox_event", prepare=False)
-
-    def rollback(self) -> None:
-        """Return to the savepoint. Raises TransactionEndedByHandler if the test's transaction is gone."""
-        try:
-            if self._open:
-                self._cursor.execute("ROLLBACK TO outbox_event; RELEASE outbox_event", prepare=False)
-        except psycopg.Error as error:
-            raise transaction_ended() from error
-        self._open = False
-
-
-def run(
-    routes: Routes,
-    consumer: str,
-    table: str,
-    orm: Orm | None,
-    held: object,
-    events: Iterable[Event | OutboxEvent],
-) -> Result:
-    """Make one attempt to handle each event, in a savepoint of the transaction that the test holds."""
-    result, inbox, runner = Result(), Inbox(consumer, table), PrivateLoop()
-    session = SavepointSession(held, runner) if orm is None else orm.test_session(held, runner)
-    parked: set[bytes | None] = set()
-    with closing(runner), closing(session):
-        for event in map(_delivered, events):
-            route = routes.untyped if event.raw_type is None else routes.find(event.raw_type)
-            if route is None:
-                result.skipped += 1
-            elif queue_of(event) in parked:
-                result.parked += 1
-            elif (error := _attempt(session, inbox, table, route, event, result)) is not None:
-                result.errors.append(error)
-                if isinstance(error, Reject):
-                    result.dead += 1
-                    with session.transaction() as transaction:
-                        inbox.insert_missing(transaction, [event])
-                elif route.on_failure == "park":
-                    parked |= {queue_of(event)} - {None}
+    async def _run(
+        self, new_transaction: NewTransaction, call: Call, events: Iterable[Event | OutboxEvent]
+    ) -> Result:
+        result, parked = Result(), set[bytes | None]()
+        with closing(Executor()) as executor:
+            attempts = Attempts(new_transaction, executor)
+            for event in map(_delivered, events):
+                route = self.routes.untyped if event.raw_type is None else self.routes.find(event.raw_type)
+                if route is None:
+                    result.skipped += 1
+                elif queue_of(event) in parked:
                     result.parked += 1
-                else:
-                    result.failed += 1
-    return result
+                elif error := await self._attempt(attempts, call, route, event, result):
+                    result.errors.append(error)
+                    disposition = _disposition(route, error)
+                    if disposition is Disposition.DEAD_LETTER:
+                        result.dead += 1
+                        await self._attempt(attempts, call, _DO_NOTHING, event, Result())
+                    elif disposition is Disposition.PARKED:
+                        parked |= {queue_of(event)} - {None}
+                        result.parked += 1
+                    else:
+                        result.failed += 1
+        return result
+
+    async def _attempt(
+        self, attempts: Attempts, call: Call, route: Route, event: Event, result: Result
+    ) -> Exception | None:
+        """Count an event that is done, or return its handler's error. Raises if the transaction is lost."""
+        claimed = False
+
+        async def claim(transaction: HandlerTransaction) -> None:
+            nonlocal claimed
+            if not await run_async(transaction, Inbox(self.consumer, self.table).claiming([event])):
+                raise Superseded
+            claimed = True
+
+        event.forget_data()
+        try:
+            await attempts.make(call, route, [event], None, before=claim)
+        except Superseded:
+            result.duplicates += 1
+        except Exception as error:
+            if not claimed and sqlstate_of(error) == psycopg.errors.UndefinedTable.sqlstate:
+                raise inbox_missing(self.table) from None
+            if not claimed or isinstance(error, OuterTransactionLost):
+                raise
+            return error
+        else:
+            result.processed += 1
+        return None
 
 
-def _attempt(
-    session: Session, inbox: Inbox, table: str, route: Route, event: Event, result: Result
-) -> Exception | None:
-    """Count an event that is done, or return its handler's error. Raises if the transaction is lost."""
-    event.forget_data()
-    transaction = session.transaction()
-    try:
-        if fresh := bool(inbox.insert_missing(transaction, [event])):
-            transaction.call(route, [event])
-        transaction.commit()
-    except BaseException as error:
-        transaction.rollback()
-        if not transaction.called and sqlstate_of(error) == psycopg.errors.UndefinedTable.sqlstate:
-            raise inbox_missing(table) from None
-        if not transaction.called or not isinstance(error, Exception):
-            raise
-        return error
-    result.processed += fresh
-    result.duplicates += not fresh
-    return None
+def _disposition(route: Route, error: Exception) -> Disposition:
+    """Decide as for a first failure, without a limit on attempts."""
+    kind = FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT
+    policy = FailurePolicy(route.on_failure, None, RetryStrategy())
+    return decide(kind, NO_FAILURES, policy, datetime.now(UTC), 0.0).disposition
 
 
 def _delivered(event: Event | OutboxEvent) -> Event:

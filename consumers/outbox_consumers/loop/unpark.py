@@ -1,163 +1,149 @@
-"""Retry parked events when they are due.
-
-To preserve order, each aggregate's oldest event is retried first.
-"""
+"""Retry parked events when they are due. Each aggregate's oldest event goes first."""
 
 from __future__ import annotations
 
 import logging
 import random
-from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 
-import psycopg
-
+from outbox_connectors.shared.clients.drivers import run, run_async
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event, about
-from outbox_consumers.failures.classification import Disposition, Failure, FailureKind, classify, disposition
+from outbox_consumers.failures.classification import (
+    Disposition,
+    FailureKind,
+    FailurePolicy,
+    classify_attempt,
+    decide,
+)
 from outbox_consumers.failures.dead_letter import FailureHistory, describe, stored_error
 from outbox_consumers.failures.parked import ParkedEvent
-from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften
+from outbox_consumers.failures.process_crashes import crashed_too_often
 from outbox_consumers.failures.tracebacks import exc_info
-from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
+from outbox_consumers.handlers.attempt import Attempts, Superseded
+from outbox_consumers.handlers.executor import Call
+from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.loop.transaction import EventTransaction
+from outbox_consumers.handlers.transaction import HandlerTransaction
+from outbox_consumers.loop.inbox_tables import InboxTables
 
 log = logging.getLogger("outbox_consumers")
 
 
+@dataclass(frozen=True, slots=True)
+class TakenEvent:
+    """A parked event with its handler. `event` may have been decoded again from the stored one."""
+
+    parked: ParkedEvent
+    event: Event
+    route: Route
+
+
 class Unparker:
-    """Retries parked events.
+    """Retries parked events. An event is locked while it is handled, so that only one process handles it."""
 
-    Every consumer process runs its own Unparker. An event is locked while it is being handled, so two
-    processes cannot handle it at the same time.
-    """
-
-    def __init__(self, transaction: EventTransaction, routes: Routes, retry: RetryStrategy) -> None:
-        self._transaction = transaction
-        self._session = transaction.session
-        self._parked = transaction.parked
-        self._counters = transaction.counters
+    def __init__(self, tables: InboxTables, attempts: Attempts, routes: Routes, retry: RetryStrategy) -> None:
+        self._tables = tables
+        self._session = tables.session
+        self._parked = tables.parked
+        self._attempts = attempts
         self._routes = routes
         self._retry = retry
-        self._unfinished: ParkedEvent | None = None
+        self._unfinished: list[ParkedEvent] = []  # attempts without a result that must not count as crashes
 
-    def handle_next(self) -> bool:
-        """Handle the next parked event that is due, in its own transaction. Return False if none is due.
-
-        If the event fails, it is postponed or becomes a dead letter. Errors that are not the event's fault
-        are re-raised after a rollback:
-
-        - a lost connection;
-        - any error that occurs before a parked event has been read;
-        - an error that must stop the consumer, such as UnknownEventType.
-        """
+    def take(self) -> TakenEvent | None:
+        """Return the next parked event that is due, if any. Pass it to `handle`, and then to `settle`."""
         self._give_back()
-        with self._session.transaction() as transaction:
-            parked = self._parked.take(transaction.connection)
-        if parked is None:
-            return False
-        self._unfinished = parked
-        try:
-            self._attempt(parked)
-        except BaseException:
-            if self._session.usable():
-                with suppress(psycopg.Error):
-                    self._give_back()
-            raise
-        self._unfinished = None
-        return True
-
-    def _give_back(self) -> None:
-        """Keep an attempt that an outage or a stop has interrupted from counting as a crash."""
-        if self._unfinished is not None:
+        while True:
             with self._session.transaction() as transaction:
-                self._parked.give_back(transaction, self._unfinished)
-            self._unfinished = None
+                parked = self._parked.take(transaction.cursor.connection)
+            if parked is None:
+                return None
+            if problem := crashed_too_often(parked.crashes):
+                attempts = parked.history.attempts + parked.crashes
+                self._add_dead_letter(parked, replace(parked.history, attempts=attempts), problem)
+                continue
+            taken = self._with_route(parked)
+            if taken.event.packed_id == parked.event.packed_id or not self._tables.has_any([taken.event]):
+                return taken
+            with self._session.transaction() as transaction:  # decoded again, it is a duplicate
+                run(transaction, self._parked.removing(parked))
+            self._tables.counters.unparked += 1
+            self._tables.counters.duplicates += 1
 
-    def _attempt(self, parked: ParkedEvent) -> None:
-        if parked.crashes >= MAX_CRASHES:
-            problem = CrashedTooOften(
-                f"the process crashed {parked.crashes} times while it handled this event"
-            )
-            self._add_dead_letter(parked, parked.history.attempts + parked.crashes, problem)
+    async def handle(self, taken: TakenEvent, call: Call) -> None:
+        """Make an attempt. It deletes the row first, which keeps other processes away until it ends."""
+
+        async def remove(transaction: HandlerTransaction) -> None:
+            if not await run_async(transaction, self._parked.removing(taken.parked)):
+                raise Superseded
+            if taken.event.packed_id != taken.parked.event.packed_id:
+                transaction.send_with_commit(self._tables.inbox.claim_statement([taken.event]))
+
+        await self._attempts.make(call, taken.route, [taken.event], None, before=remove)
+        self._tables.counters.unparked += 1
+        self._tables.count_handled([taken.event])
+
+    def settle(self, taken: TakenEvent, error: BaseException | None) -> None:
+        """Postpone an event whose attempt has failed, or make it a dead letter. Raises any other error."""
+        if error is None:
             return
-        event: Event | None = None
+        self._unfinished.append(taken.parked)
         try:
-            with self._transaction.handlers.transaction() as transaction:
-                if not self._parked.remove(transaction, parked):
-                    self._parked.give_back(transaction, parked)
-                    return
-                event = self._parked.identified(transaction, parked.event)
-                if event is not None:
-                    transaction.call(self._route(event), [event])
+            if isinstance(error, Exception) and not isinstance(error, Superseded):
+                self._resolve(taken, error)
+                self._unfinished.remove(taken.parked)
+        finally:
+            self._give_back()
+
+    def _with_route(self, parked: ParkedEvent) -> TakenEvent:
+        try:
+            event = self._parked.identified(parked.event)
+            if event.raw_type is None:
+                raise Reject("the record has no readable event type")
+            if (route := self._routes.find(event.raw_type)) is None:
+                raise Reject("no handler for this event type any more")
         except Exception as error:
-            failure = classify(error, connected=self._session.usable(), of_attempt=True)
-            if failure.kind is FailureKind.OUTAGE:
-                raise
-            self._resolve(parked, event or parked.event, failure)
+            return TakenEvent(parked, parked.event, _raising(error))
+        return TakenEvent(parked, event, route)
+
+    def _resolve(self, taken: TakenEvent, error: Exception) -> None:
+        failure, parked = classify_attempt(error), taken.parked
+        if failure.kind is FailureKind.OUTAGE:
+            raise error
+        policy = FailurePolicy.of_parked_event(taken.route.on_failure, self._retry)
+        decision = decide(failure.kind, parked.history, policy, datetime.now(UTC), random.random())
+        attempts = decision.history.attempts
+        if decision.disposition is Disposition.DEAD_LETTER:
+            self._add_dead_letter(parked, decision.history, error)
             return
-        self._counters.unparked += 1
-        if event is None:
-            self._counters.duplicates += 1
-        else:
-            self._transaction.count((event,))
-
-    def _route(self, event: Event) -> Route:
-        kind = event.raw_type
-        if kind is None:
-            raise Reject("the record has no readable event type")
-        route = self._routes.find(kind)
-        if route is None:
-            raise Reject("no handler for this event type any more")
-        return route
-
-    def _gives_up(self, event: Event, attempts: int) -> bool:
-        """Return whether to stop retrying a failed event and make it a dead letter.
-
-        Giving up lets later events with the same key proceed. A handler with on_failure="stop" requires
-        strict order, so its events are retried indefinitely unless the retry strategy sets `max_attempts`.
-        """
-        route = None if event.raw_type is None else self._routes.find(event.raw_type)
-        if route is None or route.on_failure == "stop":
-            return self._retry.exhausted(attempts)
-        return route.gives_up(attempts, self._retry)
-
-    def _resolve(self, parked: ParkedEvent, event: Event, failure: Failure) -> None:
-        """Schedule another retry for a parked event that failed, or make it a dead letter. Commits.
-
-        `parked` is the stored row. `event` is the event that was tried, which may have been decoded again
-        from that row (see `Parked.identified`).
-        """
-        attempts = parked.history.attempts + (failure.kind is not FailureKind.TRANSIENT)
-        # Whatever on_failure its handler has, an event in this table either waits in its queue or becomes a
-        # dead letter.
-        target = disposition(failure.kind, "dead_letter", exhausted=self._gives_up(event, attempts))
-        if target is Disposition.DEAD_LETTER:
-            self._add_dead_letter(parked, attempts, failure.error)
-        else:
-            self._postpone(parked, failure, attempts)
-
-    def _add_dead_letter(self, parked: ParkedEvent, attempts: int, error: Exception) -> None:
-        history = FailureHistory(attempts, 0, parked.history.since)
         with self._session.transaction() as transaction:
-            if not self._parked.remove(transaction, parked):
-                self._parked.give_back(transaction, parked)
-                return
-            self._transaction.dead_letters.add(
-                transaction.cursor, parked.event, history, error, parked.letter
-            )
-        self._transaction.dead_letters.note_added(parked.event, history, error)
-
-    def _postpone(self, parked: ParkedEvent, failure: Failure, attempts: int) -> None:
-        transient = failure.kind is FailureKind.TRANSIENT
-        strategy = TRANSIENT if transient else self._retry
-        delay = strategy.delay(max(attempts, 1), random.random())
-        with self._session.transaction() as transaction:
-            self._parked.postpone(transaction, parked, attempts, stored_error(failure.error), delay)
-        self._counters.failures += not transient
-        self._counters.transient += transient
+            self._parked.postpone(transaction, parked, attempts, stored_error(error), decision.delay)
+        self._tables.count_failure(failure)
         log.error(
             "parked %r failed, attempt %d, trying again in %.1f s: %s",
-            parked.event, attempts, delay, describe(failure.error), extra=about(parked.event, attempts),
-            exc_info=exc_info(failure.error),
+            parked.event, attempts, decision.delay, describe(error),
+            exc_info=exc_info(error), extra=about(parked.event, attempts),
         )  # fmt: skip
+
+    def _add_dead_letter(self, parked: ParkedEvent, history: FailureHistory, error: Exception) -> None:
+        with self._session.transaction() as transaction:
+            if not run(transaction, self._parked.removing(parked)):
+                self._parked.give_back(transaction, parked)
+                return
+            self._tables.dead_letters.add(transaction.cursor, parked.event, history, error, parked.letter)
+        self._tables.dead_letters.note_added(parked.event, history, error)
+
+    def _give_back(self) -> None:
+        while self._unfinished:
+            with self._session.transaction() as transaction:
+                self._parked.give_back(transaction, self._unfinished[-1])
+            self._unfinished.pop()
+
+
+def _raising(error: Exception) -> Route:
+    def fail(conn: object, event: Event) -> None:
+        raise error
+
+    return Route("", fail, on_failure="park")

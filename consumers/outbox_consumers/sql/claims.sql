@@ -16,6 +16,10 @@ INSERT INTO {inbox} (event_id, consumer)
 SELECT event_id, %(consumer)s FROM unnest(%(ids)s::uuid[]) AS event_id
 ORDER BY event_id
 
+-- name: claim_one
+-- As claim_new, for one event. It is planned anew each time, which is quicker without the array.
+INSERT INTO {inbox} (event_id, consumer) VALUES (%(ids)s::uuid, %(consumer)s)
+
 -- name: count_inbox
 -- Count the rows of each consumer. Reads the whole inbox.
 SELECT consumer, count(*) AS events, min(received_at) AS first_received, max(received_at) AS last_received

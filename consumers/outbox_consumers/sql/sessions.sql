@@ -30,7 +30,7 @@ SELECT pg_is_in_recovery() AS standby,
 -- name: check_sessions
 -- Check the connection of an ORM. It gets the lock, which our own connection holds, only in another database.
 SELECT pg_try_advisory_xact_lock(CAST(%(lock)s AS bigint)), CAST(current_database() AS text),
-       current_setting('transaction_isolation')
+       current_setting('transaction_isolation'), current_setting('role')
 
 -- name: lock_for_check
 -- Hold a lock for check_sessions, however long the ORM waits for a connection of its pool.

@@ -16,7 +16,8 @@ from psycopg import sql
 from fixtures.consumer import Bench, running, write_effect
 from outbox_consumers import Consumer, Event, Reject, RetryStrategy
 from outbox_consumers.errors import Stopped, UsageError
-from outbox_consumers.loop import concurrent_loop
+from outbox_consumers.loop import loop
+from outbox_consumers.loop.dispatcher import Dispatcher
 from support.waiting import PATIENCE_SECONDS, until
 
 INSERT = "INSERT INTO effect (event_id, consumer, key, n) VALUES (%s, 'billing', %s, %s)"
@@ -189,11 +190,11 @@ def test_the_handlers_of_a_revoked_partition_end_before_it_moves(
 ) -> None:
     kafka = {"partition.assignment.strategy": "range", "heartbeat.interval.ms": 100}  # revokes everything
     first, second = (bench.app(concurrency=4, kafka=kafka) for _ in range(2))
-    gate, calls, finish = threading.Event(), list[str](), concurrent_loop.ConcurrentLoop._wait_for
+    gate, calls, finish = threading.Event(), list[str](), Dispatcher._wait_for
     if ending == "cancelled":
-        monkeypatch.setattr(concurrent_loop, "FINISH_SECONDS", 0.0)
+        monkeypatch.setattr(loop, "FINISH_SECONDS", 0.0)
 
-    def open_when_waiting(*arguments: Any) -> bool:
+    def open_when_waiting(*arguments: Any) -> int:
         if ending == "finished" and calls:
             gate.set()
         return finish(*arguments)
@@ -207,7 +208,7 @@ def test_the_handlers_of_a_revoked_partition_end_before_it_moves(
             calls.append("cancelled")
             gate.set()
 
-    monkeypatch.setattr(concurrent_loop.ConcurrentLoop, "_wait_for", open_when_waiting)
+    monkeypatch.setattr(Dispatcher, "_wait_for", open_when_waiting)
     first.handler("Placed")(placed)
     second.handler("Placed")(placed)
     send(bench, "a")

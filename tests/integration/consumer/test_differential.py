@@ -7,7 +7,6 @@ For an ORM it is that ORM's usual transaction.
 from __future__ import annotations
 
 import asyncio
-import re
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -36,7 +35,6 @@ Rows: TypeAlias = dict[str, list[tuple[Any, ...]]]  # by handler
 
 ONCE: Final = RetryStrategy(max_attempts=1, wait=0.05, exponential_wait=0)
 SETTINGS: Final[dict[str, dict[str, Any]]] = {
-    "batch_size=1": {"batch_size": 1},
     "concurrency": {"concurrency": 8, "pool_size": 1},
     "concurrency, parked": {"concurrency": 8, "pool_size": 2},
 }
@@ -123,8 +121,7 @@ def consumer(bench: Bench, cases: Cases, path: str, orm: Orm | None = None) -> R
         if path == "batch handler":
             register(app.batch_handler(name, on_failure="dead_letter"), one, for_batches(one))
         else:
-            options = {"pipeline": True} if path == "pipeline" else {}
-            register(app.handler(name, on_failure="dead_letter", **options), one, one.function)
+            register(app.handler(name, on_failure="dead_letter"), one, one.function)
 
     def gate(conn: Conn, event: Event) -> None:
         if counters.parked <= len(events):
@@ -139,27 +136,10 @@ def consumer(bench: Bench, cases: Cases, path: str, orm: Orm | None = None) -> R
     return result(bench, events, "SELECT event_id FROM inbox_dead_letter")
 
 
-def batches(bench: Bench, cases: Cases, path: str) -> Rows:
-    app, events, failed = bench.app(), events_of(cases), list[Event]()
-    send(bench, events)
-    with app.batches(max_size=1) as stream:
-        for batch in stream:
-            try:
-                with batch.transaction() as (conn, fresh):
-                    cases[fresh[0].type].function(conn, fresh[0])
-            except (Exception, SystemExit):
-                failed += batch.events
-                batch.skip()
-            if batch.events[-1].id == events[-1].id:
-                app.stop()
-    with psycopg.connect(bench.dsn) as conn:
-        return read(conn.execute, failed)
-
-
 def jobs(bench: Bench, cases: Cases, path: str, orm: Orm | None = None) -> Rows:
     durable, events = DurableInbox("jobs", retry=ONCE, **database(bench, orm)), events_of(cases)
     for name, one in cases.items():
-        register(durable.handler(name, together=path == "jobs together"), one, one.function)
+        register(durable.handler(name), one, one.function)
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         schema.apply(conn, job_tables.steps())
         durable.put_many(
@@ -194,24 +174,18 @@ def trial(bench: Bench, cases: Cases, path: str) -> Rows:
 # For each path: how to run it, and the handlers that it takes.
 PATHS: Final[dict[str, tuple[Callable[[Bench, Cases, str], Rows], Callable[[str, Case], bool]]]] = {
     "default": (consumer, lambda name, one: True),
-    "batch_size=1": (consumer, lambda name, one: True),
     "parked": (consumer, lambda name, one: True),
     "concurrency": (consumer, lambda name, one: True),
     "concurrency, parked": (consumer, lambda name, one: True),
     "run_async": (consumer, lambda name, one: True),
-    # psycopg raises for a named cursor in a pipeline, and then warns that it was left open.
-    "pipeline": (consumer, lambda name, one: not one.awaited and name != "reads_a_server_side_cursor"),
     # One call is one transaction, and has one result.
-    "batch handler": (consumer, lambda name, one: not one.needs_commit and "future" not in name),
-    "batches()": (
-        batches,
-        lambda name, one: not one.awaited and not re.search("(?i)skip|yield|generator|future", name),
+    "batch handler": (
+        consumer,
+        lambda name, one: not (one.needs_commit or "future" in name or "the_next" in name),
     ),
     "jobs": (jobs, lambda name, one: True),
-    "jobs together": (jobs, lambda name, one: True),
     "app.test": (trial, lambda name, one: not one.needs_commit),  # it never commits
 }
-SHARING: Final = ("default", "run_async", "pipeline", "batch handler", "jobs together", "app.test")
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -221,12 +195,6 @@ def test_handlers_behave_as_they_would_alone(bench: Bench, path: str) -> None:
     assert len(cases) >= 30
     bench.run(TABLES)
     wanted, found = reference(bench.dsn, cases), run(bench, cases, path)
-    for name in (name for name, one in cases.items() if one.sees_batch and path in SHARING):
-        # It may see something else, but each event still has its effect once, or has failed.
-        rows = found.pop(name)
-        done = [values[1] for values in rows if values[0] == "outcome"]
-        assert len(set(done)) == len(done) == EVENTS - sum(values[0] == "failed" for values in rows), name
-        del wanted[name]
     assert {name: found.get(name) for name in cases if found.get(name) != wanted.get(name)} == {}, wanted
 
 
@@ -245,15 +213,21 @@ def orm_trial(bench: Bench, cases: Cases, path: str, orm: Orm) -> Rows:
     for name, one in cases.items():
         app.handler(name)(one.function)
 
-    def work(held: Any) -> None:
+    def note(held: Any, failed: list[Event]) -> None:
         def execute(statement: str) -> Any:
             django = orm.name == "django"
             return held.connection.execute(statement) if django else held.execute(text(statement))
 
-        failed = [event for event in events_of(cases) if not app.test([event], held).processed]
         rows.update(read(execute, failed))
 
-    orm.in_a_test(work)
+    def work(held: Any) -> None:
+        note(held, [event for event in events_of(cases) if not app.test([event], held).processed])
+
+    async def await_work(held: Any) -> None:
+        failed = [event for event in events_of(cases) if not (await app.test_async([event], held)).processed]
+        await held.run_sync(note, failed)
+
+    orm.in_a_test(await_work if orm.asynchronous else work)
     assert bench.query("SELECT FROM outcome UNION ALL SELECT FROM inbox") == []
     return rows
 
@@ -264,7 +238,6 @@ ORM_PATHS: Final[dict[str, Callable[[Bench, Cases, str, Orm], Rows]]] = {
     "concurrency": consumer,
     "run_async": consumer,
     "jobs": jobs,
-    "jobs together": jobs,
     "app.test": orm_trial,
 }
 

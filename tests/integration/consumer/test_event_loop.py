@@ -192,7 +192,11 @@ def test_a_stop_before_the_start_is_not_lost(bench: Bench, kind: str) -> None:
     asyncio.run(app.run_async())
     app.stop()
     app.work() if isinstance(app, DurableInbox) else app.run()
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("outbox lane")]
+    assert not [
+        thread
+        for thread in threading.enumerate()
+        if thread.name.startswith(("outbox handler", "outbox tasks"))
+    ]
 
 
 def test_a_consumer_that_cannot_start_does_not_enter_the_block(bench: Bench) -> None:

@@ -7,11 +7,9 @@ from collections.abc import Sequence
 from typing import Any
 
 import psycopg
-import pytest
 
 from fixtures.consumer import Bench, running, write_effect
-from outbox_consumers import Event, Reject, RetryStrategy, Skip, consumer
-from outbox_consumers.inbox.claims import Inbox
+from outbox_consumers import Event, Reject, RetryStrategy, Skip
 from support.waiting import until
 
 
@@ -46,33 +44,6 @@ def test_duplicates_across_batches_and_inside_one_are_skipped(bench: Bench) -> N
         until(lambda: app.counters.processed + app.counters.duplicates == 150)
     assert app.counters.processed == 50
     bench.applied_once()
-
-
-def test_the_fast_claim_falls_back_when_a_duplicate_shows_up_and_recovers(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made: list[Inbox] = []
-
-    def noted(*arguments: Any) -> Inbox:
-        made.append(Inbox(*arguments))
-        return made[-1]
-
-    monkeypatch.setattr(consumer, "Inbox", noted)
-    known = [bench.send({"n": n}) for n in range(100)]
-    bench.flush()
-    with running(bench.applying(batch_size=100)) as app:
-        until(lambda: app.counters.processed == 100)
-        until(lambda: not made[0].careful)  # a clean batch has made it fast
-        bench.send({"n": 100})
-        bench.send({"n": 5}, id=known[5])
-        bench.flush()
-        until(lambda: app.counters.duplicates == 1)
-        bench.send({"n": 102})
-        bench.flush()
-        until(lambda: app.counters.processed == 102)
-        until(lambda: not made[0].careful)
-    bench.applied_once()
-    assert app.counters.failures == 0
 
 
 def test_two_consumers_of_one_database_each_handle_every_event(bench: Bench) -> None:
@@ -310,24 +281,3 @@ def test_a_tombstone_arrives_with_data_none(bench: Bench) -> None:
     with running(app):
         until(lambda: app.counters.processed == 1)
     assert seen == [None]
-
-
-def test_a_batch_over_the_time_budget_is_cut_and_nothing_done_is_thrown_away(bench: Bench) -> None:
-    """A slow handler must not cost the partition: its batch is committed in parts."""
-    calls: list[int] = []
-    app = bench.app(kafka={"max.poll.interval.ms": 6000, "session.timeout.ms": 6000})
-
-    @app.handler("Placed")
-    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
-        calls.append(event.data["n"])
-        conn.execute("SELECT pg_sleep(0.03)").fetchone()
-        write_effect(conn, event)
-
-    for n in range(40):
-        bench.send({"n": n}, partition=0)
-    bench.flush()
-    with running(app):
-        until(lambda: app.counters.processed == 40)
-    assert calls == list(range(40))
-    assert app.counters.batches > 3
-    bench.applied_once()

@@ -323,8 +323,8 @@ def test_a_copy_of_a_dead_letter_goes_to_its_topic_before_the_offset_is_stored(b
     assert event_id in bench.sent
 
 
-@pytest.mark.parametrize("kind", ["handler", "pipeline", "batch handler"])
-def test_the_neighbours_of_a_bad_event_run_at_most_once_more(bench: Bench, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["handler", "batch handler"])
+def test_only_in_a_batch_the_neighbours_of_a_bad_event_run_once_more(bench: Bench, kind: str) -> None:
     app = bench.app(retry=TWICE)
     calls: list[int] = []
 
@@ -337,12 +337,11 @@ def test_the_neighbours_of_a_bad_event_run_at_most_once_more(bench: Bench, kind:
     if kind == "batch handler":
         app.batch_handler("Placed")(lambda conn, events: deque(map(partial(placed, conn), events)))
     else:
-        app.handler("Placed", pipeline=kind == "pipeline")(placed)
+        app.handler("Placed")(placed)
     for n in range(200):
         bench.send({"n": n}, partition=0)
     bench.flush()
     with running(app):
         until(lambda: app.counters.processed == 198)
-    assert max(Counter(calls).values()) <= 2
-    assert kind != "handler" or app.counters.singles <= 2
+    assert max(Counter(calls).values()) == (1 if kind == "handler" else 2)
     assert bench.effects() == [n for n in range(200) if n not in (70, 150)]

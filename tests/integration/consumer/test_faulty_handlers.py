@@ -29,7 +29,7 @@ from support.run_length import SEED, sized
 from support.waiting import until
 
 EVENTS: Final = sized(3_000, 20_000)
-KINDS: Final = ("Piped", "Plain", "Batched", "Awaited", "Parked")
+KINDS: Final = ("Plain", "Batched", "Awaited", "Parked")
 INSERT: Final = b"INSERT INTO public.effect (event_id, consumer, key, n) VALUES (%s, 'billing', %s, %s)"
 
 
@@ -47,7 +47,6 @@ def obedient(bench: Bench) -> Consumer:
         apply_fault(conn, event)
         conn.execute(*insert(event))
 
-    app.handler("Piped", pipeline=True)(placed)
     app.handler("Plain")(placed)
     app.handler("Parked", on_failure="park")(placed)
 

@@ -172,18 +172,6 @@ def test_a_durable_inbox_continues_behind_it(bench: Bench) -> None:
     assert letters(bench)[0]["error"] == UNREADABLE
 
 
-def test_a_loop_of_ones_own_gets_it_without_headers(bench: Bench) -> None:
-    write(bench, event(1, (NOT_UTF8, b"x")))
-    app, seen = bench.app(), []
-    with app.batches() as batches:
-        for batch in batches:
-            with batch.transaction() as (_, events):
-                seen += [(e.type, e.record_headers, e.headers, e.payload, repr(e)) for e in events]
-            app.stop()
-    (found,) = seen
-    assert found[:4] == ("", [], {}, b'{"n": 1}')
-
-
 def test_a_redriven_letter_with_a_long_key_waits_in_the_queue_of_its_key(bench: Bench) -> None:
     app = bench.app()
 

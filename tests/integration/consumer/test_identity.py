@@ -128,21 +128,6 @@ def test_an_id_that_identifies_nothing_is_no_id(
     assert len([r for r in caplog.records if "has no id (header id)" in r.message]) == 1
 
 
-def test_the_loop_of_ones_own_tells_sources_apart_too(bench: Bench, other: str) -> None:
-    send(bench, bench.topic, [b"1", b"2", b"null", b"null"])
-    send(bench, other, [b"1", b"2"], first=11)
-    app = bench.app(topics=[bench.topic, other])
-    with app.batches() as batches:
-        for batch in batches:
-            with batch.transaction() as (conn, events):
-                for event in events:
-                    write_effect(conn, event)
-            if handled(app) == 6:
-                app.stop()
-    assert sorted(bench.effects()) == [1, 2, 3, 4, 11, 12]
-    assert app.counters.without_id == 2
-
-
 def test_a_redriven_dead_letter_keeps_its_id(bench: Bench) -> None:
     """It is kept in the table: what would be derived today does not matter."""
     ids: list[UUID] = []

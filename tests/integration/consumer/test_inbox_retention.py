@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,7 @@ import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 from uuid_utils.compat import uuid7
 
-from fixtures.consumer import Bench, running, write_effect
+from fixtures.consumer import Bench, running
 from fixtures.stack import Database
 from outbox_connectors.shared.clients import table_locks
 from outbox_consumers import claim
@@ -259,50 +258,23 @@ def test_events_from_before_the_window_go_where_the_consumer_wants_them(
     assert [letter["event_id"] for letter in letters] == ([old] if stale == "dead_letter" else [])
 
 
-def send_stale_events(bench: Bench) -> UUID:
-    """Send a stale event twice, then a current one, whose id is returned."""
+def send_stale_events(bench: Bench) -> None:
+    """Send a stale event twice, then a current one."""
     with bench.database.connect() as conn:
         conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
         expire(conn)
     old = bench.send({"n": 1}, id=id_of(NOW - 30 * DAY))
     bench.send({"n": 1}, id=old)
-    last = bench.send({"n": 2})
+    bench.send({"n": 2})
     bench.flush()
-    return last
 
 
-@pytest.mark.parametrize("stale", ["process", "skip"])
-def test_batches_stop_at_a_stale_event_until_a_policy_is_chosen(bench: Bench, stale: Any) -> None:
-    last = send_stale_events(bench)
-
-    def consume(**settings: Any) -> None:
-        app = bench.app(**settings)
-        with app.batches() as batches:
-            for batch in batches:
-                with batch.transaction() as (conn, events):
-                    for event in events:
-                        write_effect(conn, event)
-                if batch.events[-1].id == last:
-                    app.stop()
-
-    with pytest.raises(Stopped, match="older than the inbox's retention window"):
-        consume()
-    assert bench.effects() == []
-    consume(stale=stale)
-    assert bench.effects() == ([1, 2] if stale == "process" else [2])
-    assert bench.query("SELECT event_id FROM inbox_dead_letter") == []
-
-
-def test_a_retried_batch_counts_its_stale_events_once(bench: Bench) -> None:
-    last = send_stale_events(bench)
+def test_a_stale_event_is_counted_once(bench: Bench) -> None:
+    send_stale_events(bench)
     app = bench.app(stale="skip")
-    with app.batches() as batches:
-        for attempt, batch in enumerate(batches):
-            with suppress(RuntimeError), batch.transaction():
-                if attempt == 0:
-                    raise RuntimeError
-            if batch.done and batch.events[-1].id == last:
-                app.stop()
+    app.handler("Placed")(lambda conn, event: 1 / (event.attempt - 1))
+    with running(app):
+        until(lambda: app.counters.processed)
     assert (app.counters.stale, app.counters.duplicates, app.counters.rejected) == (1, 2, 0)
 
 

@@ -147,11 +147,7 @@ def test_every_reader_stops_at_expired_records(bench: Bench, admin: AdminClient)
     jobs = DurableInbox("billing", **settings)
     jobs.handler("Placed")(lambda conn, event: None)
 
-    def own_loop() -> None:
-        with bench.app().batches() as batches:
-            next(iter(batches))
-
-    readers: list[Callable[[], None]] = [own_loop, jobs.receive, Webhooks("billing", **settings).receive]
+    readers: list[Callable[[], None]] = [jobs.receive, Webhooks("billing", **settings).receive]
     for read in readers:
         with pytest.raises(Stopped, match="offsets 1 to 2 "):
             read()
@@ -185,15 +181,6 @@ def test_an_offset_beyond_the_end_starts_the_partition_again(bench: Bench) -> No
         client.commit(offsets=[TopicPartition(bench.topic, 0, 50)], asynchronous=False)
     consume(bench, 2, start="latest")
     assert (bench.effects(), committed(bench)[0]) == ([0, 1, 2], 3)
-
-
-def test_a_loop_that_is_left_after_each_batch_stores_its_offsets(bench: Bench) -> None:
-    with bench.app().batches() as batches:
-        for partition in (0, 1):
-            send(bench, range(1), partition)
-            with next(iter(batches)).transaction():
-                pass
-        until(lambda: committed(bench)[0] == 1)
 
 
 def test_a_start_that_cannot_be_recorded_stops_the_consumer(bench: Bench) -> None:

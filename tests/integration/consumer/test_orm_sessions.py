@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 import psycopg
@@ -25,14 +25,9 @@ from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running
 from fixtures.stack import Database, Stack
-from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
 from outbox_consumers.errors import InboxUnusable, Unreachable, UsageError
 from outbox_consumers.failures import dead_letter
-from outbox_consumers.handlers.orm import orm_of
-from outbox_consumers.handlers.routes import Route
-from outbox_consumers.handlers.runner import PrivateLoop
-from outbox_consumers.handlers.session import Database as Settings
 from outbox_consumers.inbox import job_tables, schema
 from support import django_handlers, pages, sqlalchemy_handlers
 from support.ordinary_handlers import TABLES
@@ -245,22 +240,6 @@ def test_a_session_leaves_no_setting_behind_and_is_useless_afterwards(bench: Ben
     assert outcomes(bench) == [0, 1, 2, 3, 4]
 
 
-def test_objects_that_are_only_added_are_inserted_together(bench: Bench) -> None:
-    bench.run(TABLES)
-    with opened("sync psycopg", bench.dsn) as orm, closing(PrivateLoop()) as runner:
-        adapted, route = orm_of(orm.sessions), Route("Placed", sqlalchemy_handlers.adds)
-        assert adapted is not None
-        session = adapted.session(Settings(Secret(""), "billing", "inbox"), runner)
-        for _ in range(2):
-            with session.transaction(shared=True) as shared:
-                for n in range(5):
-                    shared.call(route, [Event("Placed", {"n": n})])
-    assert (
-        bench.query("SELECT count(DISTINCT cmin::text), count(*) FROM outcome GROUP BY xmin::text")
-        == [(1, 5)] * 2
-    )
-
-
 def test_a_handler_that_commits_a_second_session_is_told(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -408,7 +387,7 @@ def test_mistakes_in_a_test_are_named(bench: Bench) -> None:
             bench.app().test(given, session)
     with opened("django", bench.dsn) as orm:
         app = app_of(bench, orm.sessions)
-        app.handler("Placed")(django_handlers.closes)
+        app.handler("Placed")(orm.write)
         with pytest.raises(UsageError, match="needs an open transaction"):
             app.test(given)
         with transaction.atomic():

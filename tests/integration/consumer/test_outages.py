@@ -41,12 +41,11 @@ def test_the_consumer_waits_for_a_server_that_became_a_standby(
     bench.applied_once()
 
 
-@pytest.mark.parametrize("piped", [True, False])
-def test_a_stop_ends_a_long_batch_between_two_handlers(bench: Bench, piped: bool) -> None:
+def test_a_stop_ends_a_long_batch_between_two_handlers(bench: Bench) -> None:
     """What was done stays, the rest is left to Kafka: nobody waits for the end of the batch."""
     app = bench.app()
 
-    @app.handler("Placed", pipeline=piped)
+    @app.handler("Placed")
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:
         time.sleep(0.1)
         write_effect(conn, event)

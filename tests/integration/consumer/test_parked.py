@@ -13,6 +13,7 @@ from psycopg.errors import QueryCanceled
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database, Stack
+from outbox_connectors.shared.clients.drivers import run
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
 from outbox_consumers.failures import dead_letter
@@ -199,7 +200,7 @@ def test_only_current_events_of_the_key_wait_and_jobs_are_separate(database: Dat
         for key in "k", "":
             PARKED.park(OwnStatements(conn), routed(key))
         same, *others = routed("k"), routed("k", Routes().stale), routed("other"), routed("")
-        assert PARKED.split(OwnStatements(conn), [same, *others]) == (others, [same])
+        assert PARKED.waiting(OwnStatements(conn), [same, *others]) == [same]
         assert DurableInbox("billing").status(conn).keys() == {"ready"}
 
 
@@ -226,10 +227,10 @@ def test_the_work_for_one_event_does_not_grow_with_a_queue(
         with conn.transaction():
             [(before,)] = conn.execute(rows_read)
             for key in "short", "long":
-                assert len(PARKED.split(OwnStatements(conn), [routed(key), routed("free")])[1]) == 1
+                assert len(PARKED.waiting(OwnStatements(conn), [routed(key), routed("free")])) == 1
                 taken = PARKED.take(conn)
                 assert taken is not None
-                assert (taken.event.key, PARKED.remove(OwnStatements(conn), taken)) == (key, True)
+                assert (taken.event.key, run(OwnStatements(conn), PARKED.removing(taken))) == (key, True)
                 conn.execute("UPDATE inbox_job SET due_at = now() WHERE position = 1")
             [(after,)] = conn.execute(rows_read)
     assert after - before < 100

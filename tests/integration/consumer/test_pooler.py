@@ -12,7 +12,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from fixtures.consumer import Bench, running, write_effect
+from fixtures.consumer import Bench, running
 from fixtures.pooler import PGBOUNCER, left_in, pgbouncer
 from outbox_consumers import Consumer, Event
 from outbox_consumers.errors import SharedSession
@@ -86,19 +86,6 @@ def test_settings_of_a_transaction_end_with_it(bench: Bench, concurrency: int, p
         with psycopg.connect(pooled) as conn:
             assert conn.execute("SHOW lock_timeout").fetchone() == ("0",)
             assert conn.execute("SELECT count(*) FROM pg_prepared_statements").fetchone() == (0,)
-
-
-def test_own_loops_work_behind_a_pooler_too(bench: Bench, pooled: str) -> None:
-    app = bench.app(dsn=pooled, pooler=True)
-    bench.send_many(100)
-    with app.batches(max_size=30) as batches:
-        for batch in batches:
-            with batch.transaction() as (conn, events):
-                for event in events:
-                    write_effect(conn, event)
-            if app.counters.processed == 100:
-                app.stop()
-    bench.applied_once()
 
 
 def test_a_consumer_that_was_not_told_of_the_pooler_refuses_it(bench: Bench, pooled: str) -> None:

@@ -6,12 +6,11 @@ import os
 import signal
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
 
-from fixtures.consumer import Bench
+from fixtures.consumer import Bench, running
 from support import pages
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
@@ -58,20 +57,14 @@ def test_the_table_in_the_text_is_the_one_that_is_made(bench: Bench) -> None:
         assert conn.execute(columns.encode(), ("inbox",)).fetchall() == made
 
 
-def test_the_examples_of_batches_and_claim(bench: Bench) -> None:
-    page, app = "how-to/consume-in-your-own-loop", bench.app()
+def test_the_example_of_claim(bench: Bench) -> None:
+    page, first = "how-to/consume-in-your-own-loop", bench.send({"total": 5}, kind="OrderPlaced", key="1")
     bench.run("CREATE TABLE invoice (order_id text, total numeric)")
-    first = bench.send({"total": 5}, kind="OrderPlaced", key="1")
-    bench.send({"total": 5}, kind="OrderPlaced", key="1", id=first)
-    bench.send({}, kind="OrderPaid", key="1")
     bench.flush()
-    with ThreadPoolExecutor() as threads:
-        loop = threads.submit(pages.example(page, "With `batches()`")["write_invoices"], app)
-        try:
-            until(lambda: loop.done() or bench.query("SELECT count(*) FROM inbox") == [(2,)])
-        finally:
-            app.stop()
-        loop.result()
+    app = bench.app()
+    app.handler("OrderPlaced")(lambda conn, event: conn.execute("INSERT INTO invoice VALUES ('1', 5)"))
+    with running(app):
+        until(lambda: app.counters.processed)
     bill = pages.example(page, "With `claim`")["bill"]
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         for event_id in (first, "new", "new"):

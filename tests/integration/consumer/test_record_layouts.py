@@ -22,7 +22,7 @@ from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers import DurableInbox, Event, RecordLayout, Reject, claim, claim_async
-from outbox_consumers.errors import Failed, UsageError
+from outbox_consumers.errors import UsageError
 from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline import cli
 from support import pages
@@ -122,19 +122,6 @@ def test_a_durable_inbox_reads_its_layout_and_the_jobs_that_are_put(bench: Bench
         redrive(bench, "--key", "a")
         durable._new_worker("two", kill=False).run(lambda: durable.counters.done == 3)
     assert bench.query("SELECT key, n FROM effect ORDER BY n") == [("a", 1), ("a", 2), ("own", 3)]
-
-
-def test_an_own_loop_cannot_continue_behind_records_that_were_not_decoded(bench: Bench) -> None:
-    def unavailable(raw: bytes) -> None:
-        raise TimeoutError
-
-    send(bench, placed(1))
-    with bench.app(record=RecordLayout(id="value:id", decode=unavailable)).batches() as batches:
-        for error in TimeoutError, Failed:
-            with pytest.raises(error):
-                next(iter(batches))
-    with bench.app(record=IN_VALUE).batches() as batches:
-        assert [event.data for event in next(iter(batches)).events] == [{"n": 1}]
 
 
 def test_claim_takes_records_and_returns_their_new_events(database: Database) -> None:

@@ -138,9 +138,8 @@ def test_a_batch_links_to_every_trace_it_comes_from(bench: Bench, spans: InMemor
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("together", [False, True])
 def test_a_job_s_span_is_a_child_of_its_writer_s(
-    database: Database, tmp_path: Path, spans: InMemorySpanExporter, together: bool
+    database: Database, tmp_path: Path, spans: InMemorySpanExporter
 ) -> None:
     """Jobs that Kafka brought say where from; one that was put in without Kafka has no place there."""
     jobs_db = JobDatabase(database.conninfo, tmp_path)
@@ -153,7 +152,7 @@ def test_a_job_s_span_is_a_child_of_its_writer_s(
     ]
     received = Event.of(Message("orders", 2, 7, b"k", b'{"n": 2}', headers))
 
-    @durable.handler("Placed", together=together)
+    @durable.handler("Placed")
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:
         if event.data["n"] == 1:
             raise Reject("never")

@@ -41,11 +41,11 @@ def test_a_swallowed_database_error_is_noticed_and_nothing_is_lost(bench: Bench)
 def test_an_error_swallowed_in_pipeline_mode_is_noticed_too(bench: Bench) -> None:
     app = bench.app()
 
-    @app.handler("Placed", pipeline=True)
+    @app.handler("Placed")
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:
         write_effect(conn, event)
         if event.data["n"] == 3 and event.attempt == 1:
-            with contextlib.suppress(psycopg.Error):
+            with contextlib.suppress(psycopg.Error), conn.pipeline():
                 conn.execute("SELECT 1 / 0").fetchone()
 
     for n in range(6):
@@ -61,9 +61,13 @@ def test_statements_that_an_aborted_pipeline_did_not_prepare_are_not_executed_by
     """Psycopg prepares what it has seen five times, here behind the error, where the server does nothing."""
     app = bench.app(batch_size=20)
 
-    @app.handler("Placed", pipeline=True)
+    @app.handler("Placed")
+    def piped(conn: psycopg.Connection[Any], event: Event) -> None:
+        with conn.pipeline():
+            placed(conn, event)
+
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:
-        if event.data["n"] % 20 == 3 and event.attempt == 1:
+        if event.data["n"] % 20 == 5 and event.attempt == 1:
             conn.execute("SELECT 1 / 0")
         # A statement of its own for each batch of 20, which is prepared at its sixth event.
         conn.execute(
@@ -163,10 +167,10 @@ def test_a_backlog_for_a_slow_handler_reaches_no_time_out(bench: Bench) -> None:
     with running(app):
         until(lambda: app.counters.processed == 40)
     assert calls == list(range(40))
-    assert app.counters.batches >= 8
+    assert app.counters.batches == 40
 
 
-def test_a_batch_that_loses_its_connection_every_time_shrinks(bench: Bench) -> None:
+def test_a_batch_that_loses_its_connection_every_time_is_taken_apart(bench: Bench) -> None:
     app = bench.app()
 
     @app.batch_handler("Placed")
@@ -253,17 +257,14 @@ def test_a_lock_held_by_another_consumer_is_waited_for_and_then_tried_again(benc
     bench.applied_once()
 
 
-@pytest.mark.parametrize("pipeline", [False, True])
-def test_a_frozen_zombie_is_ended_by_the_server_and_the_next_one_goes_on(
-    bench: Bench, pipeline: bool
-) -> None:
+def test_a_frozen_zombie_is_ended_by_the_server_and_the_next_one_goes_on(bench: Bench) -> None:
     bench.send({"n": 1}, partition=0)
     bench.send({"n": 2}, partition=0)
     bench.flush()
     frozen, wake = threading.Event(), threading.Event()
     zombie = bench.app(idle_timeout=0.5)
 
-    @zombie.handler("Placed", pipeline=pipeline)
+    @zombie.handler("Placed")
     def stuck(conn: psycopg.Connection[Any], event: Event) -> None:
         write_effect(conn, event)
         if not wake.is_set():

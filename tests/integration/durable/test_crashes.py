@@ -14,14 +14,13 @@ from support.durable_workers import SHORT_LEASE, Child, JobDatabase
 from support.waiting import until
 
 
-@pytest.mark.parametrize("together", [False, True], ids=["alone", "together"])
 @pytest.mark.parametrize("step", ["take", "effect", "finish", "commit", "fail"])
 @pytest.mark.slow
-def test_killed_after_every_step(jobs_db: JobDatabase, step: str, together: bool) -> None:
+def test_killed_after_every_step(jobs_db: JobDatabase, step: str) -> None:
     """Kill three workers after a step, then let another one finish."""
     jobs_db.add_jobs(200)
     for times in (1, 3, 2):
-        killed = jobs_db.worker(step=step, times=times, failing=True, together=together)
+        killed = jobs_db.worker(step=step, times=times, failing=True)
         assert killed.exit_code() == -signal.SIGKILL, killed.log_text()
         jobs_db.expire_leases()
     jobs_db.finish_all()

@@ -28,12 +28,12 @@ def test_a_fault_affects_only_its_own_job(jobs_db: JobDatabase) -> None:
         n = event.data["n"]
         conn.execute(b"%b -- %d" % (INSERT, n // 50), (event.id, event.key, n))
 
-    durable.handler("Alone")(work)
-    durable.handler("Together", together=True)(work)
+    durable.handler("Work")(work)
+    durable.handler("Other")(work)
     chance = random.Random(SEED)
     jobs = [
         Job(kind, random_data(chance, n), key=f"{kind} {chance.randrange(12)}", id=uuid7())
-        for n, kind in enumerate(chance.choices(["Alone", "Together"], k=JOBS))
+        for n, kind in enumerate(chance.choices(["Work", "Other"], k=JOBS))
     ]
     with psycopg.connect(jobs_db.dsn) as conn:
         durable.put_many(conn, jobs, allow_autocommit=True)
@@ -46,12 +46,11 @@ def test_a_fault_affects_only_its_own_job(jobs_db: JobDatabase) -> None:
     jobs_db.assert_applied_once_in_order()
 
 
-@pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("setting", ["SET LOCAL search_path TO pg_catalog", "SET search_path TO pg_catalog"])
-def test_a_handler_may_work_in_another_schema(jobs_db: JobDatabase, setting: str, together: bool) -> None:
+def test_a_handler_may_work_in_another_schema(jobs_db: JobDatabase, setting: str) -> None:
     durable = new_inbox(jobs_db.dsn, keep=60)
 
-    @durable.handler("Work", max_attempts=1, together=together)
+    @durable.handler("Work", max_attempts=1)
     def work(conn: psycopg.Connection[Any], event: Event) -> None:
         conn.execute(setting.encode())
         values = (event.id, event.key, event.data["n"])

@@ -10,6 +10,8 @@ import pytest
 
 from outbox_consumers import sql
 from outbox_consumers.durable.queue import PLAN_SECONDS, JobQueue
+from outbox_consumers.handlers.executor import run_blocking
+from outbox_consumers.handlers.plain import savepoints_in
 from outbox_consumers.inbox.claims import OwnStatements
 from support.durable_workers import JobDatabase
 from support.run_length import sized
@@ -87,7 +89,10 @@ def test_ending_one_job_does_not_keep_the_plan_for_an_empty_table(jobs_db: JobDa
             jobs = queue.take(conn, worker, TAKES)
             with conn.transaction():
                 [(before,)] = conn.execute("SELECT pg_stat_get_xact_numscans('inbox_job'::regclass)")
-                assert all(queue.finish(OwnStatements(conn), worker, [job], prepare=True) for job in jobs)
+                transaction = savepoints_in(conn)(False)
+                assert all(run_blocking(queue.finish_one(transaction, worker, job)) for job in jobs)
+                run_blocking(transaction.commit())
+                run_blocking(transaction.close())
                 [(after,)] = conn.execute("SELECT pg_stat_get_xact_numscans('inbox_job'::regclass)")
             return int(after - before)
 

@@ -146,7 +146,7 @@ def test_a_receiver_killed_at_any_step(bench: Bench, jobs_db: JobDatabase, step:
         killed = jobs_db.worker(step=step, times=times, **plan)
         assert killed.exit_code() == -signal.SIGKILL, killed.log_text()
     durable = new_inbox(jobs_db.dsn, **settings(bench) | {"batch_size": 100})
-    durable.handler("Placed", together=True)(write_effect)
+    durable.handler("Placed")(write_effect)
     with receiving(durable), running_workers(durable, workers=2):
         until(lambda: len(jobs_db.effects()) >= 1000 and committed(bench) == 1000)
     jobs_db.assert_applied_once_in_order()

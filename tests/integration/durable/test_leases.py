@@ -13,7 +13,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_consumers import Event, Skip
+from outbox_consumers import Event
 from outbox_consumers.durable import lease, worker
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.inbox.claims import OwnStatements
@@ -85,57 +85,11 @@ def test_jobs_behind_a_slow_one_are_given_to_other_workers(jobs_db: JobDatabase)
     jobs_db.assert_applied_once_in_order()
 
 
-@pytest.mark.slow
-def test_quick_handlers_share_transactions_until_one_fails(jobs_db: JobDatabase) -> None:
-    durable = new_inbox(jobs_db.dsn, lease=3600)
-    durable._now = lambda: 1.0  # by this clock all calls are quick
-
-    @durable.handler("Work", together=True, max_attempts=2)
-    def work(conn: psycopg.Connection[Any], event: Event) -> None:
-        write_effect(conn, event)
-        number = event.data["n"]
-        if number % 50 == 20:
-            conn.execute("SELECT 1/0")
-        if number % 50 == 30 and event.attempt == 1:
-            with suppress(psycopg.Error):
-                conn.execute("SELECT 1/0")
-        if number % 50 == 40:
-            raise Skip("enough")
-
-    jobs_db.add_jobs(600, keys=30)
-    finish(jobs_db, durable)
-    with psycopg.connect(jobs_db.dsn) as conn:
-        dead = {job.event.data["n"] for job in durable.dead(conn)}
-    assert dead == {n for n in range(600) if n % 50 == 20}
-    jobs_db.job_ids = [one for n, one in enumerate(jobs_db.job_ids) if n not in dead]
-    jobs_db.assert_applied_once_in_order()
-    [(transactions,)] = jobs_db.query("SELECT count(DISTINCT xmin::text) FROM effect")
-    assert transactions < 400
-
-
-def test_a_job_without_a_handler_does_not_commit_unfinished_jobs(jobs_db: JobDatabase) -> None:
-    durable = new_inbox(jobs_db.dsn, lease=3600)
-    durable._now = lambda: 1.0
-
-    @durable.handler("Work", together=True)
-    def work(conn: psycopg.Connection[Any], event: Event) -> None:
-        if event.data["n"] == 5 and event.attempt == 1:
-            raise RuntimeError("the shared transaction is repeated")
-        write_effect(conn, event)
-
-    for kind in ["Work"] * 4 + ["Unknown", "Work"]:  # the last three are taken at once
-        jobs_db.add_jobs(1, kind=kind)
-    del jobs_db.job_ids[4]
-    with running_workers(durable):
-        until(lambda: jobs_db.left() == 1)
-    jobs_db.assert_applied_once_in_order()
-
-
-def test_a_shared_transaction_is_repeated_if_a_handler_hides_a_lost_connection(jobs_db: JobDatabase) -> None:
+def test_a_job_is_repeated_if_its_handler_hides_a_lost_connection(jobs_db: JobDatabase) -> None:
     durable, lost = new_inbox(jobs_db.dsn, lease=3600), threading.Event()
     durable._now = lambda: 1.0
 
-    @durable.handler("Work", together=True)
+    @durable.handler("Work")
     def work(conn: psycopg.Connection[Any], event: Event) -> None:
         write_effect(conn, event)
         if event.data["n"] == 2 and not lost.is_set():

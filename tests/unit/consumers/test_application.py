@@ -36,13 +36,6 @@ def test_a_handler_with_a_wrong_signature_is_refused_at_once(function: Any) -> N
         app().batch_handler("Placed")(function)
 
 
-def test_an_asynchronous_handler_has_no_pipeline_mode() -> None:
-    async def placed(conn: object, event: Event) -> None: ...
-
-    with pytest.raises(UsageError, match="not asynchronous"):
-        app().handler("Placed", pipeline=True)(placed)
-
-
 def test_a_generator_is_no_handler() -> None:
     with pytest.raises(UsageError, match="is a generator"):
         app().handler("Placed")(lambda conn, event: (yield))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import psycopg
 import pytest
 from psycopg import errors
@@ -19,8 +21,19 @@ from outbox_consumers.errors import (
     UnreadablePayload,
     UntypedRecords,
 )
-from outbox_consumers.failures.classification import Disposition, Failure, FailureKind, classify, disposition
+from outbox_consumers.failures.classification import (
+    Decision,
+    Disposition,
+    Failure,
+    FailureKind,
+    FailurePolicy,
+    classify,
+    classify_attempt,
+    decide,
+)
+from outbox_consumers.failures.dead_letter import FailureHistory
 from outbox_consumers.failures.process_crashes import CrashedTooOften
+from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import OnFailure
 
 TEMPORARY = [
@@ -88,18 +101,45 @@ EXHAUSTED: dict[OnFailure, Disposition] = {
 }
 
 
+NOW = datetime(2026, 1, 1, tzinfo=UTC)
+THRICE = RetryStrategy(max_attempts=3)
+
+
+def decided(kind: FailureKind, policy: FailurePolicy, attempts: int = 0, setbacks: int = 0) -> Decision:
+    return decide(kind, FailureHistory(attempts, setbacks), policy, NOW, 0.5)
+
+
+def test_a_handler_that_idles_too_long_has_failed() -> None:
+    assert classify_attempt(errors.IdleInTransactionSessionTimeout()).kind is FailureKind.EVENT
+
+
 @pytest.mark.parametrize("on_failure", EXHAUSTED)
 def test_where_a_failing_event_goes(on_failure: OnFailure) -> None:
-    kind = FailureKind.EVENT
-    assert disposition(kind, on_failure, exhausted=False) is NEVER_EXHAUSTED[on_failure]
-    assert disposition(kind, on_failure, exhausted=True) is EXHAUSTED[on_failure]
+    policy = FailurePolicy.of_event(on_failure, THRICE)
+    second = Decision(NEVER_EXHAUSTED[on_failure], FailureHistory(2, 0, NOW), 4.0)
+    assert decided(FailureKind.EVENT, policy, attempts=1) == second
+    assert decided(FailureKind.EVENT, policy, attempts=2).disposition is EXHAUSTED[on_failure]
 
 
-@pytest.mark.parametrize("exhausted", [False, True])
+@pytest.mark.parametrize(
+    ("on_failure", "from_kafka", "parked", "parked_with_a_limit"),
+    [("block", None, None, None), ("park", None, None, 3), ("dead_letter", 5, 5, 3), ("stop", 5, None, 3)],
+)
+def test_the_limits_on_attempts(
+    on_failure: OnFailure, from_kafka: int | None, parked: int | None, parked_with_a_limit: int | None
+) -> None:
+    assert FailurePolicy.of_event(on_failure, RetryStrategy()).max_attempts == from_kafka
+    assert FailurePolicy.of_parked_event(on_failure, RetryStrategy()).max_attempts == parked
+    assert FailurePolicy.of_parked_event(on_failure, THRICE).max_attempts == parked_with_a_limit
+
+
+@pytest.mark.parametrize("setbacks", [0, 2])
 @pytest.mark.parametrize("on_failure", EXHAUSTED)
-def test_the_attempts_count_only_for_faults_of_the_event(on_failure: OnFailure, exhausted: bool) -> None:
+def test_the_attempts_count_only_for_faults_of_the_event(on_failure: OnFailure, setbacks: int) -> None:
+    policy = FailurePolicy.of_event(on_failure, THRICE)
     for kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
-        parked = (kind, on_failure, exhausted) == (FailureKind.TRANSIENT, "park", True)
-        expected = Disposition.PARKED if parked else Disposition.RETRY
-        assert disposition(kind, on_failure, exhausted=exhausted) is expected
-    assert disposition(FailureKind.REJECTED, on_failure, exhausted=exhausted) is Disposition.DEAD_LETTER
+        parked = (kind, on_failure, setbacks) == (FailureKind.TRANSIENT, "park", 2)
+        decision = decided(kind, policy, attempts=2, setbacks=setbacks)
+        assert decision.disposition is (Disposition.PARKED if parked else Disposition.RETRY)
+        assert decision.history.attempts == 2
+    assert decided(FailureKind.REJECTED, policy).disposition is Disposition.DEAD_LETTER

@@ -27,7 +27,7 @@ def foreign(offset: int) -> Message:
 
 def reader(counters: ConsumerCounters) -> EventReader:
     routes = Routes()
-    routes.add(Route("Placed", lambda conn, event: None, 0, False))
+    routes.add(Route("Placed", lambda conn, event: None))
     return EventReader(routes, USUAL, counters)
 
 

@@ -23,7 +23,7 @@ STATEMENTS = {
         "SET default_transaction_read_only = on",
     ),
     StatementKind.SETTING: ("SET LOCAL app.tenant = 'a;b';", "set transaction isolation level serializable"),
-    StatementKind.STATEFUL: (
+    StatementKind.PLAIN: (
         "ROLLBACK TO SAVEPOINT a",
         "rollback  work  to a",
         "PREPARE q AS SELECT 1",
@@ -34,8 +34,6 @@ STATEMENTS = {
         "SET LOCAL a.b = 1; INSERT INTO t VALUES (1)",
         "DO $x$ BEGIN NULL; ROLLBACK; END $x$",
         "CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT 1; END",
-    ),
-    StatementKind.PLAIN: (
         "",
         "INSERT INTO commit VALUES (1);",
         "\n  UPDATE t\nSET n = CASE WHEN a THEN 1 END",

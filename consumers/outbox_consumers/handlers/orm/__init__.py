@@ -6,56 +6,75 @@ dead letters, leases) stays on our own psycopg connection, which is made from th
 
 from __future__ import annotations
 
-import inspect
 import random
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from importlib import import_module
 from typing import Final
 
+import psycopg
+from psycopg.sql import quote
+
+from outbox_connectors.shared.clients.drivers import Rows
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.errors import NoConnection, Unreachable, UsageError
+from outbox_consumers.handlers.executor import Call, Executor, run_blocking
 from outbox_consumers.handlers.orm.transaction import Orm
+from outbox_consumers.handlers.plain import plain_transactions
+from outbox_consumers.handlers.pool import Pool
+from outbox_consumers.handlers.routes import is_asynchronous
 from outbox_consumers.handlers.session import ConsumerSession
-from outbox_consumers.handlers.transaction import Session
+from outbox_consumers.handlers.statements import TransactionSettings, local_settings
+from outbox_consumers.handlers.transaction import NewTransaction
+from outbox_consumers.handlers.versions import require_supported
 
-__all__ = ["Orm", "check_handler", "dsn_of", "handler_session", "orm_of"]
+__all__ = ["Orm", "check_handler", "dsn_of", "handler_transactions", "orm_of"]
 
 # By package and class name, so that no ORM is imported to recognise its objects.
-_MODULES: Final = {
-    "sqlalchemy.sessionmaker": "sqlalchemy",
-    "sqlalchemy.async_sessionmaker": "sqlalchemy",
-    "django.ConnectionProxy": "django",
-    "django.BaseDatabaseWrapper": "django",
+_ORMS: Final = {
+    "sqlalchemy.sessionmaker": "SQLAlchemy",
+    "sqlalchemy.async_sessionmaker": "SQLAlchemy",
+    "sqlalchemy.scoped_session": "SQLAlchemy",
+    "sqlalchemy.async_scoped_session": "SQLAlchemy",
+    "django.ConnectionProxy": "Django",
+    "django.BaseDatabaseWrapper": "Django",
 }
 
 
 def orm_of(sessions: object) -> Orm | None:
-    """Return the ORM for the argument `sessions`, or None for None. Raises UsageError for anything else."""
+    """Return the ORM for the argument `sessions`, or None for None.
+
+    Raises UsageError for anything else, and for a release of psycopg or of the ORM that is not supported.
+    """
+    require_supported("psycopg", psycopg.__version__)
     if sessions is None:
         return None
     for base in type(sessions).__mro__:
-        if module := _MODULES.get(f"{base.__module__.partition('.')[0]}.{base.__name__}"):
-            orm: Orm = import_module(f"{__name__}.{module}").adapt(sessions)
+        if package := _ORMS.get(f"{base.__module__.partition('.')[0]}.{base.__name__}"):
+            require_supported(package, sys.modules[package.lower()].__version__)
+            orm: Orm = import_module(f"{__name__}.{package.lower()}").adapt(sessions)
             return orm
     raise UsageError(
         f"sessions= was given a {type(sessions).__name__}, which cannot make a session for each event",
-        remedy="pass sessionmaker(engine), async_sessionmaker(engine) or django.db.connection",
+        remedy="pass sessionmaker(engine), async_sessionmaker(engine), a scoped_session such as "
+        "Flask-SQLAlchemy's db.session, or django.db.connection",
     )
 
 
 class _DerivedDsn(Secret):
     """A connection string that is read from the ORM when it is needed: its settings may come later."""
 
+    _orm: Orm
+
     def __init__(self, orm: Orm) -> None:
-        object.__setattr__(self, "_read", orm.dsn)
+        object.__setattr__(self, "_orm", orm)
 
     def __getattr__(self, name: str) -> str:
         if name != "value":
             raise AttributeError(name)
-        return str(vars(self)["_read"]())
+        return self._orm.dsn()
 
 
 def dsn_of(dsn: str | Secret, orm: Orm | None) -> Secret:
@@ -65,48 +84,56 @@ def dsn_of(dsn: str | Secret, orm: Orm | None) -> Secret:
     return Secret(dsn) if dsn or orm is None else _DerivedDsn(orm)
 
 
-def check_handler(orm: Orm | None, function: Callable[..., object], *, pipeline: bool = False) -> None:
+def check_handler(orm: Orm | None, function: Callable[..., object]) -> None:
     """Raise UsageError if a handler cannot work with the ORM's sessions."""
-    if orm is None:
-        return
-    if pipeline:
-        raise UsageError("pipeline=True is for handlers without an ORM", remedy="leave it out")
-    name = getattr(function, "__name__", "the handler")
-    while isinstance(function, partial):
-        function = function.func
-    layers = (function, inspect.unwrap(function), type(function).__call__)
-    if any(map(inspect.iscoroutinefunction, layers)) != orm.asynchronous:
-        raise orm.wrong_handler(name)
+    if orm is not None and is_asynchronous(function) != orm.asynchronous:
+        raise orm.wrong_handler(getattr(function, "__name__", "the handler"))
 
 
 @contextmanager
-def handler_session(orm: Orm | None, own: ConsumerSession, *, own_loop: bool) -> Iterator[Session]:
-    """Yield the session of the handlers: the ORM's, after checking it, or else our own.
+def handler_transactions(
+    orm: Orm | None, own: ConsumerSession, pool: Pool, executor: Executor
+) -> Iterator[NewTransaction]:
+    """Yield the source of the handlers' transactions: the ORM's, after checking it, or else the pool's.
 
-    Raises UsageError if the ORM's transactions cannot hold the claims, and Unreachable if it cannot connect.
+    An ORM's transactions have the settings that `own.database` has when they begin. Raises UsageError if they
+    cannot hold the claims, and Unreachable if the ORM cannot connect.
     """
     if orm is None:
-        yield own
+        yield plain_transactions(own.database, pool)
         return
-    with orm.used(own.runner if own_loop else None):
-        session = orm.session(own.database, own.runner)
-        try:
-            _check(session, own)
-            yield session
-        finally:
-            session.close()
+    with orm.used(executor):
+        restore_role = f"SET LOCAL role = {quote(_check(orm, own, executor))}"
+        yield lambda asynchronous: orm.transaction(
+            TransactionSettings(local_settings(own.database), restore_role, own.database.idle_timeout)
+        )
 
 
-def _check(session: Session, own: ConsumerSession) -> None:
-    """Advisory locks belong to one database of one server, so a held lock proves that both are the same."""
+def _check(orm: Orm, own: ConsumerSession, executor: Executor) -> str:
+    """Check the ORM's connection, and return its role.
+
+    Advisory locks belong to one database of one server, so a held lock proves that both are the same.
+    """
     lock = {"lock": random.getrandbits(63)}
-    with own.transaction() as ours:
-        ours.execute(sql.get("lock_for_check").encode(), lock)
+    rows: Rows = []
+
+    async def ask(call: Call) -> None:
+        theirs = orm.transaction(TransactionSettings(local_settings(own.database)))
         try:
-            with session.transaction(shared=True) as theirs:
-                ((elsewhere, name, isolation),) = theirs.execute(sql.get("check_sessions").encode(), lock)
+            rows.extend(await theirs.execute(sql.get("check_sessions"), lock))
+        finally:
+            await theirs.close()
+
+    with own.transaction() as ours:
+        ours.execute(sql.get("lock_for_check"), lock)
+        try:
+            executor.run_in_loop(ask) if orm.asynchronous else run_blocking(ask(Call()))
         except NoConnection as error:
-            raise Unreachable(error.problem, remedy="check the ORM's connection settings") from error
+            raise Unreachable(
+                f"the sessions have no database connection: {error.problem}",
+                remedy="check the ORM's connection settings",
+            ) from error
+    ((elsewhere, name, isolation, role),) = rows
     if elsewhere:
         raise UsageError(
             f"the sessions are bound to another database ({name}) than the inbox, or to another server",
@@ -117,3 +144,4 @@ def _check(session: Session, own: ConsumerSession) -> None:
             f"the sessions have the isolation level {isolation}, in which a claim could miss a parked event",
             remedy="give the consumer sessions with READ COMMITTED",
         )
+    return str(role)

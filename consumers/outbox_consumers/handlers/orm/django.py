@@ -5,30 +5,33 @@ Django itself refuses `commit()` and `rollback()` there, and makes a savepoint o
 
 from __future__ import annotations
 
-import inspect
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
+from django import db
 from django.db import Error, connections, transaction
 from django.utils.connection import ConnectionDoesNotExist
+from psycopg.pq import TransactionStatus as Status
 
 from outbox_connectors.shared.clients.drivers import UserTransaction, transaction_of
 from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
-from outbox_consumers.errors import UsageError
-from outbox_consumers.handlers.orm.transaction import OrmTransaction, Status, libpq_dsn, no_connection
-from outbox_consumers.handlers.other_connections import HOLDS_TRANSACTION
-from outbox_consumers.handlers.runner import Runner
-from outbox_consumers.handlers.session import Database
+from outbox_consumers.errors import TransactionEndedByHandler, UsageError
+from outbox_consumers.event import Event
+from outbox_consumers.handlers.executor import Executor
+from outbox_consumers.handlers.orm.transaction import OrmTransaction, libpq_dsn, log_failed_callback
+from outbox_consumers.handlers.routes import Route
+from outbox_consumers.handlers.statements import IN_A_TEST, TransactionSettings
+from outbox_consumers.handlers.transaction import NewTransaction, OuterTransactionLost, no_connection
 
 log = logging.getLogger("outbox_consumers")
 
 
 def adapt(connection: Any) -> Django:
     """Adapt `django.db.connection` or one of `django.db.connections`, without reading the settings."""
-    return Django(vars(connection).get("_alias") or connection.alias)
+    return Django(db.DEFAULT_DB_ALIAS if connection is db.connection else connection.alias)
 
 
 @dataclass
@@ -50,19 +53,24 @@ class Django:
         return _asynchronous_handler(name)
 
     @contextmanager
-    def used(self, private: Runner | None) -> Iterator[None]:
+    def used(self, executor: Executor) -> Iterator[None]:
         connection = _connection(self.alias)
         if connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]:
             raise UsageError(
                 "the consumer runs inside atomic(), or with AUTOCOMMIT off, where nothing would be committed",
                 remedy="run it outside a transaction; in a test, use app.test(events)",
             )
-        yield
+        executor.on_thread_end = _close_connections
+        try:
+            yield
+        finally:
+            _close_connections()
 
-    def session(self, database: Database, runner: Runner) -> DjangoSession:
-        return DjangoSession(self.alias, database)
+    def transaction(self, settings: TransactionSettings) -> AtomicTransaction:
+        return AtomicTransaction(self.alias, settings)
 
-    def test_session(self, held: Any, runner: Runner) -> DjangoSession:
+    @contextmanager
+    def savepoints_in(self, held: Any) -> Iterator[NewTransaction]:
         if held is not None and getattr(held, "alias", None) != self.alias:
             raise UsageError(
                 f"test() was given something other than Django's connection {self.alias!r}",
@@ -72,7 +80,7 @@ class Django:
             raise UsageError(
                 "test() needs an open transaction", remedy="use TestCase, or pytest-django's fixture db"
             )
-        return DjangoSession(self.alias, None)
+        yield lambda asynchronous: self.transaction(IN_A_TEST)
 
     def before_fork(self) -> None:
         opened: list[Any] = list(connections.all(initialized_only=True))
@@ -82,128 +90,127 @@ class Django:
                 connection.close_pool()
 
 
-@dataclass
-class DjangoSession:
-    """The connection of one thread. It stays open between transactions, unless Django has a pool."""
-
-    alias: str
-    database: Database | None
-
-    def transaction(self, *, shared: bool = False) -> AtomicTransaction:
-        return AtomicTransaction(self.alias, self.database, shared=shared)
-
-    def close(self) -> None:
-        if self.database is not None:
-            with suppress(Error):
-                connections.close_all()  # of this thread, as Django does after a request
-
-
 class AtomicTransaction(OrmTransaction):
-    """An `atomic()` block. The driver sends BEGIN with its first statement."""
+    """An `atomic()` block. The driver sends BEGIN with its first statement.
+
+    The thread's connection stays open between transactions, unless Django has a pool.
+    """
 
     savepoint_advice = "with transaction.atomic():"
 
-    def __init__(self, alias: str, database: Database | None, *, shared: bool) -> None:
-        super().__init__(database, shared=shared)
-        self.django_alias = alias
-        self._connection: Any = connections[alias]
+    def __init__(self, alias: str, settings: TransactionSettings) -> None:
+        super().__init__(settings, asynchronous=False)
+        self.django_connection = connections[alias]
         self._block: transaction.Atomic | None = None
-        self._registered: list[Any] = []  # with on_commit(), by the last handler
+        self._committed = False
 
-    def _enter(self) -> None:
-        if self._block is not None:
-            return
-        connection = self._connection
-        # A test's savepoint is our own, but Django has to know that `durable=True` cannot be kept.
-        block = transaction.atomic(self.django_alias, savepoint=False)
+    def verify(self) -> None:
+        if self.refusal is None and self.django_connection.needs_rollback:  # `atomic` would, in silence
+            raise self._swallowed()
+        super().verify()
+
+    async def has_failed(self) -> bool:
+        return await super().has_failed() or (self.refusal is None and self.django_connection.needs_rollback)
+
+    def explain(self, error: BaseException) -> Exception | None:
+        if self.refusal is not None and self.refusal is not error:  # Django's errors only follow from it
+            return self.refusal
+        return super().explain(error)
+
+    async def close(self) -> None:
+        connection = self.django_connection
         try:
-            block.__enter__()
+            self._leave(Exception)
         except Error as error:
-            with suppress(Error):
-                connection.close()
-            raise no_connection(error) from error
-        self._block = block
-        setattr(connection, HOLDS_TRANSACTION, True)
+            log.warning("closing the database connection: %s", error)
+            connection.close()
+        if self._in_test and connection.needs_rollback:
+            raise OuterTransactionLost
+        unused = connection.connection is not None and not connection.in_atomic_block
+        if unused and (connection.connection.closed or _pooled(connection)):
+            connection.close()
 
-    def _connect(self) -> Any:
+    async def _call(self, route: Route, events: Sequence[Event]) -> None:
         self._enter()
-        return self._connection.connection
-
-    def _statements(self) -> UserTransaction:
-        return transaction_of(self._connection, "a handler's transaction")
-
-    def _script(self, text: str) -> None:
-        with self._connection.wrap_database_errors, self._raw.cursor() as cursor:
-            cursor.execute(text)
-
-    @contextmanager
-    def _calling(self) -> Iterator[object]:
-        self._enter()
-        connection = self._connection
-        before = len(connection.run_on_commit)
-        connection.close = lambda: None  # code outside requests often calls close_old_connections()
+        connection = self.django_connection
         try:
             with connection.execute_wrapper(self._wrap):
-                yield connection
+                await self._invoke(route, connection, events)
         finally:
-            del connection.close
             while (block := connection.atomic_blocks[-1]) is not self._block:  # our commit would end this one
                 self.refusal = UsageError(
                     "a handler returned inside an atomic() block", remedy="write `with transaction.atomic():`"
                 )
                 block.__exit__(Exception, None, None)
-            self._registered = connection.run_on_commit[before:]
-            del connection.run_on_commit[before:]
+            if connection.closed_in_transaction:
+                self.refusal = TransactionEndedByHandler(
+                    "a handler closed Django's connection, which rolls its transaction back",
+                    remedy="remove close() and close_old_connections(): a lost connection is replaced",
+                )
+            elif not self.begun and connection.connection.info.transaction_status != Status.IDLE:
+                self._raw = connection.connection  # the handler has bypassed Django's cursor, as COPY does
 
     def _wrap(self, execute: Callable[..., Any], statement: Any, *rest: Any) -> Any:
         if hasattr(statement, "as_string"):
-            self._inspect(statement.as_string(self._connection.connection))
+            self._inspect(statement.as_string(self.django_connection.connection))
         else:
             self._inspect(statement.decode(errors="replace") if isinstance(statement, bytes) else statement)
         return execute(statement, *rest)
 
-    def _await(self, result: Awaitable[object]) -> object:
-        if inspect.iscoroutine(result):
-            result.close()
-        raise _asynchronous_handler("the handler")
+    def _unexpected_awaitable(self) -> BaseException:
+        return _asynchronous_handler("the handler")
 
-    def _failed(self) -> bool:
-        return self._connection.needs_rollback or super()._failed()
-
-    def _undo_handler(self) -> bool:
-        self._registered, self._connection.needs_rollback = [], False
-        return self._raw is None or super()._undo_handler()
-
-    def _verify(self) -> None:
-        if self._connection.needs_rollback:  # `atomic` would roll back in silence
-            raise self._swallowed()
-        if self._raw is None and self._connection.connection.info.transaction_status != Status.IDLE:
-            self.execute(b"SELECT", {})  # the handler has bypassed Django's cursor, as COPY does
-        super()._verify()
-        if self._database is not None:
-            self._callbacks += [callback for _, callback, _ in self._registered]
-
-    def _end(self, *, commit: bool) -> None:
-        block, connection, self._block = self._block, self._connection, None
-        if block is None:
+    def _enter(self) -> None:
+        if self._block is not None:
             return
-        delattr(connection, HOLDS_TRANSACTION)
-        if self._database is None:
-            block.__exit__(None, None, None)
-            connection.needs_rollback = False
-            if commit:  # a test finds them with captureOnCommitCallbacks()
-                connection.run_on_commit += self._registered
-            return
+        block = transaction.atomic(self.django_connection.alias)
         try:
-            block.__exit__(None if commit else Exception, None, None)
+            block.__enter__()
         except Error as error:
-            if commit:
+            if self._in_test:
                 raise
-            log.warning("closing the database connection: %s", error)
-            connection.close()
-        finally:
-            if connection.connection is not None and (connection.connection.closed or _pooled(connection)):
-                connection.close()
+            with suppress(Error):
+                self.django_connection.close()
+            raise no_connection(error) from error
+        self._block = block
+        if not self._in_test:  # as the first callback, it tells the errors of the others from a failed commit
+            transaction.on_commit(self._note_commit, block.using)
+
+    def _note_commit(self) -> None:
+        self._committed = True
+
+    def _leave(self, error: type[Exception] | None) -> None:
+        block = self._block
+        self._block = None
+        if block is not None:
+            block.__exit__(error, None, None)
+
+    def _connect(self) -> Any:
+        self._enter()
+        return self.django_connection.connection
+
+    def _statements(self) -> UserTransaction:
+        return transaction_of(self.django_connection, "a handler's transaction")
+
+    def _script(self, statements: Sequence[str]) -> None:
+        with self.django_connection.wrap_database_errors, self._raw.cursor() as cursor:
+            cursor.execute(";".join(statements))
+
+    def _commit_in_orm(self) -> None:
+        try:
+            self._leave(None)
+        except Exception:
+            if not self._committed:
+                raise
+            log_failed_callback()
+        if not (self._committed or self._in_test):
+            raise self._swallowed()
+
+
+def _close_connections() -> None:
+    """Close the connections of this thread, as Django does after a request."""
+    with suppress(Error):
+        connections.close_all()
 
 
 def _pooled(connection: Any) -> bool:

@@ -131,8 +131,9 @@ def must_be_awaited(function: F) -> F:
     # It remains a coroutine function for those who ask, such as unittest.mock.
     if mark := getattr(inspect, "markcoroutinefunction", None):  # Python 3.12 and later
         return cast(F, mark(call))
-    vars(call)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return cast(F, call)
+    marked: Any = call
+    marked._is_coroutine = cast(Any, asyncio.coroutines)._is_coroutine
+    return cast(F, marked)
 
 
 @lru_cache

@@ -56,7 +56,11 @@ class AsyncUserTransaction(Joined, Protocol):
         """See `UserTransaction.execute`."""
 
 
-def run(transaction: UserTransaction, steps: Steps[T]) -> T:
+class _Executing(Protocol):
+    def execute(self, statement: str | bytes, values: Values) -> Any: ...
+
+
+def run(transaction: _Executing, steps: Steps[T]) -> T:
     """Execute each statement of `steps`, and return their result."""
     try:
         step = next(steps)
@@ -72,7 +76,7 @@ def run(transaction: UserTransaction, steps: Steps[T]) -> T:
         return result
 
 
-async def run_async(transaction: AsyncUserTransaction, steps: Steps[T]) -> T:
+async def run_async(transaction: _Executing, steps: Steps[T]) -> T:
     """Execute each statement of `steps` on an asynchronous driver, and return their result."""
     try:
         step = next(steps)

@@ -1,0 +1,233 @@
+"""Run up to `concurrency` calls at once: asynchronous ones as tasks of one event loop, the others on threads.
+
+Work is written once, as a coroutine. For a synchronous handler, whatever it awaits blocks instead of
+suspending, so that `run_blocking` can drive it without an event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, Final, TypeAlias, TypeVar
+
+Result = TypeVar("Result")
+CallFunction: TypeAlias = Callable[["Call"], Coroutine[Any, Any, None]]
+
+CHECK_SECONDS: Final = 0.1  # how soon a cancellation reaches a handler
+CANCEL_SECONDS: Final = 5.0  # for a cancelled handler to end
+
+
+class HandlerCancelled(BaseException):
+    """We cancelled a handler. Its work is rolled back and no failure is counted."""
+
+
+def run_blocking(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    """Run a coroutine that never suspends, and return its result."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        result: Result = end.value
+        return result
+    coroutine.close()
+    raise RuntimeError("a synchronous call has awaited the event loop")
+
+
+class Call:
+    """The state of a function that was submitted to an executor, or that runs in the caller's own thread."""
+
+    def __init__(self, *, asynchronous: bool = False) -> None:
+        self.asynchronous = asynchronous  # it runs as a task
+        self.begun = False
+        self.withdrawn = False  # it must not begin, or begin another attempt
+        self.error: BaseException | None = None  # HandlerCancelled if it was withdrawn before it began
+        self.task: asyncio.Task[None] | None = None
+        self._cancelled = False
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether `cancel` was called, or somebody else has cancelled the task, as asyncio.run does."""
+        return self._cancelled or (self.task is not None and self.task.cancelling() > 0)
+
+    def cancel(self) -> None:
+        """Withdraw the call, and cancel its handler if that is asynchronous. Any thread may call this."""
+        if self._cancelled:
+            return
+        self.withdrawn = self._cancelled = True
+        if self.task is not None:
+            with suppress(RuntimeError):  # the loop is closed
+                self.task.get_loop().call_soon_threadsafe(self.task.cancel)
+
+
+class Executor:
+    """Runs calls in the order in which one thread submits them. That thread also collects them.
+
+    Tasks run in `loop`, or else in an event loop that is started on a thread when it is first needed. With a
+    `concurrency` of 1, a synchronous call runs inside `submit`. Once `cancelling()` is true, all calls are
+    cancelled. Each thread calls `on_thread_end` before it ends.
+    """
+
+    def __init__(
+        self,
+        concurrency: int = 1,
+        loop: asyncio.AbstractEventLoop | None = None,
+        cancelling: Callable[[], bool] | None = None,
+    ) -> None:
+        self.concurrency = concurrency
+        self.owns_loop = loop is None
+        self.on_thread_end: Callable[[], None] | None = None
+        self.calls: set[Call] = set()  # submitted and not collected
+        self._loop = loop
+        self._end_loop: Callable[[], None] | None = None
+        self._cancelling = cancelling
+        self._lock = threading.RLock()
+        self._running = 0
+        self._waiting: deque[tuple[Call, CallFunction]] = deque()
+        self._threads: list[threading.Thread] = []
+        self._busy_threads = 0
+        self._for_threads: SimpleQueue[tuple[Call, CallFunction] | None] = SimpleQueue()
+        self._ended: SimpleQueue[Call] = SimpleQueue()
+
+    def submit(self, function: CallFunction, *, asynchronous: bool) -> Call:
+        """Run `function(call)` as soon as fewer than `concurrency` calls run."""
+        call = Call(asynchronous=asynchronous)
+        inline = self.concurrency == 1 and not asynchronous and not self.calls
+        self.calls.add(call)
+        if inline:
+            run_blocking(_run(call, function))
+            self._ended.put(call)
+            return call
+        with self._lock:
+            self._waiting.append((call, function))
+            self._start_waiting()
+        return call
+
+    def collect(self, timeout: float) -> list[Call]:
+        """Return the calls that have ended, waiting up to `timeout` seconds for the first."""
+        if self._must_cancel():
+            for call in self.calls:
+                call.cancel()
+        ended = []
+        with suppress(Empty):
+            ended.append(self._ended.get(timeout=max(0.0, timeout)))
+            while True:
+                ended.append(self._ended.get_nowait())
+        self.calls.difference_update(ended)
+        return ended
+
+    def run_in_loop(self, function: CallFunction, caller: Call | None = None) -> None:
+        """Run `function` as a task, block until it has ended, and raise its error.
+
+        It is cancelled with `caller`. Without one it is the library's own work, which is never cancelled.
+        """
+        call, ended = Call(asynchronous=True), threading.Event()
+        self._start_task(call, function, ended.set)
+        while not ended.wait(CHECK_SECONDS):
+            if self._event_loop().is_closed():
+                raise HandlerCancelled
+            if caller is not None and (caller.cancelled or self._must_cancel()):
+                call.cancel()
+        if call.error is not None:
+            raise call.error
+
+    def close(self) -> None:
+        """End the threads and our own event loop. A thread that is in a handler ends when it returns."""
+        end = time.monotonic() + CANCEL_SECONDS
+        for _ in self._threads:
+            self._for_threads.put(None)
+        for thread in self._threads:
+            thread.join(max(0.0, end - time.monotonic()))
+        if self._end_loop is not None:
+            self._end_loop()
+
+    def _must_cancel(self) -> bool:
+        return self._cancelling is not None and self._cancelling()
+
+    def _start_waiting(self) -> None:
+        while self._waiting and self._running < self.concurrency:
+            call, function = self._waiting.popleft()
+            self._running += 1
+            if call.asynchronous:
+                self._start_task(call, function, partial(self._note_end, call))
+                continue
+            self._busy_threads += 1
+            if len(self._threads) < self._busy_threads:
+                name = f"outbox handler {len(self._threads) + 1}"
+                self._threads.append(threading.Thread(target=self._work, name=name, daemon=True))
+                self._threads[-1].start()
+            self._for_threads.put((call, function))
+
+    def _note_end(self, call: Call) -> None:
+        with self._lock:
+            self._running -= 1
+            if not call.asynchronous:
+                self._busy_threads -= 1
+            self._start_waiting()
+        self._ended.put(call)
+
+    def _work(self) -> None:
+        try:
+            while submitted := self._for_threads.get():
+                run_blocking(_run(*submitted))
+                self._note_end(submitted[0])
+        finally:
+            if self.on_thread_end is not None:
+                self.on_thread_end()
+
+    def _start_task(self, call: Call, function: CallFunction, on_end: Callable[[], None]) -> None:
+        def start() -> None:
+            call.task = asyncio.create_task(_run(call, function), name="outbox handlers")
+            call.task.add_done_callback(lambda _: on_end())
+
+        call.error = HandlerCancelled()  # stays if the task never begins
+        try:
+            self._event_loop().call_soon_threadsafe(start)
+        except RuntimeError:  # the loop is closed
+            on_end()
+
+    def _event_loop(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            if self._loop is None:
+                self._loop, self._end_loop = _start_event_loop()
+            return self._loop
+
+
+async def _run(call: Call, function: CallFunction) -> None:
+    """Keep the function's error in the call: in a task, SystemExit would end the application's loop."""
+    call.begun = True
+    try:
+        if call.withdrawn:
+            raise HandlerCancelled
+        await function(call)
+        call.error = None
+    except asyncio.CancelledError:
+        call.error = HandlerCancelled()
+    except BaseException as error:
+        call.error = error
+
+
+def _start_event_loop() -> tuple[asyncio.AbstractEventLoop, Callable[[], None]]:
+    """Run a new event loop on a thread. Returns it with a function that cancels its tasks and ends it."""
+    started: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = Future()
+
+    async def wait_for_end() -> None:
+        ending = asyncio.Event()
+        started.set_result((asyncio.get_running_loop(), ending))
+        await ending.wait()
+
+    thread = threading.Thread(target=lambda: asyncio.run(wait_for_end()), name="outbox tasks", daemon=True)
+    thread.start()
+    loop, ending = started.result()
+
+    def end() -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(ending.set)
+        thread.join(CANCEL_SECONDS)
+
+    return loop, end

@@ -1,0 +1,362 @@
+"""The transaction of a handler that receives a SQLAlchemy session.
+
+We own the Connection and its transaction, and the session joins it. While the transaction holds nothing but
+the session's uncommitted work, `session.rollback()` is a real one and the next statement begins another.
+After `session.commit()`, or a statement of ours, the session gets a savepoint to return to.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager, ExitStack, suppress
+from functools import cache
+from typing import Any, Final, Protocol, TypeVar
+from weakref import WeakSet
+
+import sqlalchemy
+from psycopg.pq import TransactionStatus as Status
+from sqlalchemy import Connection, Engine, event, orm
+from sqlalchemy.exc import SQLAlchemyError
+
+from outbox_connectors.shared.clients.drivers import UserTransaction, sqlstate_of, transaction_of
+from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
+from outbox_consumers.errors import (
+    HandlerInterrupted,
+    Skip,
+    TransactionEndedByHandler,
+    UnprovenTransaction,
+    UsageError,
+)
+from outbox_consumers.event import Event
+from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, JoinedSession
+from outbox_consumers.handlers.orm.transaction import OrmTransaction, log_failed_callback
+from outbox_consumers.handlers.other_connections import RUNNING
+from outbox_consumers.handlers.routes import Route
+from outbox_consumers.handlers.statements import TransactionSettings, writes
+from outbox_consumers.handlers.transaction import OuterTransactionLost, no_connection, used_afterwards
+
+log = logging.getLogger("outbox_consumers")
+
+T = TypeVar("T")
+_WATCHED: Final[WeakSet[orm.Session]] = WeakSet()
+
+
+class Sessions(Protocol):
+    """Where the sessions of handlers come from."""
+
+    asynchronous: bool
+
+    def new_session(self) -> Any:
+        """Return a JoinedSession, or an AsyncSession around one."""
+
+    def scope_of(self, session: Any) -> AbstractContextManager[None]:
+        """Surround the use of a session."""
+
+    def wrong_handler(self, name: str) -> UsageError:
+        """Return the error for a handler of the other kind."""
+
+
+class SessionTransaction(OrmTransaction):
+    """A transaction on a connection that is taken from the engine for its first statement."""
+
+    savepoint_advice = "with session.begin_nested():"
+
+    def __init__(
+        self, sessions: Sessions, source: Engine | Connection, settings: TransactionSettings
+    ) -> None:
+        super().__init__(settings, asynchronous=sessions.asynchronous)
+        self.coroutines: list[Coroutine[Any, Any, Any]] = []
+        self._sessions = sessions
+        self._source = source
+        self._given = sessions.new_session()
+        self._session: JoinedSession = self._given.sync_session if self.asynchronous else self._given
+        self._session.outbox_owner = self
+        self._scope = ExitStack()
+        self._connection: Any = None
+        self._outermost: Any = None  # the Connection's transaction, or a savepoint in that of a test
+        self._running = False  # the handler, or the last flush of its session
+        self._joined = False  # by the session's present transaction
+        self._holds_work = False  # that the session's rollback must not undo
+        self._wrote = False  # in the session's present transaction
+        self._flushed = False  # for the commit
+        self._beginning = False  # a task is getting the connection ready
+        self._abandoned = False  # nobody knows the state of the connection
+
+    # -- For the session
+
+    def connection_for(self, bind: Engine | Connection) -> Connection:
+        if not self._running:
+            raise used_afterwards("session")
+        if self._beginning:
+            raise UsageError(
+                "two tasks use a handler's session at once, which SQLAlchemy does not support",
+                remedy="await one statement after the other",
+            )
+        if not self._is_ours(bind):
+            raise UsageError(
+                f"a handler's session uses another database ({bind.engine.url.database}) than the inbox",
+                remedy="use a session of its own for that database, and only to read",
+            )
+        if not self._joined:
+            self._join()
+        connection: Connection = self._connection
+        return connection
+
+    def note_session_end(self) -> None:
+        if self._joined and self._connection is not None and self._running:
+            if self._connection.in_transaction():
+                self._holds_work = True
+            elif not self._holds_work:  # rolled back
+                self._raw, self._guarded = None, False
+        self._joined = self._wrote = False
+
+    def note_close(self) -> None:
+        """Refuse what is ambiguous: close() discards changes, and returning commits them."""
+        session = self._session
+        if self._running and (self._wrote or session.new or session.dirty or session.deleted):
+            self.refusal = TransactionEndedByHandler(
+                "a handler closed its session, which would discard its changes",
+                remedy="leave the session open, or call commit() or rollback() first",
+            )
+
+    def _is_ours(self, bind: Engine | Connection) -> bool:
+        if self._in_test:  # which may have an engine of its own
+            return isinstance(bind, Connection) or bind.url == self._source.engine.url
+        return bind is self._source or bind is self._connection
+
+    def _join(self) -> None:
+        self._beginning = True
+        try:
+            self._begin()
+            if self._holds_work or self._in_test:
+                self._connection.begin_nested()
+        except Exception:
+            raise
+        except BaseException:
+            self._abandoned = True
+            self.refusal = HandlerInterrupted(
+                "a handler went on after one of its statements was cancelled, which ends the transaction",
+                remedy="let the time-out propagate, or use SET LOCAL statement_timeout in a savepoint",
+            )
+            raise
+        finally:
+            self._beginning = False
+        if not self._running:
+            raise used_afterwards("session")
+        self._joined = True
+
+    def _before_statement(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
+        if self._running and not self._beginning:
+            self._inspect(statement)
+            self._wrote = self._wrote or writes(statement)
+
+    # -- The call
+
+    async def _call(self, route: Route, events: Sequence[Event]) -> None:
+        self._scope.enter_context(self._sessions.scope_of(self._given))
+        self._holds_work = self.begun
+        self._running = True
+        try:
+            try:
+                await self._invoke(route, self._given, events)
+            except Skip:
+                await self._flush(skipped=True)
+                raise
+            await self._flush(skipped=False)
+        finally:
+            self._running = False
+            for coroutine in self.coroutines:
+                if inspect.getcoroutinestate(coroutine) == inspect.CORO_SUSPENDED:
+                    self._abandoned = True
+                else:
+                    coroutine.close()
+
+    async def _flush(self, *, skipped: bool) -> None:
+        """Flush the session as its commit would, unless the handler has just done that."""
+        session = self._session
+
+        def work() -> None:
+            if skipped and (not session.is_active or self._is_aborted()):
+                session.rollback()
+                return
+            refuse_commit_without_await(session)  # also if the handler has begun no transaction
+            if session.in_transaction() or (session.autobegin and not session.outbox_committed):
+                session.flush_for_commit()
+                self._flushed = True
+
+        self._require_finished()
+        await self._io(work)
+        self._require_finished()
+
+    def _require_finished(self) -> None:
+        if self.refusal is not None:
+            raise self.refusal
+        for coroutine in self.coroutines:
+            state = inspect.getcoroutinestate(coroutine)
+            forgotten = (
+                state == inspect.CORO_CREATED and getattr(coroutine, "__name__", "") in MUST_BE_AWAITED
+            )
+            if forgotten or state == inspect.CORO_SUSPENDED:
+                raise UsageError(
+                    "an asynchronous handler returned without awaiting one of its statements",
+                    remedy="write `await session.execute(...)`, and wait for the tasks that use the session",
+                )
+
+    def _is_aborted(self) -> bool:
+        """asyncpg does not tell whether an error has aborted the transaction, so it is tried."""
+        try:
+            if self.begun:
+                self._script(["SELECT"])
+        except Exception as error:
+            if sqlstate_of(error) != "25P02":
+                raise
+            return True
+        return False
+
+    def _unexpected_awaitable(self) -> BaseException:
+        return self._sessions.wrong_handler("the handler")
+
+    def explain(self, error: BaseException) -> Exception | None:
+        return None if self._abandoned else super().explain(error)  # the handler's fault, and no outage
+
+    # -- The connection
+
+    async def _io(self, work: Callable[[], T]) -> T:
+        if not self.asynchronous:
+            return work()
+        result: T = await self._given.run_unnoted(lambda _: work())
+        return result
+
+    def _connect(self) -> Any:
+        if self._connection is None:
+            self._connection = self._source if isinstance(self._source, Connection) else self._check_out()
+            event.listen(self._connection, "before_cursor_execute", self._before_statement)
+            self._adapter = transaction_of(self._connection, "sessions=", allow_autocommit=True)
+            if self._adapter.autocommit:
+                raise UsageError(
+                    "the engine has the isolation level AUTOCOMMIT, so a handler has no transaction",
+                    remedy='give the consumer engine.execution_options(isolation_level="READ COMMITTED")',
+                )
+        connection = self._connection
+        self._outermost = connection.begin_nested() if self._in_test else connection.begin()
+        return connection.connection.driver_connection
+
+    def _check_out(self) -> Connection:
+        try:
+            connection = self._source.engine.connect()
+        except Exception as error:
+            self.refusal = no_connection(error)
+            raise self.refusal from error
+        if self._abandoned:
+            connection.close()
+            raise used_afterwards("session")
+        return connection
+
+    def _statements(self) -> UserTransaction:
+        return self._adapter
+
+    def _script(self, statements: Sequence[str]) -> None:
+        pooled = self._connection.connection
+        if self._connection.dialect.driver != "asyncpg":
+            _execute(pooled, ";".join(statements))
+            return
+        if not self._raw.is_in_transaction():  # SQLAlchemy's cursor begins it, but takes only one statement
+            _execute(pooled, statements[0])
+            statements = statements[1:]
+        if statements:
+            pooled.dbapi_connection.run_async(lambda raw: raw.execute(";".join(statements)))
+
+    def _commit_in_orm(self) -> None:
+        if self.begun:
+            if self._in_test:
+                while (savepoint := self._connection.get_nested_transaction()) is not self._outermost:
+                    savepoint.commit()
+            self._outermost.commit()
+            # asyncpg makes a savepoint of a transaction inside another.
+            if not self._in_test and self._status() != Status.IDLE:
+                raise UnprovenTransaction("the connection is still in a transaction after its commit")
+        self._outermost = None
+        if (self._flushed or self._session.outbox_committed) and not self._in_test:
+            try:
+                self._session.dispatch.after_commit(self._session)
+            except Exception:
+                log_failed_callback()
+
+    async def close(self) -> None:
+        with self._scope:
+            await self._io(self._close)
+
+    def _close(self) -> None:
+        with suppress(Exception):  # it fails if a task of the handler still uses the session
+            self._session.close_for_good()
+        connection = self._connection
+        self._connection = None
+        if connection is None:
+            return
+        if self._in_test:
+            event.remove(connection, "before_cursor_execute", self._before_statement)
+            self._roll_back_savepoint(connection)
+            return
+        try:
+            if not self._abandoned:
+                connection.rollback()
+        except Exception as error:
+            log.warning("closing the database connection: %s", error)
+            self._abandoned = True
+        finally:
+            if self._abandoned or (self.begun and self._status() != Status.IDLE):
+                connection.invalidate()
+            with suppress(SQLAlchemyError):
+                connection.close()
+
+    def _roll_back_savepoint(self, connection: Connection) -> None:
+        try:
+            while self._outermost is not None:
+                savepoint = connection.get_nested_transaction()
+                if savepoint is None:
+                    raise OuterTransactionLost
+                savepoint.rollback()
+                if savepoint is self._outermost:
+                    return
+        except SQLAlchemyError as error:
+            raise OuterTransactionLost from error
+
+
+def _execute(pooled: Any, text: str) -> None:
+    cursor = pooled.cursor()
+    try:
+        cursor.execute(text)
+    finally:
+        cursor.close()
+
+
+@event.listens_for(orm.Session, "after_transaction_create")
+def _watch_other_session(session: orm.Session, transaction: object) -> None:
+    """Warn if a handler changes objects in another session, which commits them on its own or never."""
+    if RUNNING.get() is None or isinstance(session, JoinedSession) or session in _WATCHED:
+        return
+    _WATCHED.add(session)
+
+    def warn(*_: object) -> None:
+        if (running := RUNNING.get()) is not None:
+            _warn_once(running[0])
+
+    def warn_if_changed(session: orm.Session, instance: Any) -> None:
+        if sqlalchemy.inspect(instance).modified:
+            warn()
+
+    for name in ("before_commit", "before_flush", "transient_to_pending"):
+        event.listen(session, name, warn)
+    event.listen(session, "persistent_to_detached", warn_if_changed)
+
+
+@cache
+def _warn_once(event_type: str) -> None:
+    log.warning(
+        "the handler of %s changes or commits a session of its own, outside the transaction of its event, "
+        "so its writes may be lost or repeated; use the session that it receives, or pass your scoped "
+        "session as sessions=",
+        event_type,
+    )

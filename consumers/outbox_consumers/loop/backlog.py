@@ -1,0 +1,56 @@
+"""Records that cannot be decoded yet, for example while a schema registry is away, and those behind them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from confluent_kafka import Message
+
+from outbox_consumers.failures.dead_letter import FailureHistory
+from outbox_consumers.loop.group_member import Partition, partition_of
+
+
+@dataclass(slots=True)
+class HeldRecords:
+    """The records of one partition, starting with the one that failed."""
+
+    messages: list[Message]
+    due: float  # monotonic clock
+    history: FailureHistory  # of the first record
+
+
+class Backlog:
+    """Records held in memory until they are read again. Their keys are unknown, so their partitions wait."""
+
+    def __init__(self) -> None:
+        self._held: dict[Partition, HeldRecords] = {}
+
+    def sizes(self) -> dict[Partition, int]:
+        return {partition: len(held.messages) for partition, held in self._held.items()}
+
+    def hold(self, message: Message, due: float, history: FailureHistory) -> None:
+        """Hold a record until `due`, and with it all later records of its partition."""
+        self._held[partition_of(message)] = HeldRecords([message], due, history)
+
+    def hold_or_return(self, messages: list[Message]) -> list[Message]:
+        """Hold the records whose partitions wait, and return the others."""
+        if not self._held:
+            return messages
+        free: list[Message] = []
+        for message in messages:
+            held = self._held.get(partition_of(message))
+            (free if held is None else held.messages).append(message)
+        return free
+
+    def drop(self, partitions: Iterable[Partition]) -> None:
+        """Discard the records of partitions that were revoked: Kafka delivers them to the next owner."""
+        for partition in partitions:
+            self._held.pop(partition, None)
+
+    def take_due(self, now: float) -> list[HeldRecords]:
+        due = [partition for partition, held in self._held.items() if held.due <= now]
+        return [self._held.pop(partition) for partition in due]
+
+    def seconds_until_due(self, now: float, longest: float) -> float:
+        return max(0.0, min([longest, *(held.due - now for held in self._held.values())]))

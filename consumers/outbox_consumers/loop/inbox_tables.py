@@ -1,0 +1,110 @@
+"""What the loop reads and writes on its own connection: lookups in the inbox, parked events, dead letters."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence, Set
+from dataclasses import dataclass
+
+from outbox_consumers.event import Event, about
+from outbox_consumers.failures.classification import Failure, FailureKind
+from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
+from outbox_consumers.failures.parked import Parked
+from outbox_consumers.failures.tracebacks import exc_info
+from outbox_consumers.handlers.session import ConsumerSession
+from outbox_consumers.inbox.claims import Inbox, OwnStatements
+from outbox_consumers.processes.counters import ConsumerCounters
+
+log = logging.getLogger("outbox_consumers")
+
+
+@dataclass(frozen=True, slots=True)
+class Lookup:
+    """What the inbox knew of some events at a time of the monotonic clock."""
+
+    at: float
+    duplicates: Set[bytes]  # ids
+    waiting: Set[bytes]  # ids of new events whose key has parked events
+
+
+@dataclass(frozen=True, slots=True)
+class InboxTables:
+    """The tables of one consumer. No method leaves a transaction open.
+
+    `keep_stale` is asked whether to handle a new event that may have been handled and forgotten.
+    """
+
+    session: ConsumerSession
+    inbox: Inbox
+    parked: Parked
+    dead_letters: DeadLetters
+    counters: ConsumerCounters
+    keep_stale: Callable[[Event], bool]
+
+    def look_up(self, events: Sequence[Event]) -> Lookup:
+        """Find the duplicates, and the events that have to wait behind a parked one.
+
+        The inbox is read first. After a rebalance the former owner may still be parking an event; if that is
+        seen as a duplicate, its key is then seen as parked.
+        """
+        now, statements = time.monotonic(), OwnStatements(self.session.connection())
+        duplicates = self.inbox.handled(statements, events)
+        new = [event for event in events if event.packed_id not in duplicates] if duplicates else events
+        for event in self.inbox.stale(statements, new):
+            if not self.keep_stale(event):
+                duplicates.add(event.packed_id)
+        waiting = {event.packed_id for event in self.parked.waiting(statements, new)}
+        return Lookup(now, duplicates, waiting - duplicates)
+
+    def has_any(self, events: Sequence[Event]) -> bool:
+        """Return whether one of the events is in the inbox."""
+        return bool(self.inbox.handled(OwnStatements(self.session.connection()), events))
+
+    def park_behind(self, events: Sequence[Event]) -> None:
+        """Claim and park events whose keys have parked events."""
+        with self.session.transaction() as transaction:
+            fresh = self.inbox.claim(transaction, events)
+            for event in fresh:
+                self.parked.park(transaction, event)
+        self.counters.parked += len(fresh)
+        self.counters.duplicates += len(events) - len(fresh)
+
+    def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
+        """Claim and park a failed event, to be retried in `delay` seconds. Does nothing for a duplicate."""
+        with self.session.transaction() as transaction:
+            if not self.inbox.claim(transaction, [event]):
+                return
+            self.parked.park(transaction, event, history, error, delay)
+        self.counters.parked += 1
+        text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
+        extra = about(event, history.attempts)
+        log.error(text, event, delay, describe(error), exc_info=exc_info(error), extra=extra)
+
+    def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> None:
+        """Claim an event and store it as a dead letter. Does nothing for a duplicate.
+
+        Raises TooManyDeadLetters if the limit on dead letters is exceeded, and NotDelivered if the event
+        cannot be copied to the dead letter topic.
+        """
+        with self.session.transaction() as transaction:
+            if not self.inbox.claim(transaction, [event]):
+                return
+            self.dead_letters.add(transaction.cursor, event, history, error)
+        self.dead_letters.note_added(event, history, error)
+
+    def count_handled(self, events: Sequence[Event]) -> None:
+        """Count a committed attempt, on the thread that made it."""
+        count = len(events)  # a call within `+=` would let another thread in
+        self.counters.latencies.note(events, time.time())
+        self.dead_letters.note_handled(count)
+        self.counters.batches += 1
+        self.counters.processed += count
+
+    def count_failure(self, failure: Failure) -> None:
+        if failure.kind is FailureKind.TRANSIENT:
+            self.counters.transient += 1
+        elif failure.kind is FailureKind.REJECTED:
+            self.counters.rejected += 1
+        elif failure.kind is FailureKind.EVENT:
+            self.counters.failures += 1
