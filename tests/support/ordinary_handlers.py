@@ -354,6 +354,7 @@ class _Service:
 
 
 CASES["is_decorated"] = Case(_logged(awaits), awaited=True)
+CASES["is_decorated_without_wraps"] = Case(lambda *arguments: _Service()(*arguments), awaited=True)
 CASES["is_timed"] = Case(Histogram("seconds", "", registry=None).time()(awaits), awaited=True)
 CASES["is_an_object"] = Case(_Service(), awaited=True)
 CASES["is_a_lambda"] = Case(lambda conn, event: awaits(conn, event), awaited=True)

@@ -15,7 +15,7 @@ from outbox_consumers.errors import UsageError
 SUPPORTED: Final = {
     "psycopg": ((3, 2, 2), (3, 3)),
     "SQLAlchemy": ((2, 0, 23), (2, 1)),
-    "Django": ((5, 2, 0), (5, 2)),
+    "Django": ((5, 2, 0), (6, 1)),
 }
 
 

@@ -221,6 +221,45 @@ def test_the_handlers_of_a_revoked_partition_end_before_it_moves(
     bench.applied_once()
 
 
+def test_asynchronous_handlers_need_no_threads(bench: Bench) -> None:
+    app, gate, inside = bench.app(concurrency=200, pool_size=3), threading.Event(), set[int]()
+
+    @app.handler("Placed")
+    async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+        inside.add(event.data["n"])
+        await opened(gate)
+        await conn.cursor().execute(INSERT, (event.id, event.key, event.data["n"]))
+
+    before = threading.active_count()
+    send(bench, [str(n) for n in range(200)])
+    with running(app):
+        until(lambda: len(inside) == 200)
+        assert threading.active_count() - before < 10
+        gate.set()
+        until(lambda: app.counters.processed == 200)
+    bench.applied_once()
+
+
+def test_a_batch_handler_gets_the_events_of_several_keys(bench: Bench) -> None:
+    app, sizes = bench.app(concurrency=4), list[int]()
+
+    @app.batch_handler("Placed", max_size=25)
+    def placed(conn: psycopg.Connection[Any], events: list[Event]) -> None:
+        sizes.append(len(events))
+        for event in events:
+            write_effect(conn, event)
+            if event.data["n"] == 33:
+                raise Reject("never")
+
+    send(bench, [str(n % 15) for n in range(300)])
+    with running(app):
+        until(lambda: app.counters.processed == 299)
+    assert (max(sizes), app.counters.dead_letters, app.counters.singles) == (25, 1, 25)
+    del bench.sent[33]
+    bench.applied_once()
+    bench.applied_in_order()
+
+
 def test_concurrency_must_be_positive() -> None:
     with pytest.raises(UsageError, match="concurrency=0"):
         Consumer("billing", kafka={}, topics=["orders"], concurrency=0)

@@ -56,7 +56,7 @@ REPORTS: dict[str, tuple[str, ...]] = {
         "integration/consumer/test_lost_partitions::test_a_paused_partition_that_is_revoked_and_assigned_again_continues",
     ),
     "one duplicate freezes its partition or blames the wrong row (Wolverine #2639)": (
-        "integration/consumer/test_exactly_once::test_the_fast_claim_falls_back_when_a_duplicate_shows_up_and_recovers",
+        "integration/consumer/test_concurrency::test_the_slower_of_two_calls_for_one_event_is_rolled_back",
         "integration/consumer/test_exactly_once::test_duplicates_across_batches_and_inside_one_are_skipped",
     ),
     "inbox and effect in two transactions (Wolverine #1677)": (
@@ -68,7 +68,7 @@ REPORTS: dict[str, tuple[str, ...]] = {
     ),
     "a failed message remembered as handled (motorway #46)": (
         "integration/consumer/test_inbox_claim::test_a_rolled_back_claim_can_be_claimed_again",
-        "integration/consumer/test_batches::test_a_batch_that_failed_is_yielded_again",
+        "integration/consumer/test_failures::test_only_in_a_batch_the_neighbours_of_a_bad_event_run_once_more",
     ),
     "a stale batch goes on after a rebalance (kafkajs #1764, #1097)": (
         "acceptance/test_consumer_storm::test_a_storm_over_a_group_loses_repeats_and_reorders_nothing",
@@ -97,6 +97,7 @@ REPORTS: dict[str, tuple[str, ...]] = {
         "integration/consumer/test_group::test_records_of_an_aborted_transaction_are_not_handled",
     ),
     "a COMMIT that was a ROLLBACK (pg8000 #36, pgo #131)": (
+        "integration/consumer/test_checked_commit::test_an_attempt_whose_commit_would_roll_back_fails",
         "integration/consumer/test_transactions::test_a_swallowed_database_error_is_noticed_and_nothing_is_lost",
         "integration/consumer/test_transactions::test_an_error_swallowed_in_pipeline_mode_is_noticed_too",
     ),

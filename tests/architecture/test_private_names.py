@@ -1,0 +1,87 @@
+"""Other libraries are used through their public interfaces, apart from the names listed here."""
+
+from __future__ import annotations
+
+import ast
+import re
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from outbox_consumers.handlers.versions import SUPPORTED
+
+ROOT: Final = Path(__file__).parents[2]
+SOURCES: Final = {
+    path: path.read_text()
+    for package in ("connectors", "consumers", "pipeline")
+    for path in (ROOT / package).rglob("*.py")
+}
+NODES: Final = [(path, node) for path, text in SOURCES.items() for node in ast.walk(ast.parse(text))]
+
+# With the file that uses it. A change of this list needs a run of scripts/try-libraries.
+PRIVATE: Final = {
+    "_prepared": "connection.py",  # psycopg: the prepared statements of a session
+    "_flushing": "sqlalchemy.py",  # SQLAlchemy: whether a listener of a flush is calling
+    "_is_coroutine": "__init__.py",  # asyncio: Python 3.11 has no inspect.markcoroutinefunction
+}
+# These have no underscore, but their libraries do not document them either.
+UNDOCUMENTED: Final = {
+    "wait": "connection.py",  # psycopg: all I/O passes through it
+    "error_from_result": "connection.py",  # psycopg: the exception for a failed result
+    "dispatch": "joined_session.py",  # SQLAlchemy: calls a session's listeners
+    "atomic_blocks": "django.py",  # Django: the open atomic() blocks
+    "closed_in_transaction": "django.py",
+    "needs_rollback": "django.py",
+}
+DOCUMENTED: Final = {"_asdict", "_exit", "_fields", "_make", "_replace"}  # of namedtuple and os
+SURGERY: Final = re.compile(
+    r"\.__class__ = |\.__dict__ = |object\.__new__\(|f_locals|getclosurevars|vars\([\w.]+\)(\.update|\[.*\] =)"
+)
+
+
+def own_names() -> Iterator[str]:
+    for _, node in NODES:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield node.name
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.id
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            yield node.attr
+
+
+def test_private_attributes_are_listed() -> None:
+    own = {*own_names(), *DOCUMENTED} - PRIVATE.keys()
+    used = {
+        (node.attr, path.name)
+        for path, node in NODES
+        if isinstance(node, ast.Attribute) and re.match("_[a-z]", node.attr) and node.attr not in own
+    }
+    assert used == set(PRIVATE.items())
+
+
+def test_the_undocumented_names_are_still_used() -> None:
+    used = {(node.attr, path.name) for path, node in NODES if isinstance(node, ast.Attribute)}
+    assert set(UNDOCUMENTED.items()) <= used
+
+
+def test_nothing_private_is_imported() -> None:
+    imported = [
+        f"{node.module}.{alias.name}"
+        for _, node in NODES
+        if isinstance(node, ast.ImportFrom) and node.module and not node.module.startswith(("outbox_", "__"))
+        for alias in node.names
+    ]
+    assert [name for name in imported if re.search(r"\._[a-zA-Z]", name)] == []
+
+
+def test_no_class_is_swapped_and_no_frame_is_read() -> None:
+    assert [path.relative_to(ROOT) for path, text in SOURCES.items() if SURGERY.search(text)] == []
+
+
+def test_the_accepted_releases_are_documented_and_can_be_installed() -> None:
+    page = (ROOT / "docs/project/compatibility.md").read_text()
+    for package, (lowest, newest) in SUPPORTED.items():
+        assert f"| {package} | {'.'.join(map(str, lowest))} | {newest[0]}.{newest[1]}.x |" in page
+    required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    assert f"psycopg>={'.'.join(map(str, SUPPORTED['psycopg'][0]))}" in required
