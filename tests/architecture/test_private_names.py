@@ -36,7 +36,8 @@ UNDOCUMENTED: Final = {
 }
 DOCUMENTED: Final = {"_asdict", "_exit", "_fields", "_make", "_replace"}  # of namedtuple and os
 SURGERY: Final = re.compile(
-    r"\.__class__ = |\.__dict__ = |object\.__new__\(|f_locals|getclosurevars|vars\([\w.]+\)(\.update|\[.*\] =)"
+    r"\.__class__ = |\.__dict__ = |object\.__new__\(|f_locals|getclosurevars"
+    r"|vars\([\w.]+\)(\.update|\[.*\] =)"
 )
 
 

@@ -44,6 +44,9 @@ class Owner(Protocol):
     def inspect(self, statement: str) -> None:
         """Take note of the handler's next statement, or refuse it."""
 
+    def note_answer(self) -> None:
+        """Take note that the transaction is idle from now on."""
+
     def require_running(self) -> None:
         """Raise if the handler has returned."""
 
@@ -126,6 +129,7 @@ class _GuardedConnection(SharingConnection):
             yield
         finally:
             self.users -= 1
+            self.owner.note_answer()
 
 
 def _inspect(cursor: Any, query: Any) -> None:
@@ -169,9 +173,9 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
         return super().cursor(*arguments, **options)
 
     def wait(self, *arguments: Any, **options: Any) -> Any:
-        self.owner.require_running()
-        run_blocking(self.owner.begin(self._level))
-        return super().wait(*arguments, **options)
+        with self._in_use():
+            run_blocking(self.owner.begin(self._level))
+            return super().wait(*arguments, **options)
 
 
 class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):

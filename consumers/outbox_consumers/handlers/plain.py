@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import logging
 import socket
+import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -154,6 +155,9 @@ class PlainTransaction(HandlerTransaction):
             raise self.ended_by_handler()
         self._next_is_setting = kind is StatementKind.SETTING
 
+    def note_answer(self) -> None:
+        self._active_at = time.monotonic()
+
     def require_running(self) -> None:
         if not self._running:
             raise used_afterwards("connection")
@@ -188,6 +192,12 @@ class PlainTransaction(HandlerTransaction):
             if self.asynchronous:
                 await self._take_from_tasks(conn)
             self._running = self._next_is_setting = False
+
+    def explain(self, error: BaseException) -> Exception | None:
+        lost_unused = not self._begun and self._pooled is not None and self._pooled.closed
+        if lost_unused and isinstance(error, psycopg.OperationalError):  # a task had chosen it
+            return no_connection(error)
+        return super().explain(error)
 
     def _unexpected_awaitable(self) -> BaseException:
         return FoundAsynchronous()

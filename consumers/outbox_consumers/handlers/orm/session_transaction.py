@@ -240,7 +240,10 @@ class SessionTransaction(OrmTransaction):
                     remedy='give the consumer engine.execution_options(isolation_level="READ COMMITTED")',
                 )
         connection = self._connection
-        self._outermost = connection.begin_nested() if self._in_test else connection.begin()
+        if self._in_test:
+            self._outermost = connection.begin_nested()
+        else:  # a listener of the engine may have begun it
+            self._outermost = connection.get_transaction() or connection.begin()
         return connection.connection.driver_connection
 
     def _check_out(self) -> Connection:
@@ -278,7 +281,7 @@ class SessionTransaction(OrmTransaction):
             if not self._in_test and self._status() != Status.IDLE:
                 raise UnprovenTransaction("the connection is still in a transaction after its commit")
         self._outermost = None
-        if (self._flushed or self._session.outbox_committed) and not self._in_test:
+        if self._flushed or self._session.outbox_committed:
             try:
                 self._session.dispatch.after_commit(self._session)
             except Exception:
