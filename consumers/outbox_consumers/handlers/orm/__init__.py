@@ -10,6 +10,7 @@ import random
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from importlib import import_module
 from typing import Final
 
@@ -96,7 +97,7 @@ def handler_transactions(
 ) -> Iterator[NewTransaction]:
     """Yield the source of the handlers' transactions: the ORM's, after checking it, or else the pool's.
 
-    An ORM's transactions have the settings that `own.database` has when they begin. Raises UsageError if they
+    An ORM's transactions have the label that `own.database` has when they begin. Raises UsageError if they
     cannot hold the claims, and Unreachable if the ORM cannot connect.
     """
     if orm is None:
@@ -104,9 +105,12 @@ def handler_transactions(
         return
     with orm.used(executor):
         restore_role = f"SET LOCAL role = {quote(_check(orm, own, executor))}"
-        yield lambda asynchronous: orm.transaction(
-            TransactionSettings(local_settings(own.database), restore_role, own.database.idle_timeout)
-        )
+
+        @lru_cache(maxsize=1)
+        def settings(label: str) -> TransactionSettings:
+            return TransactionSettings(local_settings(own.database), restore_role, own.database.idle_timeout)
+
+        yield lambda asynchronous: orm.transaction(settings(own.database.label))
 
 
 def _check(orm: Orm, own: ConsumerSession, executor: Executor) -> str:

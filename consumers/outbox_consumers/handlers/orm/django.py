@@ -192,7 +192,7 @@ class AtomicTransaction(OrmTransaction):
     def _statements(self) -> UserTransaction:
         return transaction_of(self.django_connection, "a handler's transaction")
 
-    def _script(self, statements: Sequence[str]) -> None:
+    def _script_by_cursor(self, statements: Sequence[str]) -> None:
         with self.django_connection.wrap_database_errors, self._raw.cursor() as cursor:
             cursor.execute(";".join(statements))
 

@@ -260,7 +260,7 @@ class SessionTransaction(OrmTransaction):
     def _statements(self) -> UserTransaction:
         return self._adapter
 
-    def _script(self, statements: Sequence[str]) -> None:
+    def _script_by_cursor(self, statements: Sequence[str]) -> None:
         pooled = self._connection.connection
         if self._connection.dialect.driver != "asyncpg":
             _execute(pooled, ";".join(statements))

@@ -8,13 +8,15 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
+import psycopg
 from psycopg import conninfo, pq
 from psycopg.pq import TransactionStatus as Status
 
 from outbox_connectors.shared.clients.drivers import Rows, UserTransaction
 from outbox_connectors.shared.clients.drivers.protocol import Values
 from outbox_consumers.errors import UsageError
-from outbox_consumers.handlers.executor import Executor
+from outbox_consumers.handlers.connection import send
+from outbox_consumers.handlers.executor import Executor, run_blocking
 from outbox_consumers.handlers.statements import (
     CHECK_CONSTRAINTS,
     IN_A_TEST,
@@ -112,6 +114,16 @@ class OrmTransaction(HandlerTransaction):
             raise self.refusal
         self._note_activity()
 
+    def _script(self, statements: Sequence[str]) -> None:
+        """Execute statements without parameters, unseen by the ORM."""
+        raw = self._raw
+        if not isinstance(raw, psycopg.Connection) or raw.isolation_level or raw.read_only:
+            self._script_by_cursor(statements)
+            return
+        # psycopg would send BEGIN apart, and its cursor takes longer for these statements than the server.
+        begin = ["BEGIN"] if self._status() == Status.IDLE else []
+        run_blocking(send(raw.pgconn, ";".join([*begin, *statements]), asynchronous=False))
+
     def _inspect(self, statement: str) -> None:
         """Precede a statement of the handler."""
         if kind_of(statement) is StatementKind.REFUSED:
@@ -138,8 +150,8 @@ class OrmTransaction(HandlerTransaction):
         """Return the adapter that executes our statements."""
 
     @abstractmethod
-    def _script(self, statements: Sequence[str]) -> None:
-        """Execute statements without parameters, unseen by the ORM."""
+    def _script_by_cursor(self, statements: Sequence[str]) -> None:
+        """Do what `_script` does, on any driver."""
 
     @abstractmethod
     def _commit_in_orm(self) -> None:
