@@ -146,7 +146,7 @@ def test_a_failing_event_is_retried_and_holds_up_only_its_partition(bench: Bench
         until(lambda: app.counters.processed == 32)
     bench.applied_once()
     assert [n for n in bench.effects() if n % 3 == 1] == sorted(n for n in range(32) if n % 3 == 1)
-    assert attempts[1:4] == [1, 2, 3]  # the first was in the batch
+    assert attempts[:3] == [1, 2, 3]
 
 
 def test_a_batch_handler_that_fails_is_called_with_each_event_alone(bench: Bench) -> None:

@@ -231,7 +231,7 @@ def test_a_session_leaves_no_setting_behind_and_is_useless_afterwards(bench: Ben
             until(lambda: app.counters.processed == 5)
         with engine.connect() as conn:
             assert conn.exec_driver_sql("SHOW lock_timeout").scalar() == "0"
-        with pytest.raises(UsageError, match="after its handler had returned"):
+        with pytest.raises(UsageError, match="after the handler had returned"):
             kept[0].execute(select(1))
         with pytest.raises(InvalidRequestError, match="permanently closed"):
             kept[0].add(sqlalchemy_handlers.Outcome())

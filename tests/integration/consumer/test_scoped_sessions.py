@@ -115,7 +115,7 @@ def test_changes_in_a_session_that_is_not_the_handler_s_are_told(
         app.handler(f"{bench.topic}.{kind}")(look_up)
         with sessions() as session:
             app.test([Event(f"{bench.topic}.{kind}", id=uuid7())], session)
-        assert (f"{kind} changes or commits a session of its own" in caplog.text) == (kind == "Write")
+        assert (f"{kind} commits a session of its own, or changes" in caplog.text) == (kind == "Write")
 
 
 @pytest.mark.parametrize("name", ["sync psycopg2", "async asyncpg"])

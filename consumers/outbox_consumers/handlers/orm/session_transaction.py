@@ -358,8 +358,8 @@ def _watch_other_session(session: orm.Session, transaction: object) -> None:
 @cache
 def _warn_once(event_type: str) -> None:
     log.warning(
-        "the handler of %s changes or commits a session of its own, outside the transaction of its event, "
-        "so its writes may be lost or repeated; use the session that it receives, or pass your scoped "
-        "session as sessions=",
+        "the handler of %s commits a session of its own, or changes objects in it, outside the transaction "
+        "of its event, so these writes may be repeated or lost; use the session that it receives, or pass "
+        "your scoped session as sessions=",
         event_type,
     )
