@@ -22,7 +22,7 @@ from outbox_consumers.handlers.executor import run_blocking
 _NOT_CONNECTED: Final = pq.PGconn.connect_start(b"not a connection string")
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """What a handler's connection needs of its transaction."""
 
     notice_handlers: list[Callable[[psycopg.errors.Diagnostic], None]]
@@ -95,7 +95,7 @@ class _GuardedConnection(SharingConnection):
     cursor_factory: Any
     _CURSOR: Any
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: ConnectionOwner) -> None:
         super().__init__(owner.pooled)
         self.owner = owner
         self.cursor_factory = self._CURSOR

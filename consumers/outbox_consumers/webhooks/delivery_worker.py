@@ -37,6 +37,7 @@ from outbox_consumers.event import about
 from outbox_consumers.failures.dead_letter import describe, storable
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.inbox.key_order import SORT_AT_ONCE
+from outbox_consumers.loop.embedded import Host
 from outbox_consumers.processes.counters import LatencyHistogram
 from outbox_consumers.processes.fleet import rare_collections
 from outbox_consumers.webhooks.delivery_policy import (
@@ -189,10 +190,10 @@ class DeliveryWorker(RegisteredWorker):
         self._unrecorded: list[DeliveryAttempt] = []
         self._prune_at = 0.0
 
-    def run(self, stopping: Callable[[], bool]) -> None:
+    def run_in(self, host: Host) -> None:
         """Deliver webhooks until `stopping` returns True, then finish and record the in-flight requests."""
         with self._client, rare_collections(_OBJECTS_PER_REQUEST * TOTAL_LIMIT):
-            super().run(stopping)
+            super().run_in(host)
 
     def _work_once(self, stopping: Callable[[], bool]) -> None:
         self._collect(self._ended.qsize())

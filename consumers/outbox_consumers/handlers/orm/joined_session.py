@@ -21,7 +21,7 @@ MUST_BE_AWAITED: Final = ("execute", "scalar", "scalars", "merge", "delete", "ro
 _OTHER_COROUTINES: Final = ("commit", "connection", "flush", "get", "refresh", "stream")
 
 
-class Owner(Protocol):
+class SessionOwner(Protocol):
     """What a session needs of the transaction that it joins."""
 
     coroutines: list[Coroutine[Any, Any, Any]]
@@ -39,7 +39,7 @@ class Owner(Protocol):
 class JoinedSession(Session):
     """Goes before the application's class of sessions in a subclass."""
 
-    outbox_owner: Owner
+    outbox_owner: SessionOwner
     outbox_committed = False  # the handler has called `commit`
 
     def get_bind(self, *arguments: Any, **options: Any) -> Connection:
