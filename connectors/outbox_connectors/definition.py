@@ -262,6 +262,9 @@ class Outbox:
     keep: timedelta = key(types.SOME_TIME, "7 days",
         "How long rows are kept. Choose a time longer than the longest outage that you want to recover from "
         "and shorter than the topics' retention.ms.")
+    prune_expired: bool = key(FLAG, "false",
+        "Let prune delete rows whose records have expired if the checkpoint says that they were delivered. "
+        "Whoever may write the checkpoint, as the monitoring role may, can then have old rows deleted.")
     columns: OutboxColumns | None = none_if_absent(key(section(OutboxColumns), "",
         "Column names of an existing table that apply did not create. Omit this for a standard outbox."))
     owner: str = key(TEXT, "",
@@ -474,7 +477,7 @@ class WatchSection:
     groups: tuple[str, ...] = key(types.TEXTS, "", "Consumer groups to watch.")
     reconcile: bool = key(FLAG, "true",
         "Whether `outboxctl watch` and `status` compare every row with Kafka, which reads the topics once "
-        "more. With false, the best verdict is `unproven`.")
+        "more. With false, the best verdict is `unverified`.")
     webhooks: WatchedWebhooks = key(section(WatchedWebhooks), "", "Webhook endpoints to watch.")
     disk: Disk = key(section(Disk), "", "The disk that holds the WAL.")
 # fmt: on

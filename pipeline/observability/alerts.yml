@@ -10,13 +10,21 @@ groups:
           summary: "{{ $labels.key }}: events of pipeline {{ $labels.pipeline }} are being lost or were lost"
           runbook: outboxctl runbook OutboxEventsAtRisk
 
-      - alert: OutboxProofStale
-        expr: max by (pipeline) (outbox_finding{pipeline="shop", key="proof_stale"}) >= 1
+      - alert: OutboxReconciliationStale
+        expr: max by (pipeline) (outbox_finding{pipeline="shop", key="reconciliation_stale"}) >= 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "recent events of pipeline {{ $labels.pipeline }} have not been compared with Kafka, so a loss would go unnoticed"
-          runbook: outboxctl runbook OutboxProofStale
+          runbook: outboxctl runbook OutboxReconciliationStale
+
+      - alert: OutboxEventsUnknown
+        expr: max by (pipeline) (outbox_finding{pipeline="shop", key="events_unknown"}) >= 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "it is not known whether some events of pipeline {{ $labels.pipeline }} reached Kafka"
+          runbook: outboxctl runbook OutboxEventsUnknown
 
       - alert: OutboxRescueWindow
         expr: max by (pipeline, shard) (outbox_finding{pipeline="shop", key="rescue_window"}) == 2
@@ -129,7 +137,7 @@ groups:
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"reshard_unfinished|shards_differ|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|rescue_window|publication_missing|table_missing|table_not_published|slot_taken|offset_ahead_of_slot|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|task_failed|connector_stopped|connector_frozen|decode_loop|connector_flapping|sink_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|time_running_out|relay_dead_letters|webhook_failing|webhook_lagging|proof_stale|snapshot_running|catching_up|unproven|healthy|idle"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"reshard_unfinished|shards_differ|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|rescue_window|publication_missing|table_missing|table_not_published|slot_taken|offset_ahead_of_slot|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|task_failed|connector_stopped|connector_frozen|decode_loop|connector_flapping|sink_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|time_running_out|relay_dead_letters|webhook_failing|webhook_lagging|events_unknown|reconciliation_stale|snapshot_running|catching_up|unverified|verifying|healthy|idle"}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:

@@ -65,36 +65,67 @@ tests:
       - eval_time: 80m
         alertname: OutboxEndIsNear
         exp_alerts: []
-  - name: OutboxProofStale fires
+  - name: OutboxReconciliationStale fires
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="proof_stale"}'
+      - series: 'outbox_finding{pipeline="shop", key="reconciliation_stale"}'
         values: '1x30'
     alert_rule_test:
       - eval_time: 6m
-        alertname: OutboxProofStale
+        alertname: OutboxReconciliationStale
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
               summary: "recent events of pipeline shop have not been compared with Kafka, so a loss would go unnoticed"
-              runbook: outboxctl runbook OutboxProofStale
-  - name: OutboxProofStale keeps quiet
+              runbook: outboxctl runbook OutboxReconciliationStale
+  - name: OutboxReconciliationStale keeps quiet
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="proof_stale"}'
+      - series: 'outbox_finding{pipeline="shop", key="reconciliation_stale"}'
         values: '1x3 0x30'
     alert_rule_test:
       - eval_time: 6m
-        alertname: OutboxProofStale
+        alertname: OutboxReconciliationStale
         exp_alerts: []
-  - name: OutboxProofStale resolves when its metric vanishes
+  - name: OutboxReconciliationStale resolves when its metric vanishes
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="proof_stale"}'
+      - series: 'outbox_finding{pipeline="shop", key="reconciliation_stale"}'
         values: '1x10 _x90'
     alert_rule_test:
       - eval_time: 80m
-        alertname: OutboxProofStale
+        alertname: OutboxReconciliationStale
+        exp_alerts: []
+  - name: OutboxEventsUnknown fires
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", key="events_unknown"}'
+        values: '1x30'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OutboxEventsUnknown
+        exp_alerts:
+          - exp_labels: {severity: warning, pipeline: shop}
+            exp_annotations:
+              summary: "it is not known whether some events of pipeline shop reached Kafka"
+              runbook: outboxctl runbook OutboxEventsUnknown
+  - name: OutboxEventsUnknown keeps quiet
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", key="events_unknown"}'
+        values: '1x3 0x30'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OutboxEventsUnknown
+        exp_alerts: []
+  - name: OutboxEventsUnknown resolves when its metric vanishes
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", key="events_unknown"}'
+        values: '1x10 _x90'
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: OutboxEventsUnknown
         exp_alerts: []
   - name: OutboxRescueWindow fires
     interval: 1m

@@ -13,13 +13,14 @@ import pytest
 
 from fixtures.stack import Stack
 from outbox_pipeline.watch.rules import Setup, declared, rules_in
+from support.delivery_step_cases import CASES
 from support.fault_causes import TESTS
 from support.operated_pipeline import Mode, OperatedPipeline
-from support.printed_step_cases import ALL, CAPTURED, CASES, RELAYED, StepCase
+from support.printed_step_cases import ALL, CAPTURED, RELAYED, StepCase
 from support.run_length import LONG
 from support.waiting import until
 
-WITHOUT_A_STEP = {"snapshot_running", "catching_up", "unproven", "healthy", "idle"}
+WITHOUT_A_STEP = {"snapshot_running", "catching_up", "unverified", "verifying", "healthy", "idle"}
 # These need other servers or programs, and their steps are the same in every mode.
 FOLLOWED_ELSEWHERE = {
     "rabbitmq_unreachable": "test_messages_without_a_confirm_are_sent_again",

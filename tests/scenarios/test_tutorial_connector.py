@@ -26,7 +26,7 @@ from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.matrix]
 
-NO_FAULT = "unproven"
+NO_FAULT = "unverified"
 # For the others, see test_below_the_floor.py.
 CHANGING_OFFSETS = [*(versions for versions in selected() if versions.provisions), "newest"]
 SHORT = replace(Thresholds(), stuck=8.0, quiet_bytes=2 << 20)

@@ -89,7 +89,7 @@ def written(scene: Scene) -> tuple[threading.Thread, list[float]]:
 
 def test_a_large_transaction_that_is_delivered_is_no_alarm(scene: Scene) -> None:
     with ticking(scene):
-        scene.expect("healthy", "idle", "unproven")  # the outbox is empty at first
+        scene.expect("healthy", "idle", "verifying")  # the outbox is empty at first
         before, began, said = produced(scene), time.monotonic(), []
         thread, _ = written(scene)
         while produced(scene) < before + ROWS:
@@ -109,7 +109,7 @@ def test_a_large_transaction_that_is_delivered_is_no_alarm(scene: Scene) -> None
 def test_a_crash_inside_a_large_transaction_loses_nothing(scene: Scene, delivered: int) -> None:
     """Ticks are confirmed beyond rows of a transaction that is still open; the server sends it again."""
     with ticking(scene):
-        scene.expect("healthy", "idle", "unproven")  # the outbox is empty at first
+        scene.expect("healthy", "idle", "verifying")  # the outbox is empty at first
         before, began = produced(scene), time.monotonic()
         thread, _ = written(scene)
         if delivered == 0:

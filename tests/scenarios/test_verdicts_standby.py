@@ -164,7 +164,7 @@ def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: 
         conn.execute("SELECT pg_reload_conf()")
     with psycopg.connect(standby.primary.conninfo("shop"), autocommit=True) as conn:
         _await_copy(conn, standby)
-        standby.expect(names, "unproven", acted)
+        standby.expect(names, "unverified", acted)
     # A slot of the standby's own is judged like any other.
     own = replace(names, slot="own", failover=False)
     with (

@@ -11,6 +11,8 @@ from confluent_kafka.admin import NewTopic
 
 from fixtures.relay import Relayed
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.operations import missing_rows
 from outbox_pipeline.reconciliation import Outcome, Reconciler, Standing, compare
 from outbox_pipeline.servers import auxiliary_tables
 from support.kafka_admin import administrator
@@ -82,6 +84,11 @@ class HandPublished:
         """List the rows that have this outcome in the stored checkpoint."""
         with Reconciler(self.definition) as reconciler:
             return [str(row.id) for batch in reconciler.rows(outcome) for row in batch]
+
+    def write_off(self, reason: str, **options: Any) -> int:
+        """Run `outboxctl write-off`, and return the number of events."""
+        with self.relayed.site.admin() as conn:
+            return missing_rows.write_off(Pipeline(conn, self.definition), reason, **options).events
 
     def create_topic(self, aggregate_type: str, config: dict[str, str] | None = None) -> None:
         admin, name = administrator(self.definition.kafka.client), self.topic(aggregate_type)

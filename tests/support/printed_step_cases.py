@@ -281,11 +281,11 @@ def route_changed_and_changed_back(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case("proof_stale", ALL)
+@case("reconciliation_stale", ALL)
 def proof_older_than_the_limit(p: OperatedPipeline, follow: Follow) -> None:
-    p.lower(proof_stale=0.0)  # any proof is too old
+    p.lower(reconciliation_stale=0.0)  # any proof is too old
     follow()
-    p.lower(proof_stale=300.0)
+    p.lower(reconciliation_stale=300.0)
 
 
 @case("sink_not_acking", CAPTURED, Mode.CONNECTOR)

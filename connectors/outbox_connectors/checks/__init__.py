@@ -6,7 +6,7 @@ The checks contact no server. A configuration that this project generates has no
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -27,7 +27,7 @@ from outbox_connectors.connector.versions import (
     Version,
     has_property,
 )
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.shared.text.masking import holds_reference
 
@@ -160,23 +160,28 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
     return [mistake("old_debezium", W, cause, remedy, _VERSIONS)]
 
 
-def retention(definition: Definition) -> list[Finding]:
+def retention(definition: Definition, live: Sequence[TopicSpec] = ()) -> list[Finding]:
     """Return a warning for each topic that does not keep records longer than the outbox keeps rows.
 
     `outboxctl prune` deletes a row once it is older than `outbox.keep`, but only after finding its record in
-    the topic. If the record has expired by then, the row is never deleted. Topics that use the broker's
-    default retention.ms are not checked.
+    the topic, unless `outbox.prune_expired` is set. The `live` topics have their settings from the broker.
     """
+    if definition.outbox.prune_expired:
+        return []
     found = []
-    for spec in (definition.kafka.defaults, *definition.kafka.aggregates.values()):
+    for spec in live or (definition.kafka.defaults, *definition.kafka.aggregates.values()):
         kept = spec.config.get("retention.ms", "-1")
         keep_ms = round(definition.outbox.keep.total_seconds() * 1000)
-        if re.fullmatch("[0-9]{1,19}", kept) and int(kept) <= keep_ms:
+        expires = "delete" in spec.config.get("cleanup.policy", "delete")
+        if expires and re.fullmatch("[0-9]{1,19}", kept) and int(kept) <= keep_ms:
             cause = (
                 f"topic {spec.name} keeps records for {kept} ms, which is not longer than outbox.keep "
                 f"({keep_ms} ms): a row whose record has expired is never pruned"
             )
-            remedy = f"set its retention.ms well above {keep_ms}, or outbox.keep below it"
+            remedy = (
+                f"set its retention.ms well above {keep_ms}, or outbox.keep below it; "
+                "or let prune believe the checkpoint, with outbox.prune_expired: true"
+            )
             found.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
     return found
 

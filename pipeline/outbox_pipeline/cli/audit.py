@@ -127,6 +127,7 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
     if not report.limits:
         always |= {"duplicated": report.duplicated, "unexpected": report.unexpected}
     others = {
+        "pruned": report.pruned,
         "ignored": report.ignored,
         "superseded": report.superseded,
         "unknown": report.unknown,
@@ -145,8 +146,9 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
         )
     if report.unknown:
         yield output.warning_line(
-            "unknown events are neither published again nor pruned: if consumers have them, run outboxctl "
-            "write-off --only-unknown, otherwise outboxctl replay"
+            f"it could not be decided whether {report.unknown:,} events were delivered, so their rows are "
+            "kept: outboxctl recover --include-unknown publishes them, outboxctl write-off --only-unknown "
+            "accepts them"
         )
     if report.dead_letters:
         yield output.warning_line(

@@ -37,6 +37,12 @@ from outbox_pipeline.watch.rules.formatting import count
     show_default=True,
     help="Longest wait, in seconds, for the connector to confirm the events in flight.",
 )
+@click.option(
+    "--include-unknown",
+    is_flag=True,
+    help="Also publish the events of which it is not known whether they were delivered. An inbox skips those "
+    "that it has seen.",
+)
 @delivered_until_option
 @dry_run_option()
 @pass_invocation
@@ -45,15 +51,16 @@ def recover_(
     since: str | None,
     rate: float,
     settle: float,
+    include_unknown: bool,
     delivered_until: int | None,
     dry_run: bool,
 ) -> CommandResult:
     """Publish the missing events, and repair a lost slot or a restore.
 
     If the connector cannot resume, stops it and recreates the slot. Publishes the missing rows in their
-    original order, but none that a compacted topic has superseded or that may have expired. A row that Kafka
-    refuses becomes a dead letter. Ends with an audit, and with its exit code. If the command is
-    interrupted, run it again.
+    original order, but none that a compacted topic has superseded. A row that Kafka refuses becomes a dead
+    letter. Ends with an audit, which counts the events that could not be decided, and with its exit code. If
+    the command is interrupted, run it again.
     """
     begin = moment(since)
     with invocation.pipeline() as pipeline:
@@ -62,17 +69,24 @@ def recover_(
         for number, step in enumerate(found.steps, 1):
             output.progress(f"  {number}. {step}")
         if dry_run:
-            rows = recover.preview(pipeline, found, since=begin, after=delivered_until)
+            rows = recover.preview(
+                pipeline, found, since=begin, after=delivered_until, include_unknown=include_unknown
+            )
             listed = [str(one) for one in rows[:MAX_LISTED]]
             document = {**found.document(), "missing": listed, "missing_count": len(rows), "dry_run": True}
             title = f"{len(rows):,} events are known to be missing now, and would be published"
             return CommandResult(document, [title, *id_lines("missing", listed, len(rows))])
         done = recover.recover(
-            pipeline, since=begin, delivered_until=delivered_until, rate=rate, settle_seconds=settle
+            pipeline,
+            since=begin,
+            delivered_until=delivered_until,
+            rate=rate,
+            settle_seconds=settle,
+            include_unknown=include_unknown,
         )
     lines = list(audit_lines(done.report, f"{done.published:,} events published; "))
     if done.report.unexpected:
-        why = "unexpected records have no row in the outbox: their rows were pruned, or lost in a restore"
+        why = "unexpected records have no row: their rows were deleted early, or lost in a restore"
         lines.append(output.warning_line(why))
     return CommandResult(done.document(), lines, done.exit_code)
 

@@ -6,11 +6,11 @@ from typing import Any, TextIO
 
 import click
 
-from outbox_connectors.errors import ExitCode, UsageError
+from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.operations import prune, replace_expired, replay
+from outbox_pipeline.operations import prune, replay
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 
@@ -24,8 +24,6 @@ from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 @click.option("--until", metavar="TIME", help="Only events that occurred before this time (ISO 8601).")
 @click.option("--aggregate-type", metavar="TYPE", help="Only events of this aggregate type.")
 @click.option("--aggregate", nargs=2, metavar="TYPE ID", help="Only events of this aggregate.")
-@click.option("--for-group", metavar="GROUP", help="Replace the records that expired unread by this group.")
-@click.option("--accept-loss", is_flag=True, help="With --for-group: end the verdict though events are gone.")
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, stored in the log of replays.")
 @click.option(
     "--rate",
@@ -39,8 +37,6 @@ from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 def replay_(
     invocation: Invocation,
     /,
-    for_group: str | None,
-    accept_loss: bool,
     reason: str,
     rate: float,
     dry_run: bool,
@@ -53,44 +49,15 @@ def replay_(
     Select the events by id, time, aggregate type or aggregate; an event must match every option that you
     give. --until is ignored if a topic is compacted, where older events alone would undo newer ones.
 
-    --for-group publishes only events that Kafka no longer has, and ends the verdict records_expired. If they
-    are fewer than have expired in a partition, the verdict stays and the command exits 5.
-
     The user, selection, time and reason are recorded in the table OUTBOX_replay, where OUTBOX is the name of
     the outbox table.
     """
-    if accept_loss and not for_group:
-        raise UsageError("--accept-loss needs --for-group")
-    if for_group and any(conditions[name] for name in ("ids", "ids_from", "aggregate")):
-        raise UsageError("--for-group cannot select single events", remedy="run what status prints")
     with invocation.pipeline() as pipeline:
         selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
-        if for_group:
-            known = replace_expired.losses(pipeline, selection)
-            if not any(group == for_group for group, _, _ in known):
-                output.warning(f"no expired records of group {for_group} are known for this selection")
-            count, gone = replace_expired.replace_expired(
-                pipeline,
-                for_group,
-                selection,
-                known,
-                reason,
-                accept_loss=accept_loss,
-                rate=rate,
-                dry_run=dry_run,
-            )
-        else:
-            count, gone = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run), 0
-    document = {"events": count, "published": not dry_run, "selection": str(selection), "not_retained": gone}
+        count = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run)
+    document = {"events": count, "published": not dry_run, "selection": str(selection)}
     events = "1 event" if count == 1 else f"{count:,} events"
-    lines = [f"{events} {'would be ' if dry_run else ''}published again"]
-    if accept_loss or not gone:
-        return CommandResult(document, lines)
-    problem = (
-        f"up to {gone:,} of the expired events are not in the outbox, or not selected: restore their "
-        "rows and run the command again, or add --accept-loss"
-    )
-    return CommandResult(document, lines, ExitCode.CRITICAL, [output.error_line(problem)])
+    return CommandResult(document, [f"{events} {'would be ' if dry_run else ''}published again"])
 
 
 def _selection(
@@ -131,9 +98,9 @@ def _ids(file: TextIO, shape: OutboxShape) -> list[EventId]:
 def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
     """Remove delivered rows that are older than outbox.keep.
 
-    A row is removed only if its record was found on Kafka, a compacted topic has superseded it, or it was
-    written off. In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in
-    small batches.
+    A row is removed only if its record is on Kafka now, a compacted topic has superseded it, or it was
+    written off. A row whose record has expired is kept, unless outbox.prune_expired is set. In a table
+    partitioned by day, whole partitions are dropped. Otherwise rows are deleted in small batches.
 
     The command is refused (exit code 7) if none of the old rows can be proven delivered. It is also
     refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
@@ -151,7 +118,12 @@ def _pruned_lines(done: prune.PruneResult, dry_run: bool) -> Lines:
     )
     if done.stopped:
         yield output.warning_line(f"stopped early: {done.stopped}")
-    if done.unproven:
+    if others := done.unverified - done.expired:
         yield output.warning_line(
-            f"{done.unproven:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
+            f"{others:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
+        )
+    if done.expired:
+        yield output.warning_line(
+            f"{done.expired:,} old rows are kept: their records have expired, and only the checkpoint says "
+            f"that they were delivered; {prune.EXPIRED_REMEDY}"
         )

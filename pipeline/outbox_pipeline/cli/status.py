@@ -103,7 +103,7 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
     store = not definition.observed
 
     def look_at(shard: Definition, sleep: Callable[[float], None]) -> Assessment:
-        with Sampler.of(shard, reconciliation, store=store) as sampler:
+        with Sampler.of(shard, reconciliation) as sampler:
             return look(
                 sampler,
                 thresholds_of(shard.watch),

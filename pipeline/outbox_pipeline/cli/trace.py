@@ -27,7 +27,7 @@ _READ = {True: "read", False: "not read yet", None: "not read: it has committed 
 _OUTCOMES = {
     Outcome.IN_FLIGHT: "in flight, or not compared yet: outboxctl status compares",
     Outcome.MISSING: "missing: outboxctl recover publishes it",
-    Outcome.DELIVERED: "delivered: its record has been on Kafka",
+    Outcome.DELIVERED: "no record now; the checkpoint says that there was one: outboxctl audit checks that",
 }
 _COPIES_SHOWN = 5
 

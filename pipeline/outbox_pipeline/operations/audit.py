@@ -9,14 +9,16 @@ import time
 from binascii import unhexlify
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
-from datetime import datetime
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import psycopg
 
+from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode, Failed, UsageError
+from outbox_connectors.record import time_text
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, spool
 from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, temporary_spool
@@ -29,11 +31,12 @@ from outbox_pipeline.servers import Connection, gap_table, outbox_shape, publish
 from outbox_pipeline.servers.destination import destination_of
 from outbox_pipeline.servers.gap_table import EVENTS_MISSING, Gap
 from outbox_pipeline.servers.kafka import administrator
-from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
+from outbox_pipeline.servers.outbox_shape import HeaderNames, IdKind, OutboxShape
 from outbox_pipeline.servers.relay_names import internal_topics, relay_names
 
 POLL_SECONDS = 0.5
 _MAY_NOT_WRITE = (psycopg.errors.InsufficientPrivilege, psycopg.errors.ReadOnlySqlTransaction)
+INBOX_SKEW_SECONDS: Final = 1.0  # by which a writer's clock may be ahead of the inbox's
 MAX_LISTED: Final = 10_000
 _LIMITS = (
     "the audit does not read {title}'s {holder}s: an event counts as delivered once {title} has confirmed "
@@ -57,7 +60,8 @@ class AuditReport:
     unapplied: int = 0  # on Kafka and not applied; counted only if an inbox was read
     ignored: int = 0  # on Kafka, but of a topic or type that the consumer does not handle
     duplicated: int = 0  # further records of a delivered event
-    unexpected: int = 0  # on Kafka and without a row; counted only if published rows are kept
+    unexpected: int = 0  # on Kafka, without a row, and younger; counted only if published rows are kept
+    pruned: int = 0  # on Kafka, without a row, and older than outbox.keep
     dead_letters: int = 0  # rows that were set aside; they count neither as written nor as missing
     missing_ids: list[str] = field(default_factory=list)
     unknown_ids: list[str] = field(default_factory=list)
@@ -91,6 +95,7 @@ class AuditReport:
             "unapplied_count": self.unapplied,
             "duplicated": self.duplicated,
             "unexpected": self.unexpected,
+            "pruned": self.pruned,
             "ignored": self.ignored,
             "gaps": [gap.document() for gap in self.gaps],
             **({"duplicated": None, "unexpected": None, "limits": self.limits} if self.limits else {}),
@@ -105,6 +110,7 @@ class InboxTable:
     table: TableName
     consumer: str | None = None
     inbox_ids: InboxIds = lambda message, outbox_id: (outbox_id,)
+    since: float | None = None  # epoch seconds; an older entry is that of an earlier event with the same id
 
 
 def audit(
@@ -129,9 +135,9 @@ def audit(
     checked = gap_table.checkable(conn, definition, settle_seconds)
     holder, tick = conn.info.backend_pid, delivery.ticker(conn, definition)
     with ExitStack() as opened:
-        rowless_ids, *spools = (opened.enter_context(temporary_spool()) for _ in range(3))
+        rowless_ids, pruned_ids, *spools = (opened.enter_context(temporary_spool()) for _ in range(5))
         expected = ExpectedEvents(inbox.inbox_ids, *spools) if inbox else None
-        records = _Records(pipeline, shape, expected, rowless_ids)
+        records = _Records(pipeline, shape, expected, rowless_ids, pruned_ids)
         if not publisher.outbox_is_empty(conn, definition):
             pipeline.say("comparing the rows with the topics")
         with compare(
@@ -146,14 +152,13 @@ def audit(
             lock_holder=holder,
         ) as found:
             report, unavailable = _report(found), found.standing.unavailable
+        with suppress(*_MAY_NOT_WRITE):
+            _remember(pipeline, found, report, complete=since is None and after is None)
         records.count(report)
         if inbox and expected:
+            if shape.id_kind is IdKind.NUMBER and found.earliest is not None:
+                inbox = replace(inbox, since=found.earliest - INBOX_SKEW_SECONDS)
             _await_applied(conn, shape, report, inbox, expected, settle_seconds)
-    with suppress(*_MAY_NOT_WRITE):
-        rowless = _remember(pipeline, report)
-        if rowless and since is None and after is None:
-            report.missing += rowless
-            report.reasons += (f"{rowless:,} missing events have no row any more: see outboxctl write-off",)
     if report.missing or report.unknown:
         report.why_open = "not every event was found"
     elif since is not None or after is not None:
@@ -177,49 +182,52 @@ def _report(found: Comparison) -> AuditReport:
         missing=counts.missing + counts.in_flight,
         in_flight=counts.in_flight,
         superseded=counts.superseded,
-        unknown=counts.unknown + counts.expired,
+        unknown=counts.unknown,
         written_off=counts.written_off,
         duplicated=found.duplicated,
         missing_ids=delivery.first_ids(found.rows(Outcome.MISSING, Outcome.IN_FLIGHT), MAX_LISTED),
-        unknown_ids=delivery.first_ids(found.rows(*delivery.NOT_KNOWN), MAX_LISTED),
+        unknown_ids=delivery.first_ids(found.rows(Outcome.UNKNOWN), MAX_LISTED),
         reasons=delivery.reasons(counts),
     )
 
 
-def _remember(pipeline: Pipeline, report: AuditReport) -> int:
-    """Bring the checkpoint to what the audit found, and count its missing events without a row.
+def _remember(pipeline: Pipeline, found: Comparison, report: AuditReport, *, complete: bool) -> None:
+    """Correct the checkpoint, and add its missing events without a row to the report of a complete audit.
 
     What the checkpoint cannot hold becomes a gap.
     """
     conn, definition = pipeline.conn, pipeline.definition
-    lost = report.missing - report.in_flight
     with Reconciler(definition, lock_holder=conn.info.backend_pid) as reconciler:
-        if not (lost or reconciler.standing().missing):
-            return 0
-        standing = delivery.catch_up(
-            reconciler, delivery.STEP_SECONDS, pipeline.say, delivery.ticker(conn, definition)
-        )
-        usable = reconciler.stored_checkpoint() is not None
-        with_row = sum(map(len, reconciler.rows(Outcome.MISSING))) if usable else standing.missing
-        # Another process may have moved the checkpoint between these questions.
-        rowless = max(0, min(standing.missing, reconciler.standing().missing) - with_row)
-    if lost and not (standing.stored and (standing.missing or standing.in_flight)):
-        gap = Gap(EVENTS_MISSING, f"an audit found {lost:,} events missing")
+        remembered = found.correct(reconciler)
+        rowless = reconciler.count_without_row(Outcome.MISSING) if complete else 0
+    if rowless:
+        report.missing += rowless
+        report.reasons += (f"{rowless:,} missing events have no row any more: see outboxctl write-off",)
+    if found.standing.missing and not remembered:
+        gap = Gap(EVENTS_MISSING, f"an audit found {found.standing.missing:,} events missing")
         gap_table.record(conn, definition.shards[0], gap)
-    return rowless
 
 
 class _Records:
     """Collects the records that have no row, and those that a consumer should have applied."""
 
     def __init__(
-        self, pipeline: Pipeline, shape: OutboxShape, expected: ExpectedEvents | None, rowless: Spool
+        self,
+        pipeline: Pipeline,
+        shape: OutboxShape,
+        expected: ExpectedEvents | None,
+        rowless: Spool,
+        pruned: Spool,
     ) -> None:
         definition, names = pipeline.definition, relay_names(pipeline.definition)
         live = relay_objects.read(pipeline.conn, names)
         tables = [names.outbox, *([names.history] if live.history else [])]
         self.conn, self.expected, self.rowless = pipeline.conn, expected, rowless
-        self.id_kind = shape.id_kind
+        self.id_kind, self.pruned = shape.id_kind, pruned
+        self.header_names = HeaderNames.of(render_for_oldest(definition), shape)
+        kept_since = datetime.now(UTC) - definition.outbox.keep
+        self.kept_since_ms = kept_since.timestamp() * 1000
+        self.kept_since_text = time_text(kept_since).encode()
         self.lookups = [shape.statement("ids_find", table=names.qualified(table)) for table in tables]
         self.rows_kept = live.history or not live.settings  # False: a relay deletes what it has published
         self.topics = frozenset[str]()  # to be read although no row is routed to them
@@ -237,14 +245,29 @@ class _Records:
         others = sorted(set(range(len(records.ids))).difference(with_row))
         if others and self.rows_kept:  # a row may be outside the range, or written since the comparison began
             known = self._with_rows([records.ids[at] for at in others])
+            if self.expected:
+                self.expected.add_earlier(
+                    [(records.messages[at], packed(at)) for at in others if packed(at) in known]
+                )
             others = [at for at in others if packed(at) not in known]
-        self.rowless.add(map(packed, others))
+        old = {at for at in others if self.rows_kept and self._is_old(records, at)}
+        self.pruned.add(map(packed, old))
+        self.rowless.add(packed(at) for at in others if at not in old)
         if self.expected:
             self.expected.add([(records.messages[at], packed(at)) for at in (*others, *with_row)])
 
+    def _is_old(self, records: RecordIds, at: int) -> bool:
+        if records.times[at] < self.kept_since_ms:
+            return True
+        date = records.dates[at]
+        return date is not None and outbox_shape.occurred_before(
+            [date], self.header_names, self.kept_since_text
+        )
+
     def count(self, report: AuditReport) -> None:
         distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())
-        report.duplicated += self.rowless.count - distinct
+        report.pruned = sum(len(set(bucket)) for bucket in self.pruned.buckets())
+        report.duplicated += self.rowless.count - distinct + self.pruned.count - report.pruned
         if self.rows_kept:
             report.unexpected = distinct
         else:
@@ -269,7 +292,7 @@ def _await_applied(
     deadline = time.monotonic() + seconds
     while True:
         with temporary_spool() as stored:
-            spool.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
+            spool.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored, inbox.since)
             count_applied(conn, shape, report, expected.compare(stored))
         if not report.unapplied or time.monotonic() >= deadline:
             return
@@ -287,7 +310,8 @@ def count_applied(
         report.unapplied += len(unapplied)
         listed += sorted(unapplied)[: MAX_LISTED - len(listed)]
     report.unapplied_ids = id_texts(conn, shape, listed)
-    report.ignored = max(0, report.delivered + report.unexpected - report.applied - report.unapplied)
+    on_kafka = report.delivered + report.unexpected + report.pruned
+    report.ignored = max(0, on_kafka - report.applied - report.unapplied)
 
 
 def id_texts(conn: Connection, shape: OutboxShape, packed: Sequence[bytes]) -> list[str]:

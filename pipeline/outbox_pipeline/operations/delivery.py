@@ -19,7 +19,6 @@ from outbox_pipeline.reconciliation.standing import CATCHING_UP
 from outbox_pipeline.servers import Connection, Say, catalog
 
 DELETABLE: Final = (Outcome.DELIVERED, Outcome.SUPERSEDED, Outcome.WRITTEN_OFF)
-NOT_KNOWN: Final = (Outcome.UNKNOWN, Outcome.EXPIRED)
 STEP_SECONDS = 5.0  # between two lines of progress
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
+from itertools import chain
 from typing import Any
 
 from outbox_connectors.definition import Definition
@@ -13,9 +14,19 @@ from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, replay, switch
 from outbox_pipeline.operations.audit import MAX_LISTED
-from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, compaction, compare
+from outbox_pipeline.provision import auxiliary, preflight
+from outbox_pipeline.reconciliation import Comparison, OutboxRow, Outcome, Reconciler, compaction, compare
+from outbox_pipeline.reconciliation.standing import UNRESOLVED
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import Say, gap_table, outbox_shape, publisher, time_limits, topics
+from outbox_pipeline.servers import (
+    Say,
+    auxiliary_tables,
+    gap_table,
+    outbox_shape,
+    publisher,
+    time_limits,
+    topics,
+)
 from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.publisher import Publisher
@@ -33,11 +44,13 @@ def find(
     after: int | None = None,
     until: int | None = None,
     wait: float | None = None,
+    include_unknown: bool = False,
 ) -> list[OutboxRow]:
     """Return the missing rows of a pipeline or shard, above position `after` and up to `until`, in order.
 
     With `wait`, the publisher is running, and has so many seconds to confirm its rows. Without, the caller
-    has stopped it, and every row that is not on Kafka now is missing. Raises Unreachable.
+    has stopped it, and every row that is not on Kafka now is missing. `include_unknown` adds the rows that
+    may have been delivered, except those that could take a key of a compacted topic back. Raises Unreachable.
     """
     definition = pipeline.definition
     with compare(
@@ -50,12 +63,25 @@ def find(
         tick=None if wait is None else delivery.ticker(pipeline.conn, definition),
         lock_holder=pipeline.conn.info.backend_pid,
     ) as found:
-        rows = (row for some in found.rows(Outcome.MISSING) for row in some)
-        return [row for row in rows if until is None or (row.position or 0) <= until]
+        rows = publishable(pipeline, found, include_unknown=include_unknown)
+    return [row for row in rows if until is None or (row.position or 0) <= until]
+
+
+def publishable(pipeline: Pipeline, found: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
+    """Return the rows of a comparison that a recovery publishes, in order."""
+    if not include_unknown:
+        return list(chain.from_iterable(found.rows(Outcome.MISSING)))
+    rows = list(chain.from_iterable(found.rows(Outcome.MISSING, Outcome.UNKNOWN)))
+    held = set(compaction.followed_by_others(pipeline.conn, pipeline.definition, rows))
+    if held:
+        held.difference_update(chain.from_iterable(found.rows(Outcome.MISSING)))
+    return [row for row in rows if row not in held]
 
 
 @contextmanager
-def not_overtaken(pipeline: Pipeline, rows: list[OutboxRow]) -> Iterator[list[OutboxRow]]:
+def not_overtaken(
+    pipeline: Pipeline, rows: list[OutboxRow], *, include_unknown: bool = False
+) -> Iterator[list[OutboxRow]]:
     """Yield those of `rows` that may be published beside a running publisher.
 
     In a compacted topic, a row that follows a newer record of its key would take the key back. If such a
@@ -74,7 +100,9 @@ def not_overtaken(pipeline: Pipeline, rows: list[OutboxRow]) -> Iterator[list[Ou
                 paused.callback(pipeline.client.resume, shard.connect.connector)
                 _pause(pipeline, shard.connect.connector)
         wanted = {row.id for row in rows}
-        again = find(pipeline, after=min(row.position or 0 for row in rows) - 1)
+        again = find(
+            pipeline, after=min(row.position or 0 for row in rows) - 1, include_unknown=include_unknown
+        )
         yield [row for row in again if row.id in wanted]
 
 
@@ -165,26 +193,42 @@ def write_off(
         raise UsageError("a write-off needs a reason", remedy="give --reason")
     shape = outbox_shape.read(conn, definition.outbox)
     wanted = {shape.parse_id(one) for one in ids}
-    outcomes = delivery.NOT_KNOWN if only_unknown else (Outcome.MISSING, *delivery.NOT_KNOWN)
-    with (
-        pipeline.locked(),
-        Reconciler(definition, store=not dry_run, lock_holder=conn.info.backend_pid) as reconciler,
-    ):
+    outcomes = (Outcome.UNKNOWN,) if only_unknown else UNRESOLVED
+    with pipeline.locked(), Reconciler(definition, store=not dry_run) as reconciler:
+        if not dry_run:
+            auxiliary.add_checkpoint(pipeline)
+            table = auxiliary_tables.name(definition.outbox.table, "write_off")
+            preflight.table_rights(conn, table.schema, {table.name: ("SELECT", "INSERT")})
         tick = None if dry_run else delivery.ticker(conn, definition)
-        delivery.catch_up(reconciler, SETTLE_SECONDS, pipeline.say, tick)
-        rows = (
-            [row for row in some if not wanted or row.id in wanted] for some in reconciler.rows(*outcomes)
-        )
-        listed = delivery.first_ids(rows, max(MAX_LISTED, len(wanted)))
-        if others := sorted(set(map(str, wanted)).difference(listed)):
-            raise Refused(
-                f"is not {'unknown' if only_unknown else 'missing'}, so it cannot be written off",
-                where=f"event {others[0]}",
-                remedy="nothing was changed; outboxctl write-off --dry-run without --id lists the events",
-            )
-        events = reconciler.write_off(reason, ids=list(wanted) or None, outcomes=outcomes, dry_run=dry_run)
-        gaps = () if wanted or only_unknown else gap_table.open_gaps(conn, definition)
+        events, listed = 0, list[str]()
+        if "id" in shape.columns:
+            with compare(
+                definition, wait=SETTLE_SECONDS, tick=tick, lock_holder=conn.info.backend_pid
+            ) as found:
+                numbers = found.numbers(*outcomes)
+                if wanted:
+                    numbers &= found.session().numbers_of(list(wanted))
+                events = len(numbers)
+                listed = delivery.first_ids(found.session().listed(numbers), max(MAX_LISTED, len(wanted)))
+                _refuse_others(set(map(str, wanted)).difference(listed), only_unknown=only_unknown)
+                if numbers and not dry_run:
+                    found.write_off(conn, numbers, reason)
+                found.correct(reconciler)
+        if not wanted:
+            events += reconciler.count_without_row(*outcomes)
+            if not dry_run:
+                reconciler.write_off(reason, outcomes)
+        gaps = () if wanted or only_unknown else gap_table.open_gaps(conn, definition, of_groups=True)
         gaps = tuple(gap for gap in gaps if not gap.needs_repair)
         if not dry_run:
             gap_table.close(conn, definition, gaps, f"written off: {reason}")
     return WriteOff(events, tuple(listed), gaps)
+
+
+def _refuse_others(ids: Collection[str], *, only_unknown: bool) -> None:
+    if ids:
+        raise Refused(
+            f"is not {'unknown' if only_unknown else 'missing'}, so it cannot be written off",
+            where=f"event {min(ids)}",
+            remedy="nothing was changed; outboxctl write-off --dry-run without --id lists the events",
+        )

@@ -1,6 +1,7 @@
 """Remove old rows from the outbox after verifying that they were delivered.
 
-The reconciliation says which rows may go: those that were delivered, superseded or written off.
+A row may go if its record has just been found on Kafka, a compacted topic has superseded it, or it is written
+off. What only the checkpoint remembers counts if `outbox.prune_expired` says so.
 
 A partitioned outbox is pruned by dropping daily partitions. Otherwise rows are deleted in small batches, to
 avoid a long transaction. VACUUM cannot reclaim deleted rows while an older snapshot exists.
@@ -8,11 +9,9 @@ avoid a long transaction. VACUUM cannot reclaim deleted rows while an older snap
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
-from functools import partial
 from typing import Any, Final, LiteralString
 
 from psycopg import sql
@@ -24,8 +23,9 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
 from outbox_pipeline.operations.spool import page_ranges
 from outbox_pipeline.provision import auxiliary, preflight, tables
-from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
-from outbox_pipeline.reconciliation.standing import UNRESOLVED
+from outbox_pipeline.reconciliation import Reconciler, compare
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.rows import Rows
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection, catalog, outbox_shape, publisher, shard_layout
 from outbox_pipeline.servers.outbox_shape import EVERY_ROW, OutboxShape
@@ -38,21 +38,26 @@ BATCH_PAGES = 128  # of 8 kB: a few thousand rows
 # While a snapshot older than this exists, nothing is deleted: VACUUM could not remove the dead rows.
 OLD_SNAPSHOT_SECONDS = 60.0
 SETTLE_SECONDS = 2.0  # old rows are not in flight on a working pipeline, so a longer wait gains nothing
-_FOUND: Final = "EXISTS (SELECT FROM pg_temp.outboxctl_found WHERE outboxctl_id = {id})"
+EXPIRED_REMEDY: Final = (
+    "keep outbox.keep well below the topics' retention.ms; to delete such rows, "
+    "set outbox.prune_expired: true"
+)
 
 
 @dataclass(slots=True)
 class PruneResult:
     """The rows and partitions that were removed, or that a dry run would remove.
 
-    `unproven` counts old rows that were kept because they are not known to be delivered.
+    `unverified` counts the old rows that were kept because their records were not found. For `expired` of
+    them, the checkpoint says that Kafka once had the record.
     """
 
     rows: int = 0
     partitions: list[str] = field(default_factory=list)
     freed_bytes: int = 0  # disk space of dropped partitions
     reusable_bytes: int = 0  # space of deleted rows, which new rows can use after the next vacuum
-    unproven: int = 0
+    unverified: int = 0
+    expired: int = 0
     stopped: str = ""  # why pruning stopped early, if it did
 
     def document(self) -> dict[str, Any]:
@@ -103,23 +108,38 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
         shard_layout.refuse_other(conn, definition)
     if not (old_history or old_outbox):
         return run.done
-    with _deletable(run) as condition:
-        run = replace(run, deletable=condition)
-        for name, _, _ in _partitions(run, run.names.history) if old_history else ():
-            _delete(run, name, RELAYED_AT)
-        if old_outbox:
-            _prune_outbox(run)
+    deletable = _find_deletable(run)
+    run = replace(run, deletable=deletable)
+    for name, _, _ in _partitions(run, run.names.history) if old_history else ():
+        _delete(run, name, RELAYED_AT)
+    if old_outbox:
+        _prune_outbox(run)
     done = run.done
+    done.expired = min(done.expired, done.unverified)  # a daily partition is not looked at before its end
     if done.rows and not dry_run:
         with Reconciler(definition) as reconciler:
-            reconciler.note_pruned(done.rows)
-    if done.unproven and not (done.rows or done.partitions or done.stopped):
-        raise Refused(
-            f"{done.unproven:,} rows are older than outbox.keep, and none of them is known to be delivered",
-            where=f"table {definition.outbox.table}",
-            remedy="run outboxctl audit to see why; outboxctl recover publishes those that are missing",
-        )
+            by_position = deletable.rows.state.sequence is not None
+            reconciler.note_pruned(done.rows, deletable.numbers if by_position else PositionSet())
+    if done.unverified and not (done.rows or done.partitions or done.stopped):
+        raise _nothing_verified(done, f"table {definition.outbox.table}")
     return done
+
+
+def _nothing_verified(done: PruneResult, where: str) -> Refused:
+    old = f"{done.unverified:,} rows are older than outbox.keep"
+    if done.expired == done.unverified:
+        problem = f"{old}, but their records have expired: only the checkpoint says that they were delivered"
+        return Refused(problem, where=where, remedy=EXPIRED_REMEDY)
+    remedy = "run outboxctl audit to see why; outboxctl recover publishes those that are missing"
+    return Refused(f"{old}, and none of them is known to be delivered", where=where, remedy=remedy)
+
+
+@dataclass(frozen=True, slots=True)
+class _Deletable:
+    """The rows that may be deleted, provided that they are still the ones that were compared."""
+
+    rows: Rows
+    numbers: PositionSet
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +150,7 @@ class _Run:
     before: datetime
     dry_run: bool
     done: PruneResult
-    deletable: sql.Composable = field(default_factory=lambda: sql.SQL("false"))  # a condition on a row
+    deletable: _Deletable | None = None
 
     @property
     def occurred_at(self) -> sql.Composable:
@@ -143,40 +163,38 @@ class _Run:
         return bool(row and row[0])
 
     def over_old(
-        self, name: LiteralString, table: str, moment: sql.Composable, pages: Pages
-    ) -> tuple[int, int]:
-        place = self.names.qualified(table)
-        query = self.shape.statement(name, table=place, moment=moment, deletable=self.deletable)
-        ((first, second),) = self.pipeline.conn.execute(query, {**pages, "before": self.before})
-        return first, second
+        self, name: LiteralString, table: str, moment: sql.Composable, pages: Pages, **places: sql.Composable
+    ) -> tuple[Any, ...]:
+        query = self.shape.statement(name, table=self.names.qualified(table), moment=moment, **places)
+        (row,) = self.pipeline.conn.execute(query, {**pages, "before": self.before}, prepare=False)
+        return row
+
+    def select(self, table: str, moment: sql.Composable, pages: Pages) -> tuple[int, sql.Composable | None]:
+        """Count the old rows in some pages, and return the condition for those that may go, if any may."""
+        assert self.deletable is not None
+        rows = self.deletable.rows
+        old, first, last = self.over_old("prune_read_span", table, moment, pages, number=rows.number)
+        numbers = self.deletable.numbers.within(first, last) if old else PositionSet()
+        return old, rows.among(numbers) if numbers else None
 
 
-@contextmanager
-def _deletable(run: _Run) -> Iterator[sql.Composable]:
-    conn, definition = run.pipeline.conn, run.pipeline.definition
+def _find_deletable(run: _Run) -> _Deletable:
+    """Compare the old rows with Kafka. The comparison holds a snapshot, so it ends before any is deleted."""
+    conn, definition, say = run.pipeline.conn, run.pipeline.definition, run.pipeline.say
     if definition.has_kafka:
         preflight.event_topics(definition)
     tick = None if run.dry_run else delivery.ticker(conn, definition)
     with Reconciler(definition, store=not run.dry_run) as reconciler:
-        catch_up = partial(delivery.catch_up, reconciler, SETTLE_SECONDS, run.pipeline.say, tick)
-        catch_up()
-        condition = reconciler.deletable(catch_up)
-    if condition is not None:
-        yield condition
-        return
-    # This table has no checkpoint. The comparison holds a snapshot, so it ends before anything is deleted.
-    run.pipeline.say("comparing the rows with the topics")
-    conn.execute(run.shape.statement("prune_create_found"))
-    try:
-        with compare(definition) as found:  # young rows too: a record may be that of one with the same id
-            for rows in found.rows(*delivery.DELETABLE):
-                conn.execute(run.shape.statement("prune_add_found"), {"ids": [row.id for row in rows]})
-            for rows in found.rows(Outcome.IN_FLIGHT, *UNRESOLVED):  # two rows may have one id
-                conn.execute(run.shape.statement("prune_remove_found"), {"ids": [row.id for row in rows]})
-        yield sql.SQL(_FOUND).format(id=run.shape.places()["id"])
-    finally:
-        if not conn.broken:
-            conn.execute(statements.get("prune_drop_found"))
+        if reconciler.standing().stored:  # or the checkpoint would see rows vanish that it has not compared
+            delivery.catch_up(reconciler, SETTLE_SECONDS, say, tick)
+        say("comparing the old rows with the topics")
+        with compare(definition, before=run.before, wait=SETTLE_SECONDS, tick=tick) as comparison:
+            comparison.correct(reconciler)
+            numbers = comparison.numbers(*delivery.DELETABLE)
+            if not definition.outbox.prune_expired:
+                numbers -= comparison.believed
+                run.done.expired = len(comparison.believed)
+            return _Deletable(comparison.session(conn), numbers)
 
 
 def _prune_outbox(run: _Run) -> None:
@@ -200,15 +218,21 @@ def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, i
 def _drop(run: _Run, name: str, size: int) -> None:
     """Drop a partition if all of its rows may be deleted and no row was added during the check."""
     table = {"partition": run.names.qualified(name)}
-    count, deletable = run.over_old("prune_count", name, run.occurred_at, EVERY_ROW)
+    _, condition = run.select(name, run.occurred_at, EVERY_ROW)
+
+    def counts() -> tuple[Any, ...]:
+        selected = condition or sql.SQL("false")
+        return run.over_old("prune_count", name, run.occurred_at, EVERY_ROW, deletable=selected)
+
+    count, deletable = counts()
     if deletable < count:
-        run.done.unproven += count - deletable
+        run.done.unverified += count - deletable
         run.pipeline.say(f"{name} is kept: {count - deletable:,} of its rows are not known to be delivered")
         return
 
     def drop() -> bool:
         run.pipeline.conn.execute(statements.compose("prune_lock_partition", **table))
-        if run.over_old("prune_count", name, run.occurred_at, EVERY_ROW) != (count, count):
+        if counts() != (count, count):
             return False
         run.pipeline.conn.execute(statements.compose("prune_drop_partition", **table))
         return True
@@ -231,17 +255,23 @@ def _drop(run: _Run, name: str, size: int) -> None:
 def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
     """Delete from an unpartitioned table, a few pages at a time. `moment` gives the time of a row."""
     for pages in page_ranges(run.pipeline.conn, run.names.qualified(name).as_string(None), BATCH_PAGES):
-        old, rows = run.over_old("prune_count", name, moment, pages)
-        run.done.unproven += old - rows
-        if run.dry_run or not rows:
+        old, condition = run.select(name, moment, pages)
+        if condition is None:
+            run.done.unverified += old
+            continue
+        if run.dry_run:
+            old, rows = run.over_old("prune_count", name, moment, pages, deletable=condition)
             run.done.rows += rows
+            run.done.unverified += old - rows
             continue
         if not run.done.stopped:
             _check_snapshots(run)
         if run.done.stopped:
             return
-        rows, size = run.over_old("prune_delete", name, moment, pages)
+        rows, size = run.over_old("prune_delete", name, moment, pages, deletable=condition)
         run.done.rows += rows
+        if rows < old:  # counted again, since another prune may have deleted the others
+            run.done.unverified += run.select(name, moment, pages)[0]
         run.done.reusable_bytes += size
         run.pipeline.say(f"{run.done.rows:,} rows deleted")
 

@@ -36,7 +36,7 @@ from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import auxiliary, debezium_connector, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
-from outbox_pipeline.reconciliation import Outcome, compare
+from outbox_pipeline.reconciliation import compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import (
     Connection,
@@ -266,6 +266,7 @@ def recover(
     delivered_until: int | None = None,
     rate: float = missing_rows.RATE,
     settle_seconds: float = SETTLE_SECONDS,
+    include_unknown: bool = False,
 ) -> RecoveryResult:
     """Repair the pipeline and publish the outbox events that are missing from Kafka.
 
@@ -283,7 +284,9 @@ def recover(
         published, dead = 0, dict[str, str]()
         relayed = publisher.read_current(conn, definition) is Publisher.RELAY
         publish = partial(missing_rows.publish, rate=rate, dead=None if relayed else dead)
-        missing = partial(missing_rows.find, since=since, after=delivered_until)
+        missing = partial(
+            missing_rows.find, since=since, after=delivered_until, include_unknown=include_unknown
+        )
         if not relayed:
             publisher.store_connector(conn, definition, "recover")
         for shard in map(pipeline.of, found.lost):  # the slot may have held events that have no row
@@ -300,7 +303,7 @@ def recover(
             say("comparing the rows with the topics")
             cause = found.cause if found.code == EVENTS_MISSING else "not delivered"
             rows = missing(pipeline, wait=settle_seconds)
-            with missing_rows.not_overtaken(pipeline, rows) as still_missing:
+            with missing_rows.not_overtaken(pipeline, rows, include_unknown=include_unknown) as still_missing:
                 published += publish(pipeline, cause, still_missing)
         report = audit.audit(
             pipeline, since=since, after=delivered_until, settle_seconds=settle_seconds, by="recover"
@@ -309,7 +312,12 @@ def recover(
 
 
 def preview(
-    pipeline: Pipeline, found: RecoveryPlan, *, since: datetime | None, after: int | None
+    pipeline: Pipeline,
+    found: RecoveryPlan,
+    *,
+    since: datetime | None,
+    after: int | None,
+    include_unknown: bool = False,
 ) -> list[EventId]:
     """Return the ids that a recovery would publish, as far as that is known now. Changes nothing."""
     definition = pipeline.definition
@@ -324,7 +332,9 @@ def preview(
         with compare(
             definition, since=since, after=after, shard=shard.shard, final=broken, wait=wait
         ) as rows:
-            ids += (row.id for some in rows.rows(Outcome.MISSING) for row in some)
+            ids += (
+                row.id for row in missing_rows.publishable(pipeline, rows, include_unknown=include_unknown)
+            )
     return ids
 
 

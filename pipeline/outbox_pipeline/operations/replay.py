@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, Producer
-from psycopg import sql
 from psycopg.rows import args_row
 
 from outbox_connectors.connector.router_records import NoRecord
@@ -63,7 +62,6 @@ class Selection:
     aggregate_type: str | None = None
     aggregate_id: str | None = None
     until: datetime | None = None
-    as_it_is: bool = False  # it is meant even if it selects every event, or none
 
     def __str__(self) -> str:
         parts = [
@@ -98,9 +96,9 @@ def replay(
     the connector's record format differs from the definition's, and Unreachable if a server does not respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
-    if selection.ids is not None and not (selection.ids or selection.as_it_is):
+    if selection.ids is not None and not selection.ids:
         raise UsageError("no events are selected: the list of ids is empty", remedy="give at least one id")
-    if not str(selection) and not selection.as_it_is:
+    if not str(selection):
         raise UsageError("no events are selected", remedy="give --id, --since, --until or --aggregate")
     if not reason.strip():
         raise UsageError("a replay needs a reason", remedy="give --reason")
@@ -133,16 +131,6 @@ def replay(
         time.sleep(max(0.0, sent / rate - (time.monotonic() - started)))
     conn.execute(statements.compose("replay_end", **log), {"events": sent, "id": entry_id})
     return sent
-
-
-def read_places(pipeline: Pipeline, ids: Sequence[EventId]) -> Iterator[tuple[Any, ...]]:
-    """Yield aggregate type, key, time and `relayed_at` of the events that `replay` finds by these ids."""
-    conn, definition = pipeline.conn, pipeline.definition
-    names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
-    for table in _tables_with_published_events(conn, definition, names):
-        relayed_at = sql.Identifier("relayed_at") if table == names.history else sql.NULL
-        query = shape.statement("replay_find_places", table=names.qualified(table), relayed_at=relayed_at)
-        yield from conn.execute(query, {"ids": list(ids)})
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:

@@ -93,11 +93,16 @@ class ExpectedEvents:
     inbox_ids: InboxIds
     ids: Spool  # in the outbox
     pairs: Spool  # an id in the inbox, followed by the id in the outbox
+    reused: Spool  # ids in the inbox that another event has had as well
 
     def add(self, records: Sequence[tuple[Message, bytes]]) -> None:
         pairs = [stored + one for message, one in records for stored in self.inbox_ids(message, one)]
         self.pairs.add(pairs)
         self.ids.add(pair[ID_BYTES:] for pair in pairs)
+
+    def add_earlier(self, records: Sequence[tuple[Message, bytes]]) -> None:
+        """Take records that have the id of a row, but are not its records. An inbox applies an id once."""
+        self.reused.add(stored for message, one in records for stored in self.inbox_ids(message, one))
 
     def compare(self, inbox: Spool) -> Iterator[tuple[set[bytes], set[bytes]]]:
         """Check which of the expected events the consumer has applied. `inbox` holds the ids in its inbox.
@@ -106,9 +111,9 @@ class ExpectedEvents:
         each pair covers only a portion of the events.
         """
         with temporary_spool() as applied:
-            for pairs, stored in zip(
-                self.pairs.buckets(2 * ID_BYTES), map(set, inbox.buckets()), strict=True
-            ):
+            buckets = self.pairs.buckets(2 * ID_BYTES), inbox.buckets(), self.reused.buckets()
+            for pairs, entries, reused in zip(*buckets, strict=True):
+                stored = set(entries).difference(reused)
                 applied.add(pair[ID_BYTES:] for pair in pairs if pair[:ID_BYTES] in stored)
             for expected, done in zip(self.ids.buckets(), applied.buckets(), strict=True):
                 yield set(done), set(expected).difference(done)
@@ -130,9 +135,15 @@ def read_events(
     _read(conn, queries, {"since": since, "types": list(types)}, into)
 
 
-def read_applied(conn: Connection, inbox: sql.Identifier, consumer: str | None, into: Spool) -> None:
-    """Read the ids of the events that a consumer has applied. Raises Failed if the inbox does not exist."""
-    query = statements.compose("ids_read_inbox", inbox=inbox)
+def read_applied(
+    conn: Connection, inbox: sql.Identifier, consumer: str | None, into: Spool, since: float | None = None
+) -> None:
+    """Read the ids that a consumer has applied, from the epoch time `since` on if that is given.
+
+    Raises Failed if the inbox does not exist.
+    """
+    recent = sql.SQL("true") if since is None else sql.SQL("received_at >= to_timestamp({})").format(since)
+    query = statements.compose("ids_read_inbox", inbox=inbox, recent=recent)
     try:
         _read(conn, {inbox.as_string(conn): query}, {"consumer": consumer}, into)
     except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn) as error:

@@ -37,7 +37,7 @@ from outbox_pipeline.operations import cutover, delivery
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.debezium_connector import refuse_old_versions
-from outbox_pipeline.reconciliation import Comparison, compare
+from outbox_pipeline.reconciliation import Comparison, Outcome, compare
 from outbox_pipeline.relay import Mode, RelaySettings, admission, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
@@ -229,7 +229,7 @@ def _archive_published(pipeline: Pipeline, *, refuses: bool) -> int:
 
 
 def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -> None:
-    rows = admission.in_outbox(pipeline.conn, pipeline.definition, found.rows(*delivery.NOT_KNOWN))
+    rows = admission.in_outbox(pipeline.conn, pipeline.definition, found.rows(Outcome.UNKNOWN))
     if positions := [row.position for row in rows]:
         raise Refused(
             f"{len(positions):,} rows (column {shape.columns['position']}: {positions[0]} to "

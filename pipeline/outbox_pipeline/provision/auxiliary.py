@@ -37,6 +37,7 @@ from outbox_pipeline.servers import (
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 from outbox_pipeline.servers.positions import RECOVER
 from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.topic_reader import aggregate_type_of
 
 HEARTBEAT, DEDUP, CHECKPOINT = "heartbeat", "dedup", "checkpoint"  # kinds of objects, and suffixes
 KEPT_AT_LEAST: Final = timedelta(days=1)
@@ -196,8 +197,8 @@ def prune_dedup(pipeline: Pipeline, now: datetime) -> None:
 
 
 def plan_checkpoint(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan the checkpoint's table, and the one in which the watch counts expired records."""
-    return _plan(conn, definition.outbox.table, CHECKPOINT, "expired")
+    """Plan the checkpoint's table, and that of the events that are written off."""
+    return _plan(conn, definition.outbox.table, CHECKPOINT, "write_off")
 
 
 def add_checkpoint(pipeline: Pipeline) -> None:
@@ -212,6 +213,24 @@ def add_gaps(pipeline: Pipeline) -> None:
     """Create the gap table, which no plan lists."""
     planned = _plan(pipeline.conn, pipeline.definition.outbox.table, "gap")
     _add(pipeline, planned, "periods in which events may have been skipped cannot be recorded")
+    with suppress(psycopg.errors.InsufficientPrivilege):
+        _take_former_counts(pipeline.conn, pipeline.definition)
+
+
+def _take_former_counts(conn: Connection, definition: Definition) -> None:
+    """Turn into gaps what an earlier version has counted in its table of expired records."""
+    name = auxiliary_tables.name(definition.outbox.table, "expired")
+    former = tables.read(conn, name)
+    if former is None or "accounted" not in (column["name"] for column in former.columns):
+        return
+    if not (definition.has_kafka and gap_table.usable(conn, definition)):
+        return
+    with conn.transaction():
+        query = statements.compose("gap_take_former_counts", expired=tables.identifier(name))
+        for group, topic, records, starts, until in conn.execute(query).fetchall():
+            kind = aggregate_type_of(definition.kafka.topic, topic)
+            expired = gap_table.ExpiredRecords(group, topic, kind, records, starts, until)
+            gap_table.record(conn, definition.shards[0], expired.gap())
 
 
 def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:

@@ -59,6 +59,7 @@ _AUXILIARY = {
     "gap": "closed_by",
     "checkpoint": "state",
     "expired": "accounted",
+    "write_off": "written_off_by",
     "publisher": "publisher",
 }
 

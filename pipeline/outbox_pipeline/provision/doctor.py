@@ -104,7 +104,8 @@ def examine(pipeline: Pipeline) -> Report:
     if plan.objects[0].kind == shard_layout.KIND:  # the live shards do not match the definition
         return Report(tuple(found), ())
     found += server.findings(server.read(conn))
-    found += checks.retention(definition)
+    declared = checks.retention(definition)
+    found += declared
     found += message_rights.findings(message_rights.read(conn))
     found += role_reach.findings(role_reach.read(conn, definition), definition)
     for shard in pipeline.shards:
@@ -117,6 +118,8 @@ def examine(pipeline: Pipeline) -> Report:
     if not any(planned.unseen for planned in plan.objects if planned.kind == event_topics.KIND):
         try:
             found += event_topics.replica_findings(event_topics.read_cluster(definition))
+            if not declared:  # a topic may have the broker's default
+                found += checks.retention(definition, event_topics.read_retentions(definition))
         except OutboxError as error:
             unseen.append(str(error))
     connect_answers = not any(

@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from confluent_kafka import KafkaError, KafkaException
@@ -196,6 +196,13 @@ def read_cluster(definition: Definition) -> ClusterTopics:
         tuple(topic for topic in of_connect if topic.config.get("cleanup.policy") == "compact"),
         _described(definition, [name for name in names if name in _KAFKA_TOPICS]),
     )
+
+
+def read_retentions(definition: Definition) -> list[TopicSpec]:
+    """Return the declared topics that exist, with the broker's settings. Raises Unreachable."""
+    kafka = definition.kafka
+    states = _described(definition, [spec.name for spec in kafka.aggregates.values()])
+    return [replace(kafka.defaults, name=state.name, config=state.config) for state in states]
 
 
 def _own_names(definition: Definition, names: Sequence[str]) -> list[str]:

@@ -15,16 +15,16 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import roles
-from outbox_pipeline.servers import Connection, auxiliary_tables, catalog, expired_records
+from outbox_pipeline.servers import Connection, auxiliary_tables, catalog
 from outbox_pipeline.servers.catalog import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 from outbox_pipeline.servers.postgres import read_rows
 
 COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
 # The tables beside the outbox, by suffix.
-_PLANNED: Final = ("checkpoint", expired_records.SUFFIX)  # created by an earlier step
-_WRITTEN: Final = (*_PLANNED, "gap")
-_READ: Final = ("publisher", "relay", "relay_batch", "dead_letter", "history")
+_PLANNED: Final = ("checkpoint", "write_off")  # created by an earlier step
+_WRITTEN: Final = ("checkpoint", "gap")
+_READ: Final = ("write_off", "publisher", "relay", "relay_batch", "dead_letter", "history")
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,14 +7,14 @@ judged. A `Mark` ties the three logs together: the outbox's sequence, the WAL an
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields, replace
-from typing import Any, Final
+from dataclasses import dataclass, field
+from typing import Final
 
-from outbox_pipeline.reconciliation import stamps
+from outbox_pipeline.reconciliation.expiry import PartitionProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.stamps import Stamp
 from outbox_pipeline.reconciliation.standing import (
     CATCHING_UP,
+    KEPT_IN_DOUBT,
     OPEN_TRANSACTION,
     PUBLISHER,
     UNRESOLVED,
@@ -22,13 +22,15 @@ from outbox_pipeline.reconciliation.standing import (
     Standing,
     Unconfirmed,
 )
+from outbox_pipeline.reconciliation.tally import Tally
 
-FORMAT: Final = 1  # of the stored document
 EVERYTHING: Final = 2**63 - 1  # beyond every position and every LSN
 MARKS: Final = 24
 HOLE_POSITIONS: Final = 20_000
-TALLY_SECONDS: Final = 60.0
-UNKEPT_SECONDS: Final = 600.0
+# Why a row is unknown.
+BEFORE_FIRST_LOOK: Final = "they are older than the records with ids that Kafka had at the first comparison"
+EXPIRED_UNREAD: Final = "Kafka has removed records of their age before they were compared"
+KEY_DELETED: Final = "their keys were deleted from the compacted topic before they were compared"
 OLDER_RECORD: Final = "the record with their id may be older than they are: a reused id, or a wrong clock"
 _RECOVERED: Final = "-1/"  # how pg_locks names a prepared transaction after a restart
 
@@ -42,7 +44,9 @@ class Mark:
     """
 
     at: float
-    confirmed: list[int]  # the LSN that each shard's slot has confirmed; empty if no slot vouches for rows
+    confirmed: list[
+        int
+    ]  # the LSN that each shard's slot has confirmed; empty if slots say nothing about rows
     ends: dict[str, list[int]]  # the end offset of each partition of each topic
     position: int  # the last value of the sequence
     writers: list[str]  # the transactions that were writing to the outbox
@@ -51,12 +55,10 @@ class Mark:
 
 @dataclass(slots=True)
 class TopicProgress:
-    """How far one topic has been read. Lists have an entry for each partition."""
+    """How far one topic has been read."""
 
     id: str = ""  # empty: the topic does not exist
-    offsets: list[int] = field(default_factory=list)  # the next to read
-    trimmed: list[int] = field(default_factory=list)  # rows up to this position may have expired unread
-    earlier_life: list[int] = field(default_factory=list)  # the records before these are of earlier rows
+    partitions: list[PartitionProgress] = field(default_factory=list)
     routed: bool = False  # a row's record was found here, so the connector does send the rows here
 
 
@@ -70,32 +72,25 @@ class Group:
     since: float
     positions: PositionSet = field(default_factory=PositionSet)
     unlisted: int = 0
+    extended_at: float = 0.0  # when rows were last added
+
+    @property
+    def judged_at(self) -> float:
+        """A time after each of the rows was written."""
+        return max(self.since, self.extended_at)
+
+    def keep_only(self, existing: PositionSet) -> None:
+        """Give up the positions of rows that are gone, and remember their number."""
+        self.unlisted += len(self.positions - existing)
+        self.positions &= existing
 
 
-@dataclass(slots=True)
-class Witness:
-    """A recent row. If it is unchanged, a rewrite or a restore of the table has kept the rows' positions."""
+@dataclass(frozen=True, slots=True)
+class RowDigest:
+    """Identifies a row. While it is at its position, the rows have not been numbered anew."""
 
     position: int
     fingerprint: str
-    at: float
-
-
-@dataclass(slots=True)
-class Tally:
-    """What happened recently, to tell rows that were deleted at once (`keep=False`) from rollbacks."""
-
-    since: float = 0.0
-    deleted_before: int = 0  # PostgreSQL's counter of deleted rows at that time
-    positions: int = 0
-    rows: int = 0
-    offsets: int = 0
-
-    def shows_unkept_rows(self, deleted: int) -> bool:
-        """Return whether about as many rows were deleted as positions and records have no row."""
-        gone = deleted - self.deleted_before
-        published = gone <= 2 * (self.offsets - self.rows) or not self.rows
-        return 0 < gone <= 2 * (self.positions - self.rows) and published
 
 
 @dataclass(slots=True)
@@ -109,111 +104,73 @@ class Checkpoint:
     topics: dict[str, TopicProgress] = field(default_factory=dict)
     marks: list[Mark] = field(default_factory=list)  # oldest first
     proven_at: float | None = None
+    first_look: bool = True  # no pass over all rows has ended yet
     server: str = ""  # changes with every restart, failover and restore
-    numbering: list[int] = field(default_factory=list)  # the table's oid, its file, its sequence's file
-    witness: Witness | None = None
     relayed: bool = False
     tally: Tally = field(default_factory=Tally)
-    surplus: int | None = 0  # rows inserted beyond what the sequence gave out; None: the count means nothing
     # If writers may take a position long before their INSERT: the recent positions that have no row, and for
     # each row in flight that has filled one, its position and an LSN after its commit.
     holes: PositionSet = field(default_factory=PositionSet)
     late: list[list[int]] = field(default_factory=list)
-    stamps: list[Stamp] = field(default_factory=list)  # by position
+    # For the module `doubt`.
+    numbering: list[int] = field(default_factory=list)  # the table's oid, its file, its sequence's file
+    last_row: RowDigest | None = None
+    surplus: int = 0  # rows inserted beyond what the sequence gave out
     restarted_at: float = 0.0  # when the sequence was last seen to have given out its values again
-    withdrawn: int = 0  # the highest position that was compared once, and put in flight again
-    unvouched: int = 0  # there may be rows up to this position that were never compared
-    unkept_at: float | None = None  # when rows were last seen to be deleted before they could be compared
+    started_over: str = field(default="", compare=False)  # why; it is not stored
 
-    # -- the servers' identity
+    # -- the servers
 
     def follow_server(self, server: str) -> None:
         """Drop the marks of another server: their LSNs and transactions may be those of another history."""
         if server != self.server:
             self.server, self.marks = server, []
 
-    def may_be_renumbered(self, numbering: Sequence[int], last: int) -> bool:
-        """Return whether the sequence, now at `last`, went back, or both it and the table have new files."""
-        before = self.numbering
-        return last < self.position or (
-            bool(before) and before[1] != numbering[1] and before[2] != numbering[2]
-        )
-
-    def rewind(self, last: int) -> None:
-        """Give up the positions above `last`, which have no rows and will be given out again."""
-        known = self.in_flight | self.positions(*Outcome)
-        again = known - known.up_to(last)
-        for group in self.groups:
-            group.unlisted += len(group.positions & again) if group.outcome is Outcome.MISSING else 0
-        self.forget(again)
-        self.position, self.marks, self.holes = min(self.position, last), [], self.holes.up_to(last)
-        self.surplus, self.stamps = None, stamps.up_to(self.stamps, last)
-
-    def start_over(self, numbering: Sequence[int], *, ids_repeat: bool) -> None:
-        """Compare all rows again, because they were numbered anew.
-
-        If `ids_repeat`, the records of the earlier rows are not read: they would pass for those of new rows.
-        """
-        before = self.numbering
-        for group in self.groups:
-            lost = (
-                len(group.positions) if group.outcome is Outcome.MISSING and before[0] == numbering[0] else 0
-            )
-            group.positions, group.unlisted = PositionSet(), group.unlisted + lost
-        self.groups = [group for group in self.groups if group.unlisted]
-        self.position, self.delivered, self.in_flight = 0, 0, PositionSet()
-        self.holes, self.late = PositionSet(), []
-        self.surplus, self.stamps, self.withdrawn, self.unvouched = None, [], 0, 0
-        self.marks, self.proven_at, self.tally, self.witness = [], None, Tally(), None
-        for topic in self.topics.values():
-            topic.trimmed = [0] * len(topic.trimmed)
-            if not (ids_repeat and before[0] == numbering[0]):
-                topic.offsets = [0] * len(topic.offsets)
-            topic.earlier_life = list(topic.offsets)
-
-    def for_comparison(self) -> Checkpoint:
-        """Return an empty checkpoint that skips the records of an earlier life of the sequence."""
-        lives = (
-            (name, one.id, one.earlier_life) for name, one in self.topics.items() if any(one.earlier_life)
-        )
-        topics = {name: TopicProgress(of, list(at), [0] * len(at)) for name, of, at in lives}
-        return Checkpoint(topics=topics, restarted_at=self.restarted_at)
-
     def follow_publisher(self, *, relayed: bool) -> None:
         """Note who publishes. A relay that takes over publishes every row that is left in the outbox."""
         if relayed and not self.relayed:
             missing = self.positions(Outcome.MISSING)
             self.forget(missing)
-            self.in_flight |= missing
+            self.in_flight |= missing.up_to(self.position)
         self.relayed = relayed
 
-    def has_lost_records(self, name: str, topic_id: str, ends: Sequence[int]) -> bool:
-        """Return whether records that were read are gone: the topic was deleted, or its log was truncated."""
-        topic = self.topics[name]
-        shorter = any(end < offset for end, offset in zip(ends, topic.offsets, strict=False))
-        return bool(topic.id) and (topic.id != topic_id or shorter)
+    def start_over(self, why: str) -> None:
+        """Compare all rows and records again. What is missing or written off stays so."""
+        self.groups = [
+            group
+            for group in self.groups
+            if group.outcome in KEPT_IN_DOUBT and (group.positions or group.unlisted)
+        ]
+        self.position = self.delivered = 0
+        self.in_flight = self.holes = PositionSet()
+        self.marks = []
+        self.late = []
+        self.proven_at = self.last_row = None
+        self.tally = Tally(unkept_at=self.tally.unkept_at)
+        for topic in self.topics.values():
+            topic.partitions = [PartitionProgress(partition.start) for partition in topic.partitions]
+        self.started_over = why
 
-    def void(self, name: str, topic_id: str, rows: PositionSet, at: float) -> None:
-        """Withdraw the proof for a topic that has lost records. `rows` are its rows that still exist."""
-        before = self.topics[name]
-        proven = self.proven(rows)
+    def note_deleted_topic(self, name: str, rows: PositionSet, at: float) -> None:
+        """Call missing what a deleted topic had. `rows` are its rows that still exist."""
+        before, proven = self.topics[name], self.proven(rows)
         self.delivered = max(0, self.delivered - len(proven))
         self.topics[name] = TopicProgress(routed=before.routed)
         for mark in self.marks:
             mark.ends.pop(name, None)
-        if topic_id == before.id:
-            self.in_flight |= proven  # most of their records are still there
-        elif proven:
-            self.record(Outcome.MISSING, name, f"topic {name} was deleted", proven, at)
-        elif not rows and self.numbering and any(before.offsets):  # a comparison has no numbering
+        self.record(Outcome.MISSING, name, f"topic {name} was deleted", proven, at)
+        records = sum(max(0, partition.offset - partition.start) for partition in before.partitions)
+        if records and not rows - self.in_flight and self.numbering:  # a comparison has no numbering
             reason = f"topic {name} was deleted, and the outbox no longer has its rows"
-            self.groups.append(Group(Outcome.MISSING, name, reason, at, unlisted=sum(before.offsets)))
+            self.groups.append(Group(Outcome.MISSING, name, reason, at, unlisted=records))
 
-    def track(self, name: str, topic_id: str, partitions: int) -> None:
-        """Note a topic's id. New partitions are read from their beginning."""
+    def track(self, name: str, topic_id: str, starts: Sequence[int]) -> None:
+        """Note a topic's id and where its partitions start. New ones are read from their beginning."""
         topic = self.topics[name]
-        new = [0] * (partitions - len(topic.offsets))
-        topic.id, topic.offsets, topic.trimmed = topic_id, topic.offsets + new, topic.trimmed + new
+        topic.id = topic_id
+        topic.partitions += [PartitionProgress() for _ in starts[len(topic.partitions) :]]
+        for partition, start in zip(topic.partitions, starts, strict=False):
+            partition.start = start
 
     # -- marks
 
@@ -256,7 +213,14 @@ class Checkpoint:
         done = [mark for mark in self.marks if mark.lsn is not None and mark.position <= decided]
         if done:
             self.proven_at = done[-1].at
+            self.first_look = False
             self.marks = self.marks[self.marks.index(done[-1]) :]
+
+    @property
+    def last_known(self) -> int:
+        """The highest position of which anything is known. A comparison may have been ahead of the steps."""
+        decided = (group.positions.last for group in self.groups if group.positions)
+        return max([self.position, *decided, *(mark.position for mark in self.marks)])
 
     @property
     def decided(self) -> int:
@@ -272,7 +236,8 @@ class Checkpoint:
         new = PositionSet.union(rows.values())
         self.tally.positions += position - self.position
         self.tally.rows += len(new)
-        self.in_flight, self.position = self.in_flight | new, position
+        self.in_flight |= new - self.positions(*Outcome)
+        self.position = position
 
     def keep_holes(self, after: int, rows: Mapping[str, PositionSet]) -> None:
         """Remember which positions above `after` were passed without a row, and forget the older ones."""
@@ -287,41 +252,21 @@ class Checkpoint:
         self.holes -= new
         self.admit(rows, self.position)
 
-    def stamp(self, rows: Mapping[str, PositionSet], first: int, xid: int) -> None:
-        """Note that `rows`, from position `first` on, were admitted. `xid` must have been read after them."""
-        self.stamps = stamps.added(
-            self.stamps, first, Stamp(self.position, xid, sum(map(len, rows.values())))
-        )
-
-    def note_rewritten(self, rows: PositionSet, *, timed: bool, at: float) -> None:
-        """Take rewritten rows for a restart of the sequence, if their times can clear them of that doubt."""
-        if timed and self.proven(rows):
-            self.restarted_at = at
-
-    def withdraw(self, rows: Mapping[str, PositionSet]) -> None:
-        """Put rows that may not be the compared ones in flight, and read their topics once more."""
-        for name, some in rows.items():
-            proven = self.proven(some)
-            if again := proven | (some & self.positions(Outcome.SUPERSEDED)):
-                self.forget(again)
-                self.in_flight |= again
-                self.withdrawn = max(self.withdrawn, again.last)
-                self.delivered, self.marks = max(0, self.delivered - len(proven)), []
-                topic = self.topics.setdefault(name, TopicProgress())
-                topic.offsets = topic.earlier_life + [0] * (len(topic.offsets) - len(topic.earlier_life))
-
     def proven(self, rows: PositionSet) -> PositionSet:
         """Return those of these existing rows that are delivered."""
         return rows.up_to(self.position) - self.in_flight - self.positions(*Outcome)
 
     @property
-    def sought(self) -> PositionSet:
+    def unresolved(self) -> PositionSet:
+        """The rows whose records are still looked for."""
         return self.in_flight | self.positions(*UNRESOLVED)
 
     def find(self, rows: PositionSet) -> PositionSet:
         """Note that the records of `rows` were read, and return the rows for which that is news."""
-        new = rows & self.sought
-        self.delivered += len(new)
+        new = rows & self.unresolved
+        count = len(new.up_to(self.position))  # the others are found again once they are admitted
+        self.delivered += count
+        self.tally.found += count
         self.forget(new)
         return new
 
@@ -331,17 +276,16 @@ class Checkpoint:
         for group in [one for one in self.groups if (one.topic, one.reason) == (name, doubt) and doubt]:
             self.record(Outcome.MISSING, name, "", group.positions, at)
 
-    def advance(self, name: str, partition: int, offset: int) -> None:
-        offsets = self.topics[name].offsets
-        self.tally.offsets += max(0, offset - offsets[partition])
-        offsets[partition] = max(offset, offsets[partition])
+    def advance(self, name: str, number: int, offset: int) -> None:
+        partition = self.topics[name].partitions[number]
+        self.tally.offsets += max(0, offset - partition.offset)
+        partition.offset = max(offset, partition.offset)
 
     def has_read(self, name: str, mark: Mark) -> bool:
         if name not in mark.ends or name not in self.topics:
             return False
-        return all(
-            end <= offset for end, offset in zip(mark.ends[name], self.topics[name].offsets, strict=False)
-        )
+        pairs = zip(mark.ends[name], self.topics[name].partitions, strict=False)
+        return all(end <= partition.offset for end, partition in pairs)
 
     def due(self, rows: PositionSet, name: str, shard: int, *, archived: bool) -> PositionSet:
         """Return those of `rows` whose records would have been read by now if they had been published.
@@ -353,20 +297,23 @@ class Checkpoint:
             return PositionSet()
         if archived:
             return rows
-        if not target.confirmed:
+        if shard >= len(target.confirmed):
             return PositionSet()
         confirmed = target.confirmed[shard]
         return rows.up_to(self.passed(confirmed)) - PositionSet.of(
             one for one, lsn in self.late if lsn > confirmed
         )
 
-    def judge(self, name: str, due: PositionSet, at: float, doubt: str = "") -> None:
-        """Decide rows that are due and were not found. `doubt` is why their records may be elsewhere."""
-        topic = self.topics[name]
-        doubt = "" if topic.routed else doubt
-        expired = due.up_to(max(topic.trimmed, default=0))
-        reason = f"the older records of topic {name} have no ids, or were removed before they were compared"
-        self.record(Outcome.EXPIRED, name, reason, expired, at)
+    def judge(self, name: str, due: PositionSet, expired: PositionSet, at: float, doubt: str = "") -> None:
+        """Decide rows that are due and were not found.
+
+        `expired` are those whose records may have expired unread. `doubt` is why records may be elsewhere.
+        """
+        if self.topics[name].routed:
+            doubt = ""
+        self.record(
+            Outcome.UNKNOWN, name, BEFORE_FIRST_LOOK if self.first_look else EXPIRED_UNREAD, expired, at
+        )
         self.record(Outcome.UNKNOWN if doubt else Outcome.MISSING, name, doubt, due - expired, at)
 
     def record(self, outcome: Outcome, topic: str, reason: str, rows: PositionSet, at: float) -> None:
@@ -377,6 +324,7 @@ class Checkpoint:
         for group in self.groups:
             if (group.outcome, group.topic, group.reason) == (outcome, topic, reason):
                 group.positions |= rows
+                group.extended_at = at
                 return
         self.groups.append(Group(outcome, topic, reason, at, rows))
 
@@ -386,92 +334,52 @@ class Checkpoint:
             group.positions -= rows
         self.groups = [group for group in self.groups if group.positions or group.unlisted]
 
-    def write_off(
-        self, outcomes: Collection[Outcome], only: PositionSet | None, reason: str, at: float
-    ) -> int:
-        count = 0
-        for group in [one for one in self.groups if one.outcome in outcomes and one.outcome in UNRESOLVED]:
-            rows = group.positions if only is None else group.positions & only
-            count += len(rows)
-            if only is None and group.unlisted:
-                count += group.unlisted
-                if group.outcome is Outcome.UNKNOWN:
-                    self.unvouched = 0
+    def write_off(self, outcomes: Collection[Outcome], reason: str, at: float) -> None:
+        """Give up every event with one of these outcomes, also those without a row."""
+        for group in self.groups:
+            if group.outcome in outcomes:
                 group.outcome, group.reason, group.since = Outcome.WRITTEN_OFF, reason, at
-            self.record(Outcome.WRITTEN_OFF, group.topic, reason, rows, at)
-        return count
 
-    def last_row_before(self, name: str, topic_id: str, partition: int, offset: int) -> int | None:
-        """Return a position above which no row has its record before `offset`, unless it was found there."""
-        topic = self.topics.get(name, TopicProgress())
-        if topic.id != topic_id or partition >= len(topic.offsets) or topic.offsets[partition] < offset:
-            return None
-        return max(self.decided, topic.trimmed[partition])
-
-    def learn_from(self, stored: Checkpoint, rewritten: PositionSet) -> None:
-        """Correct a fresh comparison by what an older checkpoint saw before Kafka removed records.
-
-        `rewritten` are the rows that its stamps do not cover.
-        """
-        same = {name for name, one in self.topics.items() if stored.topics.get(name, one).id == one.id}
-        vague = (Outcome.EXPIRED, Outcome.SUPERSEDED)
-        removed = PositionSet.union(
-            one.positions
-            for one in self.groups
-            if (one.outcome in vague or one.reason == OLDER_RECORD) and one.topic in same
+    def learn(self, compared: Checkpoint, found: PositionSet, at: float) -> None:
+        """Take over the result of a comparison, which has looked on Kafka itself and `found` these rows."""
+        known = self.unresolved
+        missed = (compared.positions(Outcome.MISSING) - known).up_to(self.position)
+        passed = PositionSet.union(
+            group.positions & found
+            for group in self.groups
+            if group.outcome in UNRESOLVED
+            and compared.marks
+            and self.has_read(group.topic, compared.marks[-1])
         )
-        proven = stored.proven(removed) - rewritten
-        proven -= proven.up_to(stored.unvouched)
-        self.forget(proven)
-        self.delivered += len(proven)
-        for group in stored.groups:
-            given_up = group.outcome in (Outcome.WRITTEN_OFF, Outcome.SUPERSEDED)
-            undecided = self.positions(Outcome.EXPIRED) | self.in_flight
-            rows = group.positions & (self.sought if given_up else undecided)
-            self.record(group.outcome, group.topic, group.reason, rows, group.since)
-
-    def note_insertions(self, inserted: int, last: int, at: float) -> None:
-        """Look for rows behind the checkpoint: every other row takes a new value of the sequence.
-
-        `inserted` is PostgreSQL's count, which can only be too low. `last` is the sequence's value after it.
-        """
-        if self.surplus is None or inserted - last <= self.surplus:
-            return
-        if self.relayed or not self.position:
-            self.surplus = None
-            return
-        reason = "inserted with positions that had been passed; outboxctl audit compares them"
-        self.groups.append(Group(Outcome.UNKNOWN, "", reason, at, unlisted=inserted - last - self.surplus))
-        self.surplus, self.unvouched = inserted - last, self.position
-
-    def note_pruned(self, count: int, deleted: int, at: float) -> None:
-        """Keep `count` rows that had been compared from being taken for unkept rows."""
-        self.tally = Tally(at, deleted + count)  # the statistics may not show them yet
-        self.unkept_at = None if (self.unkept_at or 0) > at - TALLY_SECONDS else self.unkept_at
-
-    def note_deletions(self, deleted: int, at: float) -> None:
-        """Look for rows that were deleted before they could be compared. `deleted` is PostgreSQL's count."""
-        first_pass = not self.tally.since and self.tally.rows  # its empty positions are those of pruned rows
-        if not first_pass and not self.relayed and self.tally.shows_unkept_rows(deleted):
-            self.unkept_at = at
-        elif self.unkept_at and (self.relayed or (self.tally.rows and at > self.unkept_at + UNKEPT_SECONDS)):
-            self.unkept_at = None
-        if at > self.tally.since + TALLY_SECONDS and (
-            self.tally.positions or deleted != self.tally.deleted_before
-        ):
-            self.tally = Tally(at, deleted)
-        elif not self.tally.since:
-            self.tally.since = at
+        # A row counts as delivered only once a step has read its record, or a truncation would go unnoticed.
+        again = found & known
+        self.forget(again)
+        self.in_flight |= again.up_to(self.position)
+        for group in compared.groups:
+            if group.outcome is Outcome.MISSING:
+                news = group.positions - self.positions(Outcome.MISSING)
+                self.record(group.outcome, group.topic, group.reason, news, at)
+            elif group.outcome is Outcome.WRITTEN_OFF:
+                self.record(group.outcome, group.topic, group.reason, group.positions & known, at)
+        if missed or passed:
+            self.start_over("the checkpoint did not agree with what is on Kafka")
 
     # -- results
 
-    def positions(self, *outcomes: Outcome) -> PositionSet:
-        return PositionSet.union(group.positions for group in self.groups if group.outcome in outcomes)
+    def positions(self, *outcomes: Outcome, reason: str | None = None) -> PositionSet:
+        return PositionSet.union(
+            group.positions
+            for group in self.groups
+            if group.outcome in outcomes and reason in (None, group.reason)
+        )
 
     def outcome_of(self, position: int) -> Outcome:
+        for group in self.groups:
+            if position in group.positions:
+                return group.outcome
         if position > self.position or position in self.in_flight:
             return Outcome.IN_FLIGHT
-        return next((one.outcome for one in self.groups if position in one.positions), Outcome.DELIVERED)
+        return Outcome.DELIVERED
 
     def standing(self, at: float) -> Standing:
         groups = tuple(
@@ -485,7 +393,6 @@ class Checkpoint:
             missing=counts[Outcome.MISSING],
             unknown=counts[Outcome.UNKNOWN],
             superseded=counts[Outcome.SUPERSEDED],
-            expired=counts[Outcome.EXPIRED],
             written_off=counts[Outcome.WRITTEN_OFF],
             groups=groups,
             position=self.decided,
@@ -507,40 +414,3 @@ class Checkpoint:
         if self.marks[-1].lsn is None and (not self.in_flight or self.marks[-2].lsn is None):
             return OPEN_TRANSACTION
         return PUBLISHER if self.in_flight else ""
-
-    # -- storage
-
-    def document(self) -> dict[str, Any]:
-        groups = [{**_fields(one), "positions": one.positions.encoded()} for one in self.groups]
-        plain = asdict(replace(self, in_flight=PositionSet(), holes=PositionSet(), groups=[]))
-        sets = {"in_flight": self.in_flight.encoded(), "holes": self.holes.encoded()}
-        return {**plain, **sets, "groups": groups, "format": FORMAT}
-
-    @classmethod
-    def of_document(cls, document: Mapping[str, Any]) -> Checkpoint:
-        """Read what `document` has written. Raises LookupError, TypeError or ValueError for anything else."""
-        if document["format"] != FORMAT:
-            raise ValueError(f"its format is {document['format']!r}, not {FORMAT}")
-        found = cls(**{one.name: document[one.name] for one in fields(cls) if one.name in document})
-        found.in_flight = PositionSet.decoded(document["in_flight"])
-        found.holes = PositionSet.decoded(document["holes"]) if "holes" in document else PositionSet()
-        found.groups = [
-            Group(
-                **{
-                    **one,
-                    "outcome": Outcome(one["outcome"]),
-                    "positions": PositionSet.decoded(one["positions"]),
-                }
-            )
-            for one in document["groups"]
-        ]
-        found.topics = {name: TopicProgress(**one) for name, one in document["topics"].items()}
-        found.marks = [Mark(**one) for one in document["marks"]]
-        found.stamps = [Stamp(**one) for one in document.get("stamps", ())]
-        found.witness = document["witness"] and Witness(**document["witness"])
-        found.tally = Tally(**document["tally"])
-        return found
-
-
-def _fields(group: Group) -> dict[str, Any]:
-    return {one.name: getattr(group, one.name) for one in fields(group)}

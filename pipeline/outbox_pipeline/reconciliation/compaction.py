@@ -27,8 +27,8 @@ def compacted_topics(definition: Definition, rows: Iterable[OutboxRow]) -> list[
     """Return those topics of the rows that exist and are compacted. Raises Unreachable."""
     with lender(definition)() as kafka:
         described = kafka.describe({row.topic for row in rows})
-        existing = (name for name, (topic_id, _) in described.items() if topic_id)
-        return [name for name in existing if kafka.tombstone_retention(name) is not None]
+        existing = (name for name, state in described.items() if state.id)
+        return [name for name in existing if kafka.retention(name, required=True).may_compact]
 
 
 def possibly_superseded(
@@ -59,13 +59,30 @@ def possibly_superseded(
     return held
 
 
+def followed_by_others(
+    conn: Connection, definition: Definition, rows: Sequence[OutboxRow]
+) -> list[OutboxRow]:
+    """Return those rows of compacted topics whose key has a later row that is not among `rows`.
+
+    The later row may be a tombstone that Kafka has removed together with the key.
+    """
+    compacted = compacted_topics(definition, rows)
+    keyed = [row for row in rows if row.topic in compacted]
+    if not keyed:
+        return []
+    shape = outbox_shape.read(conn, definition.outbox)
+    session = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
+    latest = session.latest_others(keyed)
+    return [row for row in keyed if latest.get((row.topic, row.key), -inf) > (row.position or 0)]
+
+
 def _newest(
     kafka: Topics, form: RecordForm, name: str, keys: Collection[bytes], positions: Positions
 ) -> dict[bytes, float]:
     """Return for each key with a record the highest position that the row of its last record can have had."""
-    _, ends = kafka.describe([name])[name]
-    starts = kafka.starts([(name, number) for number in range(len(ends))])
-    unread = {at: range(start, ends[at[1]]) for at, start in starts.items() if start < ends[at[1]]}
+    state = kafka.describe([name])[name]
+    spans = enumerate(map(range, state.starts, state.ends))
+    unread = {(name, number): offsets for number, offsets in spans if offsets}
     newest: dict[bytes, float] = {}
     rowless: dict[Partition, set[bytes]] = {at: set() for at in unread}
     reached = dict.fromkeys(unread, 0)

@@ -1,29 +1,47 @@
-"""Compare a range of rows with Kafka all at once. It uses the same rounds as a step, on one snapshot."""
+"""Compare a range of rows with Kafka all at once: the same rounds as a step, on one snapshot.
+
+It looks on Kafka itself. It asks the stored checkpoint only about rows whose records must be gone by now.
+"""
 
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from math import inf
+from typing import Final
 
 import psycopg
 from psycopg import sql
 
 from outbox_connectors.definition import CaptureShard, Definition
+from outbox_connectors.errors import Failed
 from outbox_connectors.record import time_text
 from outbox_pipeline import sql as statements
-from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress
+from outbox_pipeline.reconciliation import expiry
+from outbox_pipeline.reconciliation.checkpoint import (
+    EVERYTHING,
+    EXPIRED_UNREAD,
+    KEY_DELETED,
+    Checkpoint,
+    Mark,
+    TopicProgress,
+)
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Reconciler
-from outbox_pipeline.reconciliation.records import OnRecords, RecordIds
+from outbox_pipeline.reconciliation.records import OnRecords, RecordIds, Topics
 from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing
-from outbox_pipeline.servers import postgres, shard_layout
+from outbox_pipeline.servers import Connection, postgres, shard_layout
 from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters
+
+# Records are looked for from this long before the oldest row, and before that only if some are not found.
+MARGIN_SECONDS: Final = 600.0
+REREADS: Final = 10  # rounds that do not count as waiting, because retention has cut the reading short
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,32 +50,45 @@ class Comparison:
 
     _rows: Rows
     _all: PositionSet
-    _checkpoint: Checkpoint
-    _unfound: PositionSet
+    checkpoint: Checkpoint  # of these rows alone
+    found: PositionSet  # the rows whose records are on Kafka now
+    believed: PositionSet  # the rows that count as delivered on the stored checkpoint's word alone
     standing: Standing
     duplicated: int  # records beyond the first of their row
+    earliest: float | None  # when the oldest row occurred, in epoch seconds
 
     @property
     def written(self) -> int:
         return len(self._all)
 
+    def numbers(self, *outcomes: Outcome) -> PositionSet:
+        """Return the numbers (see `Rows`) of the rows with these outcomes."""
+        numbers = self.checkpoint.positions(*outcomes)
+        if Outcome.IN_FLIGHT in outcomes:
+            numbers |= self.checkpoint.in_flight
+        if Outcome.DELIVERED in outcomes:
+            numbers |= self.found | self.believed
+        return numbers
+
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
         """Yield the rows with these outcomes in batches, in the order in which they were written."""
-        checkpoint = self._checkpoint
-        wanted = checkpoint.positions(*outcomes)
-        if Outcome.IN_FLIGHT in outcomes:
-            wanted |= checkpoint.in_flight
-        if Outcome.DELIVERED in outcomes:
-            wanted |= self._all - checkpoint.in_flight - checkpoint.positions(*Outcome)
-        return self._rows.listed(wanted)
+        return self._rows.listed(self.numbers(*outcomes))
 
-    def without_record(self, *, lost: bool = True) -> Iterator[list[OutboxRow]]:
-        """Yield the rows whose records are not on Kafka now, even if they were delivered.
+    def session(self, conn: Connection | None = None) -> Rows:
+        """Return the compared rows. Another session, `conn`, sees those of them that are still the same."""
+        return self._rows if conn is None else self._rows.unchanged_in(conn)
 
-        Without `lost`, those are left out whose records never arrived, or have not arrived yet.
-        """
-        never = self._checkpoint.positions(Outcome.MISSING) | self._checkpoint.in_flight
-        return self._rows.listed(self._unfound if lost else self._unfound - never)
+    def write_off(self, conn: Connection, numbers: PositionSet, reason: str) -> None:
+        """Give up these rows, in one statement of the session `conn`."""
+        self.session(conn).write_off(numbers, reason)
+        for group in list(self.checkpoint.groups):
+            why = f"{reason} ({self._rows.state.role})"
+            rows = group.positions & numbers
+            self.checkpoint.record(Outcome.WRITTEN_OFF, group.topic, why, rows, self._rows.state.at)
+
+    def correct(self, reconciler: Reconciler) -> bool:
+        """Bring the stored checkpoint into line with this result. Returns whether that is possible."""
+        return self._rows.state.sequence is not None and reconciler.learn(self.checkpoint, self.found)
 
 
 @contextmanager
@@ -71,20 +102,20 @@ def compare(
     wait: float = 0.0,
     final: bool = False,
     tick: Callable[[], object] | None = None,
-    on_records: OnRecords = lambda records, with_row: None,
+    on_records: OnRecords | None = None,
     messages: bool = False,
     other_topics: Iterable[str] = (),
     lock_holder: int | None = None,
 ) -> Iterator[Comparison]:
-    """Compare the rows of the outbox and its history with the whole of their topics. Stores nothing.
+    """Compare the rows of the outbox and its history with their topics. Stores nothing.
 
-    The rows are those that occurred from `since` and before `before`, with a position above `after`, of one
-    `shard`. They are read from one snapshot, which is held until the block ends.
+    The rows are those that occurred from `since` on, occurred or were relayed before `before`, lie above the
+    position `after`, and belong to one `shard`. They are read from one snapshot, held until the block ends.
 
     It waits up to `wait` seconds for rows in flight. `final` says that the publisher is stopped, so that no
-    row is in flight. `on_records` gets the records with an id, also those of `other_topics`, and their
-    `messages` if that is set. For `tick` and `lock_holder` see `Reconciler`,
-    whose checkpoint decides what the topics no longer show. Raises OutboxError.
+    row is in flight. With `on_records` the whole topics are read, also `other_topics`, and it gets the
+    records with an id, and their `messages` if that is set. For `tick` and `lock_holder` see `Reconciler`.
+    Raises OutboxError.
     """
     whole = definition.whole
     with Reconciler(whole, store=False) as reconciler:
@@ -95,115 +126,207 @@ def compare(
             shape.require("comparing rows with Kafka", "id")
             conn.autocommit = False
             conn.execute(statements.get("audit_set_snapshot"))
-            condition = _condition(shape, since, before, after, shard)
+            condition = _condition(shape, since, after, shard)
             rows = Rows(conn, whole, shape, read_state(conn, whole, shape), condition)
-            if rows.share_positions():  # then only their physical places tell the rows apart
-                rows, stored = Rows(conn, whole, shape, replace(rows.state, sequence=None), condition), None
             routing = Routing.of(whole, shape)
-            if since:
-                routing = replace(routing, form=replace(routing.form, since=time_text(since).encode()))
-            run = _Run(whole, rows, routing, on_records, other_topics, stored)
-            run.compare(wait, final, tick, lock_holder, keep=messages)
-            found = run.result()
+            form = replace(routing.form, dated=on_records is not None)
+            routing = replace(routing, form=replace(form, since=time_text(since).encode()) if since else form)
+            run = Run(whole, rows, routing, stored)
+            if run.shares_positions:  # then only their physical places tell the rows apart
+                rows = Rows(conn, whole, shape, replace(rows.state, sequence=None), condition)
+                run = Run(whole, rows, routing, None)
+            if before:
+                run.select_older(before.timestamp())
+            if on_records:
+                run.observe(on_records, other_topics, messages=messages)
+            with lender(whole)() as kafka:
+                comparison = run.compare(kafka, wait, tick, lock_holder, final=final)
         except psycopg.Error as error:
             raise postgres.failure(error) from error
-        yield found
+        yield comparison
 
 
 def _condition(
-    shape: OutboxShape,
-    since: datetime | None,
-    before: datetime | None,
-    after: int | None,
-    shard: CaptureShard | None,
+    shape: OutboxShape, since: datetime | None, after: int | None, shard: CaptureShard | None
 ) -> sql.Composable:
     of_shard = beside_parameters(shard_layout.condition(shard, shape.columns.get("aggregate_id", "")))
-    limits = {"since": sql.Literal(since), "before": sql.Literal(before), "after": sql.Literal(after)}
+    limits = {"since": sql.Literal(since), "after": sql.Literal(after)}
     return shape.statement("reconcile_range", of_shard=of_shard, **limits)
 
 
-class _Run:
+class Run:
+    """One comparison. All rows take part, since a record may be that of another row with the same id."""
+
     def __init__(
-        self,
-        definition: Definition,
-        rows: Rows,
-        routing: Routing,
-        on_records: OnRecords,
-        other_topics: Iterable[str],
-        stored: Checkpoint | None,
+        self, definition: Definition, rows: Rows, routing: Routing, stored: Checkpoint | None
     ) -> None:
         self._definition, self._rows, self._routing = definition, rows, routing
-        self._on_records, self._matched = on_records, 0
+        self._stored = stored or Checkpoint()
         self._lsn = rows.log_end()
-        by_topic = rows.by_topic(-EVERYTHING, EVERYTHING)
-        self._all = PositionSet.union(by_topic.values())
-        self._rewritten = rows.rewritten(stored.stamps, stored.position) if stored else PositionSet()
-        if stored:
-            stored.note_rewritten(
-                self._rewritten, timed="occurred_at" in rows.shape.columns, at=rows.state.at
-            )
-        self._stored, self._checkpoint = stored, (stored or Checkpoint()).for_comparison()
+        self._by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
+        groups_count, times = 0, []
+        for group in rows.groups(-EVERYTHING, EVERYTHING):
+            self._by_topic[group.topic] |= group.numbers
+            groups_count += group.count
+            times += [] if group.earliest is None else [group.earliest]
+        self._earliest = min(times, default=None)
+        self._all = self._wanted = PositionSet.union(self._by_topic.values())
+        self.shares_positions = groups_count > len(self._all)  # only `setval` or a writer can cause that
+        self._checkpoint = Checkpoint(first_look=False, restarted_at=self._stored.restarted_at)
+        self._checkpoint.admit(self._by_topic, self._all.last if self._all else 0)
+        self._on_records: OnRecords | None = None
+        self._messages = False
+        self._matched = 0
+        self._believed = PositionSet()
+
+    def select_older(self, before: float) -> None:
+        """Judge only the rows from before an epoch time."""
+        groups = self._rows.groups(-EVERYTHING, EVERYTHING, before=before)
+        self._wanted = PositionSet.union(group.numbers for group in groups)
+
+    def observe(self, on_records: OnRecords, other_topics: Iterable[str], *, messages: bool) -> None:
+        """Read the whole of the rows' topics and of `other_topics`, and pass on their records."""
+
+        def count_and_pass(batch: RecordIds, with_row: list[int]) -> None:
+            self._matched += len(with_row)
+            on_records(batch, with_row)
+
+        self._on_records = count_and_pass
+        self._messages = messages
         for name in other_topics:
             self._checkpoint.topics.setdefault(name, TopicProgress())
-        self._checkpoint.admit(by_topic, self._all.last if self._all else 0)
 
     def compare(
         self,
+        kafka: Topics,
         wait: float,
-        final: bool,
         tick: Callable[[], object] | None,
         lock_holder: int | None,
         *,
-        keep: bool,
-    ) -> None:
-        definition, rows, checkpoint = self._definition, self._rows, self._checkpoint
-        checkpoint.relayed = not final and rows.is_relayed()
+        final: bool,
+    ) -> Comparison:
+        """Take rounds until no row is in flight, or `wait` seconds after the first."""
+        rows, checkpoint, sequence = self._rows, self._checkpoint, self._rows.state.sequence
+        this = Round(
+            self._definition,
+            self._routing,
+            checkpoint,
+            rows,
+            kafka,
+            inf,
+            on_batch=self._on_records,
+            keeps_messages=self._messages,
+            wanted=self._wanted,
+            stored=self._stored,
+        )
+        checkpoint.relayed = not final and this.is_relayed()
         deadline = inf
-        with lender(definition)() as kafka:
-            for _ in pauses(inf, tick, lambda: not checkpoint.relayed):
-                rows.state = replace(
-                    read_state(rows.conn, definition, rows.shape), sequence=rows.state.sequence
-                )
-                this = Round(
-                    definition, self._routing, checkpoint, rows, kafka, inf, self._observe, keep, self._stored
-                )
-                vouched = [EVERYTHING] * definition.postgres.shards if final else this.vouched(lock_holder)
-                mark = Mark(rows.state.at, vouched, this.ends(), checkpoint.position, [], self._lsn)
-                checkpoint.marks = [mark]
-                self._read_as_stored(this, mark)
-                this.read(mark)
-                this.judge(mark)
-                deadline = min(deadline, time.monotonic() + wait)
-                if not checkpoint.in_flight or time.monotonic() >= deadline:
-                    break
+        for number, _ in enumerate(pauses(inf, tick, lambda: not checkpoint.relayed)):
+            rows.refresh()
+            rows.state = replace(rows.state, sequence=sequence)
+            shards = self._definition.postgres.shards
+            confirmed = [EVERYTHING] * shards if final else this.confirmed(lock_holder)
+            mark = Mark(rows.state.at, confirmed, this.ends(), checkpoint.position, [], self._lsn)
+            checkpoint.marks = [mark]
+            self._take_round(this, mark, first=not number)
+            deadline = min(deadline, time.monotonic() + wait)
+            awaited = (checkpoint.in_flight & self._wanted) - self._believed
+            if not awaited - self._stored.positions(Outcome.MISSING):
+                break
+            if time.monotonic() >= deadline and (number >= REREADS or not self._was_overtaken(kafka, mark)):
+                break
         checkpoint.prove()
+        return self._result()
 
-    def _read_as_stored(self, this: Round, mark: Mark) -> None:
-        """Read the records that the stored checkpoint has read. They are not those of its missing rows."""
-        checkpoint, stored = self._checkpoint, self._stored or Checkpoint()
-        if lost := stored.positions(Outcome.MISSING) & checkpoint.in_flight:
-            ends = {
-                name: list(map(min, mark.ends[name], one.offsets))
-                for name, one in stored.topics.items()
-                if name in mark.ends and one.id == checkpoint.topics[name].id
-            }
-            checkpoint.in_flight -= lost
-            this.read(replace(mark, ends=ends))
-            checkpoint.in_flight |= lost
+    def _take_round(self, this: Round, mark: Mark, *, first: bool) -> None:
+        checkpoint = self._checkpoint
+        if first and not self._on_records:
+            self._read_by_time(this, mark)
+        this.read(mark)
+        if checkpoint.unresolved & self._wanted:  # otherwise the reading may have ended early
+            this.judge(mark)
+        if checkpoint.started_over:
+            raise Failed(f"during the comparison, {checkpoint.started_over}", remedy="run the command again")
+        for name, rows in self._by_topic.items():
+            if first:
+                this.note_written_off(name, rows & checkpoint.unresolved & self._wanted)
+            if checkpoint.has_read(name, mark):
+                self._believed |= self._delivered_before(this, name, rows & self._wanted)
 
-    def _observe(self, batch: RecordIds, with_row: list[int]) -> None:
-        self._matched += len(with_row)
-        self._on_records(batch, with_row)
+    def _read_by_time(self, this: Round, mark: Mark) -> None:
+        """Read from the time of the oldest row on, and then what lies before if rows are left."""
+        if self._earliest is None or not MARGIN_SECONDS < self._earliest < mark.at:
+            return
+        topics = self._checkpoint.topics
+        progress = {(name, at): read for name in mark.ends for at, read in enumerate(topics[name].partitions)}
+        skipped = {name: [0] * len(ends) for name, ends in mark.ends.items()}
+        for (name, number), offset in this.kafka.offsets_at(
+            progress, self._earliest - MARGIN_SECONDS
+        ).items():
+            if progress[name, number].start < offset <= mark.ends[name][number]:
+                progress[name, number].offset = skipped[name][number] = offset
+        this.read(mark)
+        for (name, number), partition in progress.items():
+            if skipped[name][number] and self._checkpoint.unresolved & self._wanted:
+                topics[name].partitions[number] = expiry.PartitionProgress(partition.start)
+        this.read(replace(mark, ends=skipped))
+        for (name, number), partition in progress.items():
+            again = topics[name].partitions[number]
+            if again.offset >= skipped[name][number] and not partition.expired_position:
+                again.offset = max(again.offset, partition.offset)
 
-    def result(self) -> Comparison:
+    def _was_overtaken(self, kafka: Topics, mark: Mark) -> bool:
+        """Return whether retention has removed records while they were about to be read."""
+        topics = self._checkpoint.topics
+        unfinished = [name for name in mark.ends if not self._checkpoint.has_read(name, mark)]
+        return bool(unfinished) and any(
+            start > partition.offset
+            for name, state in kafka.describe(unfinished).items()
+            for start, partition in zip(state.starts, topics[name].partitions, strict=False)
+        )
+
+    def _delivered_before(self, this: Round, name: str, rows: PositionSet) -> PositionSet:
+        """Return the rows that the stored checkpoint has found, and whose records must be gone by now."""
+        checkpoint, stored = self._checkpoint, self._stored
+        topic = checkpoint.topics[name]
+        if stored.topics.get(name, TopicProgress()).id != topic.id:
+            return PositionSet()
+        claimed = (rows & checkpoint.unresolved).up_to(stored.position) - stored.unresolved - self._believed
+        gone = claimed & checkpoint.positions(Outcome.UNKNOWN, reason=KEY_DELETED)
+        if claimed - gone and any(partition.expired_position for partition in topic.partitions):
+            places = self._rows.places(claimed - gone, keyed=self._routing.keyed)
+            gone |= expiry.expired_by_now(topic.partitions, places, this.retained_since(name))
+        return gone
+
+    def _missed_before(self, name: str) -> PositionSet:
+        """Return the rows of a topic that the stored checkpoint has missed while Kafka still had more."""
+        checkpoint, stored = self._checkpoint, self._stored
+        rows, topic = self._by_topic[name], checkpoint.topics[name]
+        undecided = checkpoint.in_flight | checkpoint.positions(Outcome.UNKNOWN, reason=EXPIRED_UNREAD)
+        missed = rows & undecided & stored.positions(Outcome.MISSING)
+        earlier = stored.topics.get(name, TopicProgress())
+        pairs = list(zip(earlier.partitions, topic.partitions, strict=False))
+        if pairs and earlier.id == topic.id and all(then.offset >= now.start for then, now in pairs):
+            unfound = rows - (rows.up_to(stored.position) - stored.in_flight)
+            unfound -= unfound.up_to(max(then.expired_position for then, _ in pairs))
+            missed |= unfound & checkpoint.positions(Outcome.UNKNOWN, reason=EXPIRED_UNREAD)
+        return missed
+
+    def _result(self) -> Comparison:
         checkpoint, rows, stored = self._checkpoint, self._rows, self._stored
         duplicated = max(0, self._matched - checkpoint.delivered)
-        unfound = checkpoint.in_flight | checkpoint.positions(*Outcome)
-        if stored:
-            checkpoint.learn_from(stored, self._rewritten)
+        checkpoint.forget(self._all - self._wanted)
+        found = self._wanted - checkpoint.in_flight - checkpoint.positions(*Outcome)
+        believed = self._believed & checkpoint.unresolved
+        checkpoint.forget(believed)
+        checkpoint.delivered = len(found) + len(believed)
+        for name in self._by_topic:
+            checkpoint.record(Outcome.MISSING, name, "", self._missed_before(name), rows.state.at)
         standing = checkpoint.standing(rows.state.at)
         standing = replace(standing, missing_ids=rows.first_ids(checkpoint.positions(Outcome.MISSING)))
         emptied = rows.state.deleted and not self._all and not rows.is_relayed()
-        if stored.unkept_at if stored and stored.position else emptied:
-            standing = replace(standing, unavailable=UNKEPT[0], remedy=UNKEPT[1])
-        return Comparison(rows, self._all, checkpoint, unfound, standing, duplicated)
+        if stored.tally.unkept_at if stored.position else emptied:
+            standing = replace(standing, unavailable=UNKEPT.cause, remedy=UNKEPT.remedy)
+        return Comparison(
+            rows, self._wanted, checkpoint, found, believed, standing, duplicated, self._earliest
+        )

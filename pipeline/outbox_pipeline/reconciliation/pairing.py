@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 
 from outbox_pipeline.reconciliation.position_set import PositionSet
 
@@ -36,24 +37,41 @@ def _seconds(timestamp: int) -> float:
 def without_older(
     matches: Matches, times: Sequence[int], skew: float, restarted_at: float
 ) -> tuple[Matches, PositionSet]:
-    """Return the pairs whose record is not older than its row, and the rows of the other pairs.
+    """Return the pairs whose record is not older than its row, and the rows of which that is not known.
 
-    A row's clock may be `skew` seconds ahead. A record from before `restarted_at` gets no such allowance, and
-    proves no row without a time.
+    A row's clock may be `skew` seconds ahead. A record from before `restarted_at` gets no such allowance: if
+    it is older, it is that of an earlier row.
     """
-
-    def is_older(place: int, occurred: float | None) -> bool:
+    proving, doubted = [], []
+    for at, (place, occurred) in enumerate(zip(matches.places, matches.occurred, strict=True)):
         written = _seconds(times[place])
-        if written < restarted_at:
-            return occurred is None or written < occurred
-        return occurred is not None and written + skew < occurred
+        if written >= restarted_at:
+            if occurred is not None and written + skew < occurred:
+                doubted.append(matches.numbers[at])
+            else:
+                proving.append(at)
+        elif occurred is None or (written < occurred and skew == inf):
+            doubted.append(matches.numbers[at])
+        elif written >= occurred:
+            proving.append(at)
+    return matches.only(proving), PositionSet.of(doubted)
 
-    older = list(map(is_older, matches.places, matches.occurred))
-    doubted = PositionSet.of(number for number, one in zip(matches.numbers, older, strict=True) if one)
-    return matches.only([at for at, one in enumerate(older) if not one]) if doubted else matches, doubted
+
+def without_earlier(
+    matches: Matches, times: Sequence[int], missing: PositionSet, judged_at: float
+) -> Matches:
+    """Leave out the records that were written before a missing row. They are those of a row that is gone."""
+
+    def is_earlier(at: int) -> bool:
+        occurred = matches.occurred[at]
+        if occurred is None or matches.numbers[at] not in missing:
+            return False
+        return _seconds(times[matches.places[at]]) < min(occurred, judged_at)
+
+    return matches.only([at for at in range(len(matches.numbers)) if not is_earlier(at)])
 
 
-def one_row_each(matches: Matches, times: Sequence[int], sought: PositionSet) -> Matches:
+def one_row_each(matches: Matches, times: Sequence[int], unresolved: PositionSet) -> Matches:
     """Give each record to one row: one that has no record yet, and of these the last one before it."""
     if len(set(matches.places)) == len(matches.places):
         return matches
@@ -65,7 +83,7 @@ def one_row_each(matches: Matches, times: Sequence[int], sought: PositionSet) ->
     def rank(at: int) -> tuple[bool, bool, int]:
         number, occurred = matches.numbers[at], matches.occurred[at]
         before = occurred is not None and occurred <= _seconds(times[matches.places[at]])
-        return number in sought and number not in taken, before, number if before else -number
+        return number in unresolved and number not in taken, before, number if before else -number
 
     chosen = []
     for place in sorted(pairs):

@@ -14,6 +14,7 @@ from typing import Final
 _SHIFT: Final = 12
 _BITS: Final = 1 << _SHIFT
 _BLOCK: Final = struct.Struct(f">q{_BITS // 8}s")
+_LARGEST_BYTES: Final = 2**20 * _BLOCK.size  # of a stored set: four billion positions
 _RUN: Final = re.compile("1+")
 
 
@@ -90,6 +91,12 @@ class PositionSet:
             blocks[edge] = kept
         return PositionSet(blocks)
 
+    def within(self, first: int, last: int) -> PositionSet:
+        low, high = first >> _SHIFT, last >> _SHIFT
+        numbers = range(low, high + 1) if high - low < len(self.blocks) else self.blocks
+        near = PositionSet({number: self.blocks[number] for number in numbers if number in self.blocks})
+        return near.up_to(last) - near.up_to(first - 1)
+
     def parts(self, size: int) -> Iterator[PositionSet]:
         """Split the set, in ascending order, into sets of at most `size` (at least 4,096) positions."""
         numbers, step = sorted(self.blocks), max(1, size // _BITS)
@@ -110,5 +117,10 @@ class PositionSet:
 
     @classmethod
     def decoded(cls, text: str) -> PositionSet:
-        blocks = _BLOCK.iter_unpack(zlib.decompress(base64.b64decode(text)))
-        return cls({number: int.from_bytes(bits) for number, bits in blocks})
+        """Read what `encoded` has written. Raises ValueError, TypeError, struct.error or zlib.error."""
+        stream = zlib.decompressobj()
+        packed = stream.decompress(base64.b64decode(text), _LARGEST_BYTES)
+        blocks = {number: int.from_bytes(bits) for number, bits in _BLOCK.iter_unpack(packed)}
+        if not stream.eof or not all(blocks.values()) or any(abs(number) >> 51 for number in blocks):
+            raise ValueError("not a set of positions")
+        return cls(blocks)

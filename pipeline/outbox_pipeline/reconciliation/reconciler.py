@@ -7,10 +7,11 @@ restore takes both back together. It is replaced only if nobody else has replace
 from __future__ import annotations
 
 import time
-import zlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from math import inf
 from typing import Any, Final, LiteralString, Self
 from uuid import UUID, uuid4
 
@@ -19,47 +20,81 @@ from psycopg import sql
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import Failed, Refused
+from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
-from outbox_pipeline.reconciliation import stamps
-from outbox_pipeline.reconciliation.checkpoint import Checkpoint, Mark
+from outbox_pipeline.reconciliation import doubt, stored_form
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
-from outbox_pipeline.reconciliation.stamps import Stamp
-from outbox_pipeline.reconciliation.standing import PUBLISHER, UNRESOLVED, OutboxRow, Outcome, Standing
-from outbox_pipeline.servers import Connection, auxiliary_tables, postgres, trust
-from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
+from outbox_pipeline.reconciliation.standing import PUBLISHER, OutboxRow, Outcome, Standing
+from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
+from outbox_pipeline.servers import Connection, auxiliary_tables, postgres
+from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.shell_commands import psql
 
 APPLICATION: Final = "outboxctl reconciliation"
 STATEMENT_SECONDS: Final = 120.0
-_UNREADABLE: Final = (LookupError, TypeError, ValueError, AttributeError, zlib.error)
+NOTED_SECONDS: Final = 600.0  # for how long a process says that it has started over
+ROWS_SECONDS: Final = 30.0  # between two checks of whether the missing events still have rows
 _AUDIT: Final = "outboxctl audit compares the rows all at once"
-UNKEPT: Final = (
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """Why rows cannot be compared step by step. It is a fault if there are commands that `repair` it."""
+
+    cause: str
+    remedy: str
+    repair: tuple[str, ...] = ()
+
+
+UNKEPT: Final = Obstacle(
     "rows are deleted before they can be compared with Kafka (keep=False)",
     "keep the rows, and let outboxctl prune delete them",
 )
 
 
-def obstacle(state: ServerState, definition: Definition, shape: OutboxShape) -> tuple[str, str] | None:
-    """Return why rows cannot be compared step by step, and the remedy. Pure."""
+@dataclass(frozen=True, slots=True)
+class _MissingRows:
+    """What was read about the rows at the missing `positions`."""
+
+    positions: PositionSet
+    first_ids: tuple[str, ...] = ()
+    existing: int = 0
+    read_at: float = -inf
+
+
+def obstacle(state: ServerState, definition: Definition, shape: OutboxShape) -> Obstacle | None:
+    """Return why rows cannot be compared step by step, if there is a reason. Pure."""
     table = definition.outbox.table
     if "" not in state.present:
-        return f"table {table} does not exist", "run outboxctl plan to see what is missing"
+        return Obstacle(f"table {table} does not exist", "run outboxctl plan to see what is missing")
     if state.standby:
-        return "the server is a standby, which does not know the open transactions", "connect to the primary"
+        why = "the server is a standby, which does not know the open transactions"
+        return Obstacle(why, "connect to the primary")
     if hidden := unreadable(state, definition):
-        return f"role {state.role} may not read table {hidden}", f"grant it SELECT on {hidden}"
+        return Obstacle(f"role {state.role} may not read table {hidden}", f"grant it SELECT on {hidden}")
     if "id" not in shape.columns:
-        return f"the rows of {table} have no id", "set outbox.columns.id"
+        return Obstacle(f"the rows of {table} have no id", "set outbox.columns.id")
+    if state.cached_sequence:
+        why = (
+            f"sequence {state.cached_sequence} has a CACHE above 1, so positions are not in the order of rows"
+        )
+        repair = psql(f"ALTER SEQUENCE {state.cached_sequence} CACHE 1")
+        return Obstacle(why, "take its cache away", (repair,))
     if state.sequence is None:
         why = f"table {table} has no column that a sequence fills in the order of the INSERTs"
-        return why, f"set outbox.add_position: true and run outboxctl apply; until then {_AUDIT}"
+        remedy = "set outbox.add_position: true and run outboxctl apply"
+        if "position" in shape.columns:
+            remedy = (
+                f"make column {shape.columns['position']} NOT NULL, and let a sequence that it owns fill it, "
+                "with INCREMENT 1, MINVALUE 1 and NO CYCLE"
+            )
+        return Obstacle(why, f"{remedy}; until then {_AUDIT}")
     if state.last is None:
-        return (
-            f"role {state.role} may not read sequence {state.sequence}",
-            f"grant it SELECT on {state.sequence}",
-        )
+        why = f"role {state.role} may not read sequence {state.sequence}"
+        return Obstacle(why, f"grant it SELECT on {state.sequence}")
     return None
 
 
@@ -68,14 +103,16 @@ def stored_missing(conn: Connection, definition: Definition) -> int:
     table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
     name = sql.Identifier(table.schema, table.name)
     try:
-        untrusted = trust.find_untrusted(conn, [name.as_string(conn)])
-        if any(one.owner != definition.outbox.owner for one in untrusted):
-            return 0
         query = statements.compose("checkpoint_read", table=name)
         with conn.transaction():
             row = conn.execute(query, {"version": None}).fetchone()
-        return Checkpoint.of_document(row[1]).standing(0.0).missing if row else 0
-    except (psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege, *_UNREADABLE):
+        return stored_form.parse(row[1]).standing(0.0).missing if row else 0
+    except (
+        psycopg.errors.UndefinedTable,
+        psycopg.errors.InsufficientPrivilege,
+        Refused,
+        MalformedCheckpoint,
+    ):
         return 0  # a step says why
 
 
@@ -96,9 +133,10 @@ class Reconciler:
         self._checkpoint = Checkpoint()
         self._version: UUID | None = None  # of the stored checkpoint from which this one descends
         self._saved: dict[str, Any] = {}
-        self._obstacle: tuple[str, str] | None = None
+        self._obstacle: Obstacle | None = None
         self._trusted = True
-        self._missing: tuple[PositionSet, tuple[str, ...]] = (PositionSet(), ())
+        self._missing = _MissingRows(PositionSet())
+        self._started_over: tuple[str, float] = ("", 0.0)  # why, and when
 
     def __enter__(self) -> Self:
         return self
@@ -125,41 +163,25 @@ class Reconciler:
             return self._checkpoint.waiting_for == PUBLISHER and not self._checkpoint.relayed
 
         with self._loaded() as rows:
-            began = rows.state.at
-            if not self._obstacle and self._may_reuse_ids(rows):
-                self._recheck(rows)
-                self._checkpoint.witness, self._checkpoint.restarted_at = None, began
-            for _ in () if self._obstacle else pauses(deadline, tick, awaits_slot):
-                self._round(rows, deadline)
-                checkpoint, target = self._checkpoint, self._checkpoint.target
-                new_topics = (
-                    target is not None and checkpoint.topics.keys() - checkpoint.marks[-1].ends.keys()
+            if self._obstacle:
+                return self._standing(rows)
+            assert self._session is not None
+            began, checkpoint, routing = rows.state.at, self._checkpoint, self._session[2]
+            for _ in pauses(deadline, tick, awaits_slot):
+                with self._borrow_kafka() as kafka:
+                    Round(self._definition, routing, checkpoint, rows, kafka, deadline).run(self._lock_holder)
+                # A new topic, or starting over, takes another round.
+                described = checkpoint.marks[-1].ends.keys() if checkpoint.marks else set()
+                unfinished = not checkpoint.marks or (
+                    checkpoint.target and checkpoint.topics.keys() - described
                 )
-                if (checkpoint.proven_at or 0) >= began or not (wait or new_topics):
+                if (checkpoint.proven_at or 0) >= began or not (wait or unfinished):
                     break
-                rows.state = read_state(rows.conn, self._definition, rows.shape)
-            if not self._obstacle:
-                self._save(rows)
+                rows.refresh()
+                if obstacle(rows.state, self._definition, rows.shape):
+                    break
+            self._save(rows)
             return self._standing(rows)
-
-    def _round(self, rows: Rows, deadline: float) -> None:
-        assert self._session is not None
-        checkpoint, state = self._checkpoint, rows.state
-        checkpoint.follow_publisher(relayed=not self._definition.has_kafka or rows.is_relayed())
-        with self._borrow_kafka() as kafka:
-            this = Round(self._definition, self._session[2], checkpoint, rows, kafka, deadline)
-            mark = Mark(
-                state.at, this.vouched(self._lock_holder), this.ends(), rows.last_position(), rows.writers()
-            )
-            if state.always:
-                checkpoint.note_insertions(state.inserted, mark.position, state.at)
-            checkpoint.add_mark(mark)
-            checkpoint.settle(mark.writers, rows.log_end())
-            if (target := checkpoint.target) and this.admit(target):
-                this.read(target)
-                this.judge(target)
-                checkpoint.note_deletions(state.deleted, state.at)
-                checkpoint.prove()
 
     def standing(self) -> Standing:
         """Return the result of the last step, whoever took it. Does not contact Kafka."""
@@ -177,84 +199,44 @@ class Reconciler:
         with self._loaded():
             return Outcome.UNKNOWN if self._obstacle else self._checkpoint.outcome_of(position)
 
-    def deletable(self, catch_up: Callable[[], object] = lambda: None) -> sql.Composable | None:
-        """Return the SQL condition for rows that are delivered, superseded or written off.
-
-        Reads all rows. Those that were written after their positions had been compared are in flight again,
-        and `catch_up` is then called to take steps. Returns None if the checkpoint cannot vouch for all rows.
-        """
-        with self._loaded() as rows:
-            if self._obstacle:
-                return None
-            last, withdrawn = self._checkpoint.position, self._recheck(rows)
-        if withdrawn:
-            catch_up()
-        with self._loaded() as rows:
-            checkpoint = self._checkpoint
-            if self._obstacle or withdrawn is None or not rows.state.always or checkpoint.unvouched:
-                return None
-            return rows.stamped(
-                "reconcile_deletable",
-                checkpoint.stamps,
-                last=sql.Literal(min(last, checkpoint.position)),
-                kept=sql.Literal(checkpoint.sought.multirange()),
-                history=sql.Literal("{" + ",".join(map(str, rows.state.history_leaves)) + "}"),
-            )
-
-    def _recheck(self, rows: Rows) -> bool | None:
-        """Withdraw the proof of rewritten rows. Returns whether there were any; None: it is not known."""
-        last, transactions = self._checkpoint.position, rows.transactions()
-        shared = rows.share_positions()
-        found = PositionSet() if shared else rows.rewritten(self._checkpoint.stamps, last)
-        by_topic = rows.by_topic(found.first, found.last, found) if found else {}
-        while True:
-            checkpoint = self._checkpoint
-            if shared:  # once one of two such rows is gone, nothing shows whose record was found
-                checkpoint.stamps = [Stamp(checkpoint.position, 0, 0)]
-            else:
-                checkpoint.note_rewritten(found, timed="occurred_at" in rows.shape.columns, at=rows.state.at)
-                checkpoint.withdraw(by_topic)
-                checkpoint.stamps = stamps.checked(checkpoint.stamps, last, *transactions)
-            if self._save(rows):
-                return None if shared else bool(found)
-            self._load(rows)
-
-    def _may_reuse_ids(self, rows: Rows) -> bool:
-        """Return whether serial ids may have been given out again behind the checkpoint."""
-        witness = self._checkpoint.witness
-        if witness is None or rows.shape.id_kind is IdKind.UUID:
-            return False
-        if witness.at < self._checkpoint.restarted_at:  # another row can have the witness's fingerprint
-            return True
-        return rows.fingerprint(witness.position) not in ("", witness.fingerprint)
-
-    def note_pruned(self, count: int) -> None:
-        """Store that `count` rows were deleted after they had been compared."""
+    def learn(self, compared: Checkpoint, found: PositionSet) -> bool:
+        """Store the result of a comparison (see `Checkpoint.learn`). Returns whether that is possible."""
+        stored = self.stored_checkpoint()
+        if stored and self._store and found & stored.unresolved:
+            self.step()
         while True:
             with self._loaded() as rows:
-                self._checkpoint.note_pruned(count, rows.state.deleted, rows.state.at)
+                if self._obstacle or not self._stores(rows.state):
+                    return False
+                self._checkpoint.learn(compared, found, rows.state.at)
+                if self._save(rows):
+                    return True
+
+    def note_pruned(self, count: int, verified: PositionSet) -> None:
+        """Store that `count` rows were deleted, out of the positions that a comparison had `verified`."""
+        while True:
+            with self._loaded() as rows:
+                self._checkpoint.find(verified)
+                self._checkpoint.tally.note_pruned(count, rows.state.deleted, rows.state.live, rows.state.at)
                 if self._obstacle or self._save(rows):
                     return
 
-    def write_off(
-        self,
-        reason: str,
-        *,
-        ids: Sequence[object] | None = None,
-        outcomes: Collection[Outcome] = UNRESOLVED,
-        dry_run: bool = False,
-    ) -> int:
-        """Give up the rows with these outcomes, or those among them with these ids, and return their number.
+    def count_without_row(self, *outcomes: Outcome) -> int:
+        """Count the events with these outcomes that no row stands for, so that no comparison sees them."""
+        with self._loaded() as rows:
+            positions = self._checkpoint.positions(*outcomes)
+            gone = PositionSet() if self._obstacle else positions - rows.existing(positions)
+            groups = self._checkpoint.groups
+            return len(gone) + sum(group.unlisted for group in groups if group.outcome in outcomes)
 
-        The reason is stored with the role's name and the time. Raises Refused if it cannot be stored.
-        """
+    def write_off(self, reason: str, outcomes: Collection[Outcome]) -> None:
+        """End the alarm for all events with these outcomes. Raises Refused if that cannot be stored."""
         while True:
             with self._loaded() as rows:
-                only = None if ids is None else rows.numbers_of(ids)
-                changed = Checkpoint.of_document(self._checkpoint.document())
-                count = changed.write_off(outcomes, only, f"{reason} ({rows.state.role})", rows.state.at)
-                if dry_run or not count:
-                    return count
+                changed = deepcopy(self._checkpoint)
+                changed.write_off(outcomes, f"{reason} ({rows.state.role})", rows.state.at)
+                if changed == self._checkpoint:
+                    return
                 if not self._stores(rows.state):
                     raise Refused(
                         f"role {rows.state.role} cannot store the checkpoint",
@@ -263,7 +245,7 @@ class Reconciler:
                     )
                 self._checkpoint = changed
                 if self._save(rows):
-                    return count
+                    return
 
     def stored_checkpoint(self) -> Checkpoint | None:
         """Return the checkpoint, or None if it says nothing about the present rows."""
@@ -284,23 +266,14 @@ class Reconciler:
             self.close()
             raise postgres.failure(error) from error
 
-    def _follow_sequence(self, rows: Rows) -> tuple[str, str] | None:
-        """Start over if the rows were numbered anew. Returns an obstacle if the sequence lags."""
+    def _follow_sequence(self, rows: Rows) -> Obstacle | None:
+        """Start over if positions were used again. Returns an obstacle if the sequence lags."""
         checkpoint, state = self._checkpoint, rows.state
-        last = state.last or 0
-        if last < checkpoint.position:
-            last = rows.last_position()  # the checkpoint may be newer than `state`
-        doubted = checkpoint.may_be_renumbered(state.numbering, last)
-        if (doubted or not state.always or not checkpoint.position) and rows.is_ahead_of_sequence():
+        settled = state.always and checkpoint.numbering == list(state.numbering)
+        if not (settled and 0 < checkpoint.position <= (state.last or 0)) and rows.is_ahead_of_sequence():
             why = f"rows have positions that sequence {state.sequence} has not reached"
-            return why, f"let only the sequence number the rows (setval); until then {_AUDIT}"
-        if doubted:
-            witness, checkpoint.restarted_at = checkpoint.witness, state.at
-            if witness and witness.fingerprint and witness.fingerprint == rows.fingerprint(witness.position):
-                checkpoint.rewind(last)
-            else:
-                checkpoint.start_over(state.numbering, ids_repeat=rows.shape.id_kind is not IdKind.UUID)
-        checkpoint.numbering = list(state.numbering)
+            return Obstacle(why, f"let only the sequence number the rows (setval); until then {_AUDIT}")
+        doubt.follow_sequence(checkpoint, rows)
         return None
 
     def _connected(self) -> Rows:
@@ -325,33 +298,29 @@ class Reconciler:
         state = read_state(conn, definition, shape)
         if state.server != self._checkpoint.server:  # what is only in memory may be of a lost history
             self._checkpoint, self._version, self._saved = Checkpoint(), None, {}
-        self._trusted = False
         return Rows(conn, definition, shape, state)
 
     def _load(self, rows: Rows) -> None:
         if "checkpoint" not in rows.state.readable:
             self._version, self._saved, self._trusted = None, {}, False
             return
-        outbox = self._definition.outbox
-        table = auxiliary_tables.name(outbox.table, "checkpoint")
-        if not self._trusted:  # a trigger or a policy of another role would run with this role's privileges
-            found = trust.find_untrusted(rows.conn, [rows.names.qualified(table.name).as_string(rows.conn)])
-            self._trusted = all(one.owner == outbox.owner for one in found)
-        if not self._trusted:
+        try:
+            version, text = self._execute(rows, "checkpoint_read", {"version": self._version}) or (None, None)
+        except Refused:  # another role's code would run, so the rows are compared in memory
+            self._trusted = False
             return
-        version, document = self._execute(rows, "checkpoint_read", {"version": self._version}) or (None, None)
+        self._trusted = True
         if version == self._version:
             return
+        self._version = version
         try:
-            self._checkpoint = Checkpoint.of_document(document) if version else Checkpoint()
-        except _UNREADABLE as error:
-            remedy = "delete its row: all rows are then compared again"
-            raise Failed(
-                f"the checkpoint is unreadable: {error}", where=f"table {table}", remedy=remedy
-            ) from None
-        self._version, self._saved = version, _substance(self._checkpoint.document())
-        if (last := self._checkpoint.position) and "stamps" not in document:  # of a development version
-            self._checkpoint.stamps = [Stamp(last, rows.transactions()[1], last)]
+            self._checkpoint = stored_form.parse(text) if version else Checkpoint()
+            self._saved = _substance(stored_form.document(self._checkpoint))
+        except MalformedCheckpoint as error:
+            table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
+            why = f"the checkpoint in table {table} was malformed: {error}"
+            self._checkpoint = Checkpoint(first_look=False, started_over=why)
+            self._saved = {}
 
     def _stores(self, state: ServerState) -> bool:
         return self._store and self._trusted and "checkpoint" in state.writable
@@ -360,7 +329,7 @@ class Reconciler:
         """Store the checkpoint if it has changed. Returns False if another process has stored one first."""
         if not self._stores(rows.state):
             return True
-        document = self._checkpoint.document()
+        document = stored_form.document(self._checkpoint)
         if _substance(document) == self._saved:
             return True
         values = {"version": uuid4(), "expected": self._version, "state": Jsonb(document)}
@@ -376,18 +345,28 @@ class Reconciler:
 
     def _standing(self, rows: Rows) -> Standing:
         checkpoint, state = self._checkpoint, rows.state
-        missing = checkpoint.positions(Outcome.MISSING)
-        if missing != self._missing[0] and not self._obstacle:
-            self._missing = missing, rows.first_ids(missing)
-        unavailable, remedy = self._obstacle or (UNKEPT if checkpoint.unkept_at else ("", ""))
+        standing, missing = checkpoint.standing(state.at), checkpoint.positions(Outcome.MISSING)
+        outdated = missing != self._missing.positions or state.at > self._missing.read_at + ROWS_SECONDS
+        if outdated and not self._obstacle:
+            existing = rows.existing(missing)
+            self._missing = _MissingRows(missing, rows.first_ids(existing), len(existing), state.at)
+        if checkpoint.started_over:
+            self._started_over = checkpoint.started_over, state.at
+            checkpoint.started_over = ""
+        if hindrance := self._obstacle or (UNKEPT if checkpoint.tally.unkept_at else None):
+            standing = replace(
+                standing, unavailable=hindrance.cause, remedy=hindrance.remedy, repair=hindrance.repair
+            )
+        with_row = self._missing.existing if missing == self._missing.positions else len(missing)
+        why, when = self._started_over
         unarchived = checkpoint.relayed and "history" not in state.present
         return replace(
-            checkpoint.standing(state.at),
-            unavailable=unavailable,
-            remedy=remedy,
-            missing_ids=self._missing[1] if missing else (),
+            standing,
+            missing_without_row=standing.missing - with_row,
+            missing_ids=self._missing.first_ids if missing else (),
             by_batch_numbers=not self._definition.has_kafka or unarchived,
             stored=self._stores(state),
+            started_over=why if state.at < when + NOTED_SECONDS else "",
         )
 
 

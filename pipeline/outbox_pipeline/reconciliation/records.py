@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 import time
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import groupby
+from math import inf
 from typing import Any, Final
 
 from confluent_kafka import (
@@ -31,6 +33,7 @@ from outbox_connectors.shared.clients.record_headers import (
     give_up_headers,
     read_headers,
 )
+from outbox_pipeline.reconciliation.expiry import RecordDigest
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import (
     TO_THE_END,
@@ -68,6 +71,7 @@ class RecordForm:
     key: Encoding
     payloads: bool = False  # whether to take a digest of each value
     since: bytes = b""  # if set, records of events that occurred earlier are left out
+    dated: bool = False  # whether to keep the header with the event's time
 
 
 @dataclass(slots=True)
@@ -78,9 +82,40 @@ class RecordIds:
     keys: list[bytes] = field(default_factory=list)
     digests: list[bytes] = field(default_factory=list)  # see `RecordForm`; empty for a record without value
     times: list[int] = field(default_factory=list)  # the timestamps, in epoch milliseconds
+    dates: list[tuple[str, bytes] | None] = field(default_factory=list)  # see `RecordForm`
     messages: list[Message] = field(default_factory=list)  # only if they were asked for
     next_offset: int = 0
-    begins_without_id: bool = False  # the record at offset 0 has none
+    # Of all records, with or without an id.
+    first_time: int | None = None
+    begins_without_id: bool = False
+    last_record: RecordDigest | None = None
+
+    def extend(self, other: RecordIds) -> None:
+        """Add the records of another partition."""
+        self.ids += other.ids
+        self.keys += other.keys
+        self.digests += other.digests
+        self.times += other.times
+        self.dates += other.dates
+        self.messages += other.messages
+
+
+@dataclass(frozen=True, slots=True)
+class TopicState:
+    """A topic's id, and the first and the next offset of each partition. Empty if it does not exist."""
+
+    id: str = ""
+    starts: Sequence[int] = ()
+    ends: Sequence[int] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Retention:
+    """How a topic loses records. The defaults are for a user who may not read its configuration."""
+
+    seconds: float = 0.0  # for which it keeps records at least, unless it is limited by size
+    may_compact: bool = True
+    tombstones_ms: int | None = None  # the delete.retention.ms of a topic that is known to be compacted
 
 
 Batches = dict[Partition, RecordIds]
@@ -90,14 +125,14 @@ OnRecords = Callable[[RecordIds, list[int]], None]  # records, and the indexes o
 class Topics:
     """The topics that rows are compared with. These defaults are for a destination that has none."""
 
-    def describe(self, names: Collection[str]) -> dict[str, tuple[str, list[int]]]:
-        return {name: ("", []) for name in names}
+    def describe(self, names: Collection[str]) -> dict[str, TopicState]:
+        return dict.fromkeys(names, TopicState())
 
-    def starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
+    def offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
         return {}
 
-    def tombstone_retention(self, name: str) -> int | None:
-        return None
+    def retention(self, name: str, *, required: bool = False) -> Retention:
+        return Retention(inf, may_compact=False)
 
     def read(
         self, ranges: Mapping[Partition, range], form: RecordForm, deadline: float, *, messages: bool
@@ -119,8 +154,8 @@ class KafkaClients(Topics):
         self._ids: dict[str, str] = {}
         self.servers = self._admin.servers
 
-    def describe(self, names: Collection[str]) -> dict[str, tuple[str, list[int]]]:
-        """Return each topic's id and the end offsets of its partitions; ("", []) if it does not exist."""
+    def describe(self, names: Collection[str]) -> dict[str, TopicState]:
+        """Return each topic's id and offsets."""
         self._admin.client.poll(0)
         self._admin.reasons.clear()
         self._offsets.forget_reasons()
@@ -136,21 +171,38 @@ class KafkaClients(Topics):
             self._offsets, self._consumer = OffsetReader(self._kafka, "outboxctl-reconciliation"), None
         self._ids |= {name: topic_id for name, (topic_id, _) in live.items()}
         wanted = [(name, number) for name, (_, count) in live.items() for number in range(count)]
+        starts = self._offsets.offsets(wanted, OFFSET_BEGINNING)
         ends = self._offsets.offsets(wanted, OFFSET_END)
-        if len(ends) < len(wanted):
+        if min(len(starts), len(ends)) < len(wanted):
             raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
-        found = {name: (one, [ends[name, at] for at in range(count)]) for name, (one, count) in live.items()}
-        return {name: found.get(name, ("", [])) for name in names}
+        states = dict.fromkeys(names, TopicState())
+        for name, (topic_id, count) in live.items():
+            partitions = [(name, number) for number in range(count)]
+            states[name] = TopicState(
+                topic_id, [starts[at] for at in partitions], [ends[at] for at in partitions]
+            )
+        return states
 
-    def starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
-        return self._offsets.offsets(partitions, OFFSET_BEGINNING)
+    def offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
+        """Return the offset of the first record from an epoch time on, in the partitions that have one."""
+        offsets = self._offsets.offsets(partitions, int(seconds * 1000))
+        return {partition: offset for partition, offset in offsets.items() if offset >= 0}
 
-    def tombstone_retention(self, name: str) -> int | None:
-        """Return a compacted topic's delete.retention.ms, or None if the topic is not compacted."""
-        config = topics.configs(self._admin, [name], time_limits.KAFKA_OFFSETS).get(name)
-        if not config or "compact" not in (config["cleanup.policy"].value or ""):
-            return None
-        return int(config["delete.retention.ms"].value or 0)
+    def retention(self, name: str, *, required: bool = False) -> Retention:
+        """Read how a topic loses records. Raises AccessDenied only if the answer is `required`."""
+        try:
+            config = topics.configs(self._admin, [name], time_limits.KAFKA_OFFSETS).get(name)
+        except AccessDenied:
+            if required:
+                raise
+            return Retention()
+        if not config:
+            return Retention(inf, may_compact=False)
+        policy, milliseconds = config["cleanup.policy"].value or "", int(config["retention.ms"].value or -1)
+        seconds = milliseconds / 1000 if milliseconds >= 0 and "delete" in policy else inf
+        if "compact" not in policy:
+            return Retention(seconds, may_compact=False)
+        return Retention(seconds, tombstones_ms=int(config["delete.retention.ms"].value or 0))
 
     def read(
         self, ranges: Mapping[Partition, range], form: RecordForm, deadline: float, *, messages: bool
@@ -208,6 +260,18 @@ class KafkaClients(Topics):
         return groupless_consumer(self._kafka, "outboxctl-reconciliation", settings, self._reasons)
 
 
+def _digest(message: Message) -> RecordDigest:
+    content = b"%d %b %b" % (message.timestamp()[1], message.key() or b"", message.value() or b"")
+    return RecordDigest(message.offset() or 0, zlib.crc32(content))
+
+
+def _date_header(message: Message, names: HeaderNames) -> Any:
+    for header in ask_headers(message) or ():
+        if header[0] in names.occurred_at:
+            return header
+    return None
+
+
 class _Reading:
     """One pass over some partitions. `ends` holds those that are not finished."""
 
@@ -246,7 +310,9 @@ class _Reading:
             return
         batch, form = self._batches[at], self._form
         is_uuid = _UUID.fullmatch if form.names.id_kind is IdKind.UUID else lambda _: None
-        if messages[0].offset() == 0:
+        batch.last_record = _digest(messages[-1])
+        if batch.first_time is None:
+            batch.first_time = messages[0].timestamp()[1]
             batch.begins_without_id = not header_id_text(read_headers(messages[0]) or [], form.names)
         if form.since:
             messages = [
@@ -267,6 +333,8 @@ class _Reading:
             if standard or (value := header_id_text(read_headers(message) or [], form.names)):
                 ids.append(value)
                 kept.append(message)
+                if form.dated:
+                    batch.dates.append(_date_header(message, form.names))
             if not self._keep:  # held any longer, the headers cost a third of the time in garbage collection
                 give_up_headers(message)
         keys: list[Any] = [message.key() or b"" for message in kept]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from math import inf
 from typing import Final
 
@@ -17,16 +17,19 @@ from confluent_kafka import KafkaException
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding, Kafka
-from outbox_connectors.errors import AccessDenied, Unreachable
+from outbox_connectors.errors import Unreachable
+from outbox_pipeline.reconciliation import doubt, expiry
 from outbox_pipeline.reconciliation.checkpoint import (
     EVERYTHING,
+    KEY_DELETED,
     OLDER_RECORD,
     Checkpoint,
+    Group,
     Mark,
+    RowDigest,
     TopicProgress,
-    Witness,
 )
-from outbox_pipeline.reconciliation.pairing import Matches, one_row_each, without_older
+from outbox_pipeline.reconciliation.pairing import Matches, one_row_each, without_earlier, without_older
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import (
     Batches,
@@ -35,11 +38,11 @@ from outbox_pipeline.reconciliation.records import (
     RecordForm,
     RecordIds,
     Topics,
+    TopicState,
 )
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
 from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.expired_records import CLOCK_SKEW
 from outbox_pipeline.servers.kafka import ClientPool, PerCluster
 from outbox_pipeline.servers.offset_reader import GONE, Partition
 from outbox_pipeline.servers.outbox_shape import HeaderNames, IdKind, OutboxShape
@@ -47,7 +50,7 @@ from outbox_pipeline.servers.outbox_shape import HeaderNames, IdKind, OutboxShap
 WINDOW: Final = 250_000  # positions for each query
 POLL_SECONDS: Final = 0.1
 TICK_SECONDS: Final = 1.0
-WITNESS_SECONDS: Final = 60.0
+SKEW_SECONDS: Final = 60.0  # by which a writer's clock may be ahead of the publisher's
 # Transactions overlap, so a row may be committed this long before a row with a lower position.
 OVERLAP_MILLISECONDS: Final = 1000
 ZONE_SECONDS: Final = 14 * 3600.0  # by which a local time can be ahead of UTC
@@ -62,6 +65,7 @@ class Routing:
     doubt: str
     skew: float | None = None  # seconds by which a row may seem newer than its record; None: ids are UUIDs
     declared: tuple[str, ...] = ()  # topics
+    keyed: bool = False  # whether a row's key tells its partition
 
     @classmethod
     def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
@@ -79,12 +83,14 @@ class Routing:
         converted = "key.converter" in definition.connect.config and definition.ownership.our_connector
         keys = Encoding.OTHER if converted else record.key
         zoned = shape.type_of("occurred_at") == "timestamp with time zone"
-        skew = CLOCK_SKEW.total_seconds() + (0 if zoned else ZONE_SECONDS)
+        skew = SKEW_SECONDS + (0 if zoned else ZONE_SECONDS)
         if record.timestamp not in ("", shape.columns.get("occurred_at")):
             skew = inf  # the records have the time of another column
         form = RecordForm(HeaderNames.of(config, shape), keys, payloads)
         declared = tuple(spec.name for spec in definition.kafka.aggregates.values())
-        return cls(form, doubt, None if shape.id_kind is IdKind.UUID else skew, declared)
+        placed = any("partitioner" in name or ":partition" in value for name, value in config.items())
+        keyed = keys is Encoding.PLAIN and not (doubt or placed)
+        return cls(form, doubt, None if shape.id_kind is IdKind.UUID else skew, declared, keyed)
 
 
 def lender(definition: Definition) -> Callable[[], AbstractContextManager[Topics]]:
@@ -139,10 +145,28 @@ class Round:
     deadline: float
     on_batch: OnRecords | None = None  # if set, every record is read
     keeps_messages: bool = False
-    earlier: Checkpoint | None = None  # of the same rows; it may have read what retention has removed since
+    wanted: PositionSet | None = None  # if set, reading ends once these rows are found
+    stored: Checkpoint | None = None  # of the same rows, if this is a comparison
     _found: dict[str, int] = field(default_factory=dict)  # the lowest row found in each topic
 
-    def vouched(self, lock_holder: int | None) -> list[int]:
+    def run(self, lock_holder: int | None) -> None:
+        """Take a mark, and move the checkpoint to the newest mark that is settled."""
+        checkpoint, rows, state = self.checkpoint, self.rows, self.rows.state
+        doubt.follow_sequence(checkpoint, rows)
+        checkpoint.follow_publisher(relayed=self.is_relayed())
+        mark = Mark(state.at, self.confirmed(lock_holder), self.ends(), rows.last_position(), rows.writers())
+        checkpoint.add_mark(mark)
+        checkpoint.settle(mark.writers, rows.log_end())
+        if (target := checkpoint.target) and self.admit(target):
+            self.read(target)
+            self.judge(target)
+            checkpoint.tally.note_counters(state.deleted, state.live, state.at, relayed=checkpoint.relayed)
+            checkpoint.prove()
+
+    def is_relayed(self) -> bool:
+        return not self.definition.has_kafka or self.rows.is_relayed()
+
+    def confirmed(self, lock_holder: int | None) -> list[int]:
         """Return `Mark.confirmed`. A command that changes the pipeline moves slots before it publishes."""
         state = self.rows.state
         if self.checkpoint.relayed or state.changed_by not in (None, lock_holder):
@@ -150,20 +174,35 @@ class Round:
         return confirmed(own_slots(state, self.definition), self.definition.postgres.shards)
 
     def ends(self) -> dict[str, list[int]]:
-        """Read the topics' end offsets, and withdraw the proof for a topic that has lost records."""
+        """Read where the partitions end, and notice those that have lost records."""
         checkpoint = self.checkpoint
         for name in self.routing.declared:
             checkpoint.topics.setdefault(name, TopicProgress())
-        described = self._describe()
-        for name, (topic_id, ends) in described.items():
-            if checkpoint.has_lost_records(name, topic_id, ends):
-                groups = self.rows.groups(-EVERYTHING, checkpoint.position)
-                rows = PositionSet.union(group.numbers for group in groups if group.topic == name)
-                checkpoint.void(name, topic_id, rows - checkpoint.in_flight, self.rows.state.at)
-            checkpoint.track(name, topic_id, len(ends))
-        return {name: ends for name, (_, ends) in described.items()}
+        described, grown = self._describe(), list[Partition]()
+        for name, state in described.items():
+            if checkpoint.topics[name].id not in ("", state.id):
+                rows = self.rows.by_topic(-EVERYTHING, checkpoint.position).get(name, PositionSet())
+                checkpoint.note_deleted_topic(name, rows, self.rows.state.at)
+            if shortened := doubt.shortened_partition(checkpoint, name, state.ends):
+                self._start_over(shortened)
+                del checkpoint.topics[name].partitions[len(state.ends) :]
+            checkpoint.track(name, state.id, state.starts)
+            partitions = enumerate(checkpoint.topics[name].partitions)
+            grown += ((name, number) for number, read in partitions if read.offset < state.ends[number])
+        self._starts_over_for(grown)
+        return {name: list(state.ends) for name, state in described.items()}
 
-    def _describe(self) -> dict[str, tuple[str, list[int]]]:
+    def _starts_over_for(self, partitions: Collection[Partition]) -> bool:
+        """Start over if one of the partitions was truncated and has grown again."""
+        rewritten = doubt.rewritten_partition(self.checkpoint, self.kafka, self.routing.form, partitions)
+        if rewritten:
+            self._start_over(rewritten)
+        return rewritten is not None
+
+    def _start_over(self, truncated: Partition) -> None:
+        self.checkpoint.start_over(f"partition {truncated[1]} of topic {truncated[0]} has lost records")
+
+    def _describe(self) -> dict[str, TopicState]:
         deadline = time.monotonic() + time_limits.KAFKA_OFFSETS
         while True:
             try:
@@ -176,105 +215,110 @@ class Round:
     def admit(self, target: Mark) -> bool:
         """Add the rows up to the target as in flight. Returns False if time ran out before."""
         checkpoint = self.checkpoint
-        if holes := checkpoint.holes:
-            filled = self.rows.by_topic(holes.first, holes.last, holes)
-            if filled:
-                lsn, first = self.rows.log_end(), min(rows.first for rows in filled.values())
-                checkpoint.stamp(filled, first, self.rows.transactions()[1])
-                checkpoint.admit_late(filled, lsn)
+        holes = checkpoint.holes
+        if holes and (filled := self.rows.by_topic(holes.first, holes.last, holes)):
+            checkpoint.admit_late(filled, self.rows.log_end())
         while checkpoint.position < target.position:
-            last = min(checkpoint.position + WINDOW, target.position)
-            found = self.rows.by_topic(checkpoint.position + 1, last)
-            if not found and last < target.position:
-                last = min((self.rows.first_after(last) or EVERYTHING) - 1, target.position)
-            after, xid = checkpoint.position, self.rows.transactions()[1]
-            checkpoint.admit(found, last)
-            checkpoint.stamp(found, after + 1, xid)
-            if not self.rows.state.always:
-                checkpoint.keep_holes(after, found)
-            at = self.rows.state.at
-            if found and (checkpoint.witness is None or at > checkpoint.witness.at + WITNESS_SECONDS):
-                newest = max(rows.last for rows in found.values())
-                checkpoint.witness = Witness(newest, self.rows.fingerprint(newest), at)
+            self._admit_next(target.position)
             if time.monotonic() > self.deadline:
                 break
         return checkpoint.position >= target.position
 
+    def _admit_next(self, limit: int) -> None:
+        checkpoint, after = self.checkpoint, self.checkpoint.position
+        last = min(after + WINDOW, limit)
+        by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
+        count = 0
+        for group in self.rows.groups(after + 1, last):
+            by_topic[group.topic] |= group.numbers
+            count += group.count
+        new = PositionSet.union(by_topic.values())
+        if not new and last < limit:
+            last = min((self.rows.first_after(last) or EVERYTHING) - 1, limit)
+        if new and (fingerprint := self.rows.fingerprint(new.last)):
+            checkpoint.last_row = RowDigest(new.last, fingerprint)
+        checkpoint.admit(by_topic, last)
+        if not self.rows.state.always:
+            checkpoint.keep_holes(after, by_topic)
+        if count > len(new):
+            reason = "they share their positions with other rows; outboxctl audit compares them"
+            checkpoint.groups.append(
+                Group(Outcome.UNKNOWN, "", reason, self.rows.state.at, unlisted=count - len(new))
+            )
+
     def read(self, target: Mark) -> None:
         """Read the records up to the target's ends. All rows up to its position must have been admitted."""
-        checkpoint = self.checkpoint
-        ranges = {
-            (name, number): range(checkpoint.topics[name].offsets[number], end)
-            for name, ends in target.ends.items()
-            for number, end in enumerate(ends)
-            if checkpoint.topics[name].offsets[number] < end
-        }
-        if ranges and self._needs_records():
-            trimmed = self._skip_trimmed(ranges, target)
-            unread = {at: offsets for at, offsets in ranges.items() if offsets}
-            reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=self.keeps_messages)
-            with closing(reading), closing(_ahead(reading) if self.on_batch else reading) as ahead:
-                for batches in ahead:
-                    self._match(batches, trimmed)
-                    if not self._needs_records():
-                        break
+        if self._needs_records():
+            self._skip_expired(target)
+            if unread := self._unread(target):
+                reading = self.kafka.read(
+                    unread, self.routing.form, self.deadline, messages=self.keeps_messages
+                )
+                with closing(reading), closing(_ahead(reading) if self.on_batch else reading) as ahead:
+                    for batches in ahead:
+                        self._match(batches)
+                        if not self._needs_records():
+                            break
         if not self._needs_records():  # the remaining records belong to no row that is looked for
-            for at, offsets in ranges.items():
-                checkpoint.advance(*at, offsets.stop)
+            for at, offsets in self._unread(target).items():
+                self.checkpoint.advance(*at, offsets.stop)
+                self.checkpoint.topics[at[0]].partitions[at[1]].awaits_record = False
+
+    def _unread(self, target: Mark) -> dict[Partition, range]:
+        return {
+            (name, number): range(partition.offset, end)
+            for name, ends in target.ends.items()
+            for number, (partition, end) in enumerate(
+                zip(self.checkpoint.topics[name].partitions, ends, strict=False)
+            )
+            if partition.offset < end
+        }
 
     def _needs_records(self) -> bool:
-        # Without a history, a row's removal by the relay is all the evidence that there is.
-        unarchived = self.checkpoint.relayed and "history" not in self.rows.state.present
-        return bool(self.on_batch) or (bool(self.checkpoint.sought) and not unarchived)
+        if self.on_batch:
+            return True
+        if self.checkpoint.relayed and "history" not in self.rows.state.present:
+            return False  # a row's removal by the relay is all the evidence that there is
+        unresolved = self.checkpoint.unresolved
+        return bool(unresolved if self.wanted is None else unresolved & self.wanted)
 
-    def _skip_trimmed(self, ranges: dict[Partition, range], target: Mark) -> set[Partition]:
-        """Move past the records that retention has removed. Returns the partitions to be narrowed."""
-        trimmed = set()
-        for (name, number), start in self.kafka.starts(ranges).items():
-            if start > ranges[name, number].start:
-                stop = ranges[name, number].stop
-                topic = self.checkpoint.topics[name]
-                known = (self.earlier or Checkpoint()).last_row_before(name, topic.id, number, start)
-                topic.trimmed[number] = target.position if known is None else known
-                self.checkpoint.advance(name, number, min(start, stop))
-                ranges[name, number] = range(start, stop)
-                if known is None:
-                    trimmed.add((name, number))
-        return trimmed
+    def _skip_expired(self, target: Mark) -> None:
+        retained_since = cache(self.retained_since)
+        for (name, number), unread in self._unread(target).items():
+            partition = self.checkpoint.topics[name].partitions[number]
+            if partition.start > unread.start:
+                partition.skip_expired(unread.stop, target.position, retained_since(name))
 
-    def _match(self, batches: Batches, trimmed: set[Partition]) -> None:
+    def retained_since(self, name: str) -> float:
+        """Return the time from which the topic's retention has removed nothing."""
+        return max(0.0, self.rows.state.at - self.kafka.retention(name).seconds)
+
+    def _match(self, batches: Batches) -> None:
+        checkpoint, at_time = self.checkpoint, self.rows.state.at
         by_topic: defaultdict[str, RecordIds] = defaultdict(RecordIds)
         for at, batch in batches.items():
-            if (
-                batch.begins_without_id and not self.definition.ownership.our_table
-            ):  # a poller's, which cannot be compared
-                self.checkpoint.topics[at[0]].trimmed[at[1]] = self.checkpoint.position
-                trimmed.add(at)
-            if at in trimmed and batch.ids:
-                self._narrow_trimmed(at, batch)
-                trimmed.discard(at)
-            whole = by_topic[at[0]]
-            whole.ids += batch.ids
-            whole.keys += batch.keys
-            whole.digests += batch.digests
-            whole.times += batch.times
-            whole.messages += batch.messages
+            self._note_oldest(at, batch)
+            by_topic[at[0]].extend(batch)
         for name, batch in by_topic.items():
-            sought = self.checkpoint.sought
-            if not batch.ids or not (sought or self.on_batch):
+            unresolved = checkpoint.unresolved
+            if not batch.ids or not (unresolved or self.on_batch):
                 continue
-            span = (-EVERYTHING, EVERYTHING) if self.on_batch else (sought.first, sought.last)
+            span = (-EVERYTHING, EVERYTHING) if self.on_batch else (unresolved.first, unresolved.last)
             matches, doubted = self._rows_of(name, batch, len(batch.ids), span)
-            matches, at_time = one_row_each(matches, batch.times, sought), self.rows.state.at
-            doubted &= self.checkpoint.in_flight
-            self.checkpoint.record(Outcome.UNKNOWN, name, OLDER_RECORD, doubted, at_time)
-            if found := self.checkpoint.find(PositionSet.of(matches.numbers)):
+            matches = one_row_each(matches, batch.times, unresolved)
+            for group in (self.stored or checkpoint).groups:
+                if group.outcome is Outcome.MISSING and group.topic == name:
+                    matches = without_earlier(matches, batch.times, group.positions, group.judged_at)
+            checkpoint.record(Outcome.UNKNOWN, name, OLDER_RECORD, doubted & checkpoint.in_flight, at_time)
+            if found := checkpoint.find(PositionSet.of(matches.numbers)):
                 self._found[name] = min(found.first, self._found.get(name, EVERYTHING))
-                self.checkpoint.show_routed(name, self.routing.doubt, at_time)
+                checkpoint.show_routed(name, self.routing.doubt, at_time)
             if self.on_batch:
                 self.on_batch(batch, matches.places)
         for at, batch in batches.items():
-            self.checkpoint.advance(*at, batch.next_offset)
+            checkpoint.advance(*at, batch.next_offset)
+            if batch.last_record:
+                checkpoint.topics[at[0]].partitions[at[1]].last_record = batch.last_record
 
     def _rows_of(
         self, name: str, batch: RecordIds, count: int, span: tuple[int, int]
@@ -288,21 +332,33 @@ class Round:
             return matches, PositionSet()
         return without_older(matches, batch.times, self.routing.skew, self.checkpoint.restarted_at)
 
-    def _narrow_trimmed(self, at: Partition, batch: RecordIds) -> None:
-        """Rows that were written after those of the oldest remaining records cannot have expired.
-
-        That is wrong if those records are replays, so it does not overrule an earlier comparison.
-        """
-        count = sum(one <= batch.times[0] + OVERLAP_MILLISECONDS for one in batch.times)
-        numbers = self._rows_of(at[0], batch, count, (-EVERYTHING, self.checkpoint.position))[0].numbers
-        if numbers and self.rows.state.sequence:
-            trimmed = self.checkpoint.topics[at[0]].trimmed
-            trimmed[at[1]] = min(trimmed[at[1]], max(*numbers, self.checkpoint.withdrawn))
+    def _note_oldest(self, at: Partition, batch: RecordIds) -> None:
+        """Learn from the oldest records that are left which rows can have lost theirs."""
+        partition = self.checkpoint.topics[at[0]].partitions[at[1]]
+        if batch.first_time is None or (partition.offset and not partition.awaits_record):
+            return
+        oldest = batch.first_time
+        if batch.begins_without_id and not self.definition.ownership.our_table:
+            # The records of a former poller cannot be compared, so they are as good as expired.
+            partition.expired_position = self.checkpoint.position
+            partition.expired_before = self.rows.state.at
+            partition.awaits_record = True
+            if not batch.ids:
+                return
+            oldest = batch.times[0]
+        if not partition.awaits_record:
+            return
+        partition.note_oldest_record(oldest)
+        if batch.ids and self.rows.state.sequence and not self.rows.has_times:  # only the order tells the age
+            count = sum(time <= batch.times[0] + OVERLAP_MILLISECONDS for time in batch.times)
+            numbers = self._rows_of(at[0], batch, count, (-EVERYTHING, self.checkpoint.position))[0].numbers
+            partition.expired_position = min(partition.expired_position, max(numbers, default=EVERYTHING))
 
     def judge(self, target: Mark) -> None:
+        """Decide the rows whose records would have been read by now."""
         checkpoint, at = self.checkpoint, self.rows.state.at
-        if checkpoint.sought:
-            checkpoint.forget(self.rows.dead_letters() & checkpoint.sought)  # they are reported as such
+        if checkpoint.unresolved:
+            checkpoint.forget(self.rows.dead_letters() & checkpoint.unresolved)  # they are reported as such
         for group in [one for one in checkpoint.groups if one.outcome is Outcome.MISSING and one.positions]:
             if group.topic in self._found:
                 self._without_compacted(
@@ -313,9 +369,11 @@ class Round:
         for part in candidates.parts(WINDOW if self.rows.state.sequence else EVERYTHING):
             before = len(checkpoint.in_flight)
             due, gone = self._due(part, target)
+            # A partition may have grown again to exactly the offset up to which it was read.
+            if self._starts_over_for([at for name in due for at in self._partitions(name)]):
+                return
             for name, rows in due.items():
-                left = self._without_compacted(name, rows, rows.first, first_time=True)
-                checkpoint.judge(name, left, at, self.routing.doubt)
+                self._decide(name, rows)
             if checkpoint.relayed:
                 checkpoint.find(gone)  # the relay deletes a row once the broker has confirmed it
             else:
@@ -324,6 +382,25 @@ class Round:
                 before == len(checkpoint.in_flight) or time.monotonic() > self.deadline
             ):
                 break
+
+    def _partitions(self, name: str) -> list[Partition]:
+        return [(name, number) for number in range(len(self.checkpoint.topics[name].partitions))]
+
+    def _decide(self, name: str, due: PositionSet) -> None:
+        due -= self.note_written_off(name, due)
+        if due:
+            due = self._without_compacted(name, due, due.first, first_time=True)
+        partitions = self.checkpoint.topics[name].partitions
+        old = due.up_to(max((partition.expired_position for partition in partitions), default=0))
+        expired = expiry.possibly_expired(partitions, self.rows.places(old, keyed=self.routing.keyed))
+        self.checkpoint.judge(name, due, expired, self.rows.state.at, self.routing.doubt)
+
+    def note_written_off(self, name: str, rows: PositionSet) -> PositionSet:
+        """Give that outcome to those of a topic's rows that are written off, and return them."""
+        by_reason = self.rows.written_off(rows)
+        for reason, some in by_reason.items():
+            self.checkpoint.record(Outcome.WRITTEN_OFF, name, reason, some, self.rows.state.at)
+        return PositionSet.union(by_reason.values())
 
     def _due(self, rows: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
         """Return those of `rows` that are due, by topic, and those that no longer exist."""
@@ -343,10 +420,8 @@ class Round:
         """Decide those of `rows` whose records compaction may have removed, and return the others."""
         checkpoint, at = self.checkpoint, self.rows.state.at
         exists = name in checkpoint.topics and checkpoint.topics[name].id
-        try:
-            retention = self.kafka.tombstone_retention(name) if exists else None
-        except AccessDenied:  # the loss must still be named; `recover` asks again before it publishes
-            retention = None
+        # Without the right to ask, the loss must still be named; `recover` asks before it publishes.
+        retention = self.kafka.retention(name).tombstones_ms if exists else None
         if retention is None:
             return rows
         if not {"position", "occurred_at"} & self.rows.shape.columns.keys():
@@ -360,6 +435,5 @@ class Round:
             name, rows, unfound, later, retention if first_time else None
         )
         checkpoint.record(Outcome.SUPERSEDED, name, f"topic {name} is compacted", superseded, at)
-        reason = f"their keys were deleted from the compacted topic {name} before they were compared"
-        checkpoint.record(Outcome.EXPIRED, name, reason, deleted, at)
+        checkpoint.record(Outcome.UNKNOWN, name, KEY_DELETED, deleted, at)
         return rows - superseded - deleted

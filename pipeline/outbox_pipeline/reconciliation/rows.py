@@ -18,16 +18,15 @@ from psycopg.rows import dict_row
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING
+from outbox_pipeline.reconciliation.expiry import RowPlace
 from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.stamps import Stamp, overfull
 from outbox_pipeline.reconciliation.standing import OutboxRow
 from outbox_pipeline.servers import Connection, auxiliary_tables, catalog, outbox_shape
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.relay_names import relay_names
 
 BATCH_ROWS: Final = 5000
-_SCAN_POSITIONS: Final = 2_000_000
 # Key columns whose text in PostgreSQL is also the text in the record.
 _KEY_TYPES: Final = ("text", "character varying", "uuid", "smallint", "integer", "bigint")
 # The bytes of a record's value, by the type of the payload column.
@@ -52,11 +51,12 @@ class ServerState:
     readable: Sequence[str]
     writable: Sequence[str]
     leaves: Sequence[int]
-    history_leaves: Sequence[int]
     ids_indexed: bool
     deleted: int
     inserted: int
+    live: int
     sequence: str | None  # None unless a sequence numbers the rows in the order of their INSERTs
+    cached_sequence: str | None  # one that would do so but for its CACHE
     always: bool  # writers cannot choose the position
     last: int | None  # the sequence's value; None without the privilege
     numbering: Sequence[int]
@@ -71,12 +71,13 @@ class RowGroup:
     archived: bool
     numbers: PositionSet
     count: int  # more than the numbers if rows share a position
+    earliest: float | None  # the time of the oldest row
 
 
 def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> ServerState:
     """Read the server's state. Two queries, on catalogs."""
     outbox = definition.outbox.table
-    suffixes = ("history", "publisher", "road", "relay", "dead_letter", "checkpoint")
+    suffixes = ("history", "publisher", "road", "relay", "dead_letter", "checkpoint", "write_off")
     names = [outbox, *(auxiliary_tables.name(outbox, suffix) for suffix in suffixes)]
     values = {
         "schema": outbox.schema,
@@ -126,6 +127,8 @@ class Rows:
         if state.sequence is None:
             leaves = sql.Literal("{" + ",".join(map(str, state.leaves)) + "}")
             number = statements.compose("reconcile_physical_number", leaves=leaves)
+        self.number = number
+        self._condition = condition or sql.SQL("true")
         tables = [(self._outbox, sql.SQL("NULL::timestamptz"))]
         if "history" in state.present:
             tables.append((names.qualified(names.history), sql.SQL("relayed_at")))
@@ -135,11 +138,19 @@ class Rows:
         places = {
             "number": number,
             "content": content.format(**shape.places()),
-            "condition": condition or sql.SQL("true"),
+            "condition": self._condition,
         }
         self._rows = sql.SQL(" UNION ALL ").join(
             shape.statement("reconcile_rows", table=table, relayed_at=at, **places) for table, at in tables
         )
+
+    def refresh(self) -> None:
+        """Read the server's state again."""
+        self.state = read_state(self.conn, self._definition, self.shape)
+
+    @property
+    def has_times(self) -> bool:
+        return "occurred_at" in self.shape.columns
 
     @property
     def compares_keys(self) -> bool:
@@ -174,18 +185,31 @@ class Rows:
         """Read a WAL position after the commit of every visible row."""
         return int(self._one("reconcile_read_log_end", {})[0])
 
-    def transactions(self) -> tuple[int, int]:
-        """Read the id of the oldest open transaction, and an id above those of all visible rows."""
-        oldest, following = self._one("reconcile_read_transactions", {})
-        return oldest, following
+    def unchanged_in(self, conn: Connection) -> Rows:
+        """Return, for another session, the rows that have stayed at their numbers since this snapshot."""
+        values = {"leaves": list(self.state.leaves)}
+        following, open_ones, files = map(sql.Literal, self._one("reconcile_read_snapshot", values))
+        unchanged = statements.compose(
+            "reconcile_unchanged", following=following, open=open_ones, files=files
+        )
+        return Rows(conn, self._definition, self.shape, self.state, unchanged)
+
+    def among(self, numbers: PositionSet) -> sql.Composable:
+        """Return the condition, on the outbox, its history or a partition, that selects these rows."""
+        ranges = sql.Literal(numbers.multirange())
+        return statements.compose(
+            "reconcile_among", number=self.number, only=ranges, condition=self._condition
+        )
 
     def first_after(self, number: int) -> int | None:
         found: int | None = self._one("reconcile_read_next", {"after": number})[0]
         return found
 
-    def fingerprint(self, number: int) -> str:
-        """Read a digest of one row, or "" if it does not exist."""
-        return str(self._one("reconcile_read_fingerprint", {"number": number})[0] or "")
+    def fingerprint(self, number: int) -> str | None:
+        """Read a digest of what identifies a row, or None if it does not exist."""
+        values = {"number": number, "only_id": self.shape.id_kind is IdKind.UUID}
+        digest: str | None = self._one("reconcile_read_fingerprint", values)[0]
+        return digest
 
     def is_ahead_of_sequence(self) -> bool:
         beyond = self.first_after(self.last_position())
@@ -198,21 +222,31 @@ class Rows:
         return PositionSet.of(self._one("reconcile_read_dead_letters", {}, dead_letter=table)[0] or ())
 
     def groups(
-        self, first: int, last: int, *, only: PositionSet | None = None, archived_before: float = 0.0
+        self,
+        first: int,
+        last: int,
+        *,
+        only: PositionSet | None = None,
+        before: float | None = None,
+        archived_before: float = 0.0,
     ) -> Iterator[RowGroup]:
-        """Yield the rows with numbers from `first` to `last`, in groups of bounded size."""
+        """Yield the rows with numbers from `first` to `last`, in groups of bounded size.
+
+        `before` selects the rows that occurred, or in the history were relayed, before that time.
+        """
         values = {
             "first": first,
             "last": last,
             "only": None if only is None else only.multirange(),
+            "before": before,
             "shards": self._definition.postgres.shards,
             "archived_before": archived_before,
         }
         with self.conn.cursor(binary=True) as cursor:
-            for kind, shard, archived, numbers in cursor.stream(
-                self._statement("reconcile_read_groups"), values
-            ):
-                yield RowGroup(self._topic(kind), shard, archived, PositionSet.of(numbers), len(numbers))
+            query = self._statement("reconcile_read_groups")
+            for kind, shard, archived, numbers, earliest in cursor.stream(query, values):
+                positions = PositionSet.of(numbers)
+                yield RowGroup(self._topic(kind), shard, archived, positions, len(numbers), earliest)
 
     def by_topic(self, first: int, last: int, only: PositionSet | None = None) -> dict[str, PositionSet]:
         found: defaultdict[str, PositionSet] = defaultdict(PositionSet)
@@ -220,33 +254,44 @@ class Rows:
             found[group.topic] |= group.numbers
         return found
 
-    def stamped(self, name: LiteralString, stamps: Sequence[Stamp], **places: sql.Composable) -> sql.Composed:
-        """Compose a statement with `{stamp}`, the index of a row's stamp, and the condition `{covered}`."""
-        bounds, xids = [one.position + 1 for one in stamps], [one.xid for one in stamps]
-        stamp = self.shape.statement("reconcile_stamp", bounds=sql.Literal(bounds))
-        covered = statements.compose("reconcile_covered", stamp=stamp, xids=xids)
-        return self.shape.statement(name, stamp=stamp, covered=covered, **places)
+    def existing(self, numbers: PositionSet) -> PositionSet:
+        if not numbers:
+            return numbers
+        return PositionSet.union(self.by_topic(numbers.first, numbers.last, numbers).values())
 
-    def rewritten(self, stamps: Sequence[Stamp], last: int) -> PositionSet:
-        """Read the outbox's rows up to `last` that may not be those that were admitted at their positions."""
-        counts, found = [0] * (len(stamps) + 1), []
+    def places(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowPlace]:
+        """Yield the time of each row, and its key if that tells its partition (`keyed`)."""
+        if not numbers:
+            return
+        values = _among(numbers) | {"keyed": keyed and self.compares_keys}
         with self.conn.cursor(binary=True) as cursor:
-            query = self.stamped("reconcile_read_rewritten", stamps)
-            for stamp, covered, others in cursor.stream(query, {"last": last}):
-                counts[stamp] += covered
-                found.append(PositionSet.of(others or ()))
-        found += (group.numbers for span in overfull(stamps, counts) for group in self.groups(*span))
-        return PositionSet.union(found)
+            for columns in cursor.stream(self._statement("reconcile_read_places"), values):
+                yield from map(RowPlace, *columns)
 
-    def share_positions(self) -> bool:
-        """Return whether two rows have the same position, which only `setval` or a writer can bring about."""
-        first = self.first_after(-EVERYTHING) if self.state.sequence else None
-        while first is not None:
-            groups = list(self.groups(first, first + _SCAN_POSITIONS))
-            if sum(one.count for one in groups) > len(PositionSet.union(one.numbers for one in groups)):
-                return True
-            first = first + _SCAN_POSITIONS + 1 if groups else self.first_after(first)
-        return False
+    def written_off(self, numbers: PositionSet) -> dict[str, PositionSet]:
+        """Read which of these rows an operator has given up, by reason."""
+        by_reason: defaultdict[str, PositionSet] = defaultdict(PositionSet)
+        if numbers and "write_off" in self.state.readable:
+            query = self._statement("write_off_read", write_off=self._write_off_table)
+            with self.conn.cursor(binary=True) as cursor:
+                for reason, some in cursor.stream(query, _among(numbers)):
+                    by_reason[reason] |= PositionSet.of(some)
+        return by_reason
+
+    def write_off(self, numbers: PositionSet, reason: str) -> None:
+        """Store that these rows are given up. One statement."""
+        query = self._statement("write_off_add", write_off=self._write_off_table)
+        self.conn.execute(query, _among(numbers) | {"reason": reason}, prepare=False)
+
+    @property
+    def _write_off_table(self) -> sql.Identifier:
+        return self.names.qualified(auxiliary_tables.name(self._definition.outbox.table, "write_off").name)
+
+    def latest_others(self, rows: Sequence[OutboxRow]) -> dict[tuple[str, str | None], int]:
+        """Read for each topic and key of `rows` the highest position of any other row."""
+        values = {"ids": [str(row.id) for row in rows], "keys": list({row.key for row in rows})}
+        answer = self.conn.execute(self._statement("reconcile_read_latest_others"), values)
+        return {(self._topic(kind), key): position for kind, key, position in answer}
 
     def match(
         self,

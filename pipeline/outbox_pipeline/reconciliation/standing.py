@@ -14,19 +14,20 @@ CATCHING_UP: Final = "the comparison, which is catching up"
 
 
 class Outcome(StrEnum):
-    """What became of a row. Only a missing row may be published again."""
+    """What became of a row."""
 
     DELIVERED = "delivered"  # its record was read from Kafka
     IN_FLIGHT = "in_flight"  # not found yet, and the publisher may still send it
     MISSING = "missing"  # the publisher has confirmed a later point, and the record is not there
-    UNKNOWN = "unknown"  # not found, for a reason that may be harmless
+    UNKNOWN = "unknown"  # not found, for a reason that may be harmless, such as retention
     SUPERSEDED = "superseded"  # not found, but its compacted topic has a later record of its key
-    EXPIRED = "expired"  # not found, but Kafka removed records before they were read
     WRITTEN_OFF = "written_off"  # an operator has given it up
 
 
 # The rows that are not deleted, and whose records are still looked for.
-UNRESOLVED: Final = (Outcome.MISSING, Outcome.UNKNOWN, Outcome.EXPIRED)
+UNRESOLVED: Final = (Outcome.MISSING, Outcome.UNKNOWN)
+# What a checkpoint still remembers when it compares again from the start.
+KEPT_IN_DOUBT: Final = (Outcome.MISSING, Outcome.WRITTEN_OFF)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +61,13 @@ class Standing:
 
     unavailable: str = ""  # why rows cannot be compared; the counts of earlier steps still hold
     remedy: str = ""
+    repair: tuple[str, ...] = ()  # commands that end `unavailable`, if it is a fault
     delivered: int = 0
     in_flight: int = 0
     missing: int = 0
+    missing_without_row: int = 0  # those of them that cannot be published again
     unknown: int = 0
     superseded: int = 0
-    expired: int = 0
     written_off: int = 0
     groups: tuple[Unconfirmed, ...] = ()
     missing_ids: tuple[str, ...] = ()  # the first few
@@ -75,7 +77,9 @@ class Standing:
     waiting_for: str = ""  # what keeps `proven_at` from moving
     by_batch_numbers: bool = False  # the relay deletes what the broker confirmed; `delivered` is incomplete
     stored: bool = False
+    started_over: str = ""  # why this process has lately begun to compare again from the start
 
     def document(self) -> dict[str, Any]:
         groups = [{**asdict(group), "outcome": group.outcome.value} for group in self.groups]
-        return {**asdict(self), "groups": groups, "missing_ids": list(self.missing_ids)}
+        lists = {"groups": groups, "missing_ids": list(self.missing_ids), "repair": list(self.repair)}
+        return {**asdict(self), **lists}

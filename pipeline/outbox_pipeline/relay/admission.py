@@ -233,7 +233,7 @@ def _prove_unpublished(
         )
     count = destination_of(definition).count_published(conn)
     if count is None:
-        if found is None and gap_table.exists(conn, definition):  # created only together with a connector
+        if found is None and gap_table.exists(conn, definition):  # created only for Kafka
             problem = "a connector was set up for this outbox: its rows may be in Kafka already"
             raise Refused(problem, where=table, remedy=publisher.with_kafka(definition, TO_RELAY))
         return

@@ -113,7 +113,18 @@ def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Pla
 def init(conn: Connection, definition: Definition, options: SetUpOptions, *, say: Say) -> Plan:
     """Create the relay's missing objects with `apply_steps`, and return the executed plan. Idempotent."""
     pipeline = Pipeline(conn, definition, say)
+    if read(conn, relay_names(definition)).settings:  # an earlier version made no such table for a relay
+        _add_gaps(pipeline)
     return apply_steps(pipeline, tuple(_steps(pipeline, options)))
+
+
+def _add_gaps(pipeline: Pipeline) -> None:
+    """Create the gap table, unless it would tell `admission` that an application's table had a connector."""
+    definition = pipeline.definition
+    if not definition.has_kafka:
+        return
+    if definition.ownership.our_table or publisher.read_stored(pipeline.conn, definition):
+        auxiliary.add_gaps(pipeline)
 
 
 def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningStep]:
@@ -137,6 +148,7 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
         publisher.create_table(conn, definition)  # the relay's own role may have no right to create it
         execute_sql(pipeline, planned)
         auxiliary.add_checkpoint(pipeline)
+        _add_gaps(pipeline)
 
     def index() -> ObjectPlan:
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))

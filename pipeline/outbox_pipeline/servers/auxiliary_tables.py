@@ -19,13 +19,14 @@ CREATED: Final[Mapping[str, tuple[str, ...]]] = {
     "heartbeat": ("heartbeat_create",),
     "checkpoint": ("checkpoint_create",),
     "dedup": ("dedup_create", "dedup_create_index"),
-    "expired": ("expired_create",),
     "gap": ("gap_create",),
+    "write_off": ("write_off_create",),
 }
 # The tables that a command creates when it needs them.
 _ON_DEMAND: Final = (
     "publisher",
     "road",  # the former name of "publisher"
+    "expired",  # of an earlier version, which counted expired records there
     "relay",
     "relay_batch",
     "dead_letter",

@@ -2,15 +2,17 @@
 
 A lost slot, for example, may have held events that were written with `keep=False` and have no row. Once the
 cause is repaired, the servers show no trace of it. So it is stored until an audit has compared every event,
-or an operator writes it off. Reading needs SELECT on the table, recording INSERT, closing UPDATE.
+or an operator writes it off. Records that a consumer group never read are a gap too, which only a write-off
+closes. Reading needs SELECT on the table, recording INSERT, closing UPDATE.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from datetime import UTC, datetime
 from typing import Any, Final, LiteralString
+from urllib.parse import quote, unquote
 
 import psycopg
 from psycopg import sql
@@ -26,6 +28,8 @@ POLL_SECONDS = 0.1
 EVENTS_MISSING: Final = "events_missing"
 OFFSET_MOVED: Final = "offset_moved"
 RECOVERY_UNFINISHED: Final = "recovery_unfinished"
+RECORDS_EXPIRED: Final = "records_expired"  # see `ExpiredRecords`
+_LATEST_TIME: Final = 2**37  # epoch seconds, in the year 6325
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +49,61 @@ class Gap:
 
     def __str__(self) -> str:
         seen = self.seen_at and f" (seen {datetime.fromtimestamp(self.seen_at, UTC):%Y-%m-%d %H:%M:%S} UTC)"
-        return f"{self.cause}{seen or ''}: events of that time may not be in any topic"
+        effect = "" if ExpiredRecords.of(self) else ": events of that time may not be in any topic"
+        return f"{self.cause}{seen or ''}{effect}"
 
     def document(self) -> dict[str, Any]:
         return {"code": self.code, "cause": self.cause, "seen_at": self.seen_at}
 
 
-def read_gap(raw: Mapping[str, Any]) -> Gap:
-    """Build a Gap from a row of the gap table, given as a JSON object."""
-    return Gap(str(raw["code"]), str(raw["cause"]), raw["seen_at"], raw["position"], raw["id"])
+@dataclass(frozen=True, slots=True)
+class ExpiredRecords:
+    """Records that Kafka deleted before a consumer group had committed them. A gap has this in its code."""
+
+    group: str
+    topic: str
+    aggregate_type: str  # empty: the topic's name does not tell it
+    records: int  # at most so many, since deleted transaction markers look like records
+    starts: int  # the sum of the partitions' first offsets, which tells this loss from a later one
+    until: int  # the events occurred before this epoch time; 0: the rows have no time
+
+    @classmethod
+    def of(cls, gap: Gap) -> ExpiredRecords | None:
+        """Return what a gap says of expired records, or None if it is of another kind."""
+        kind, *parts = map(unquote, gap.code.split(","))
+        try:
+            group, topic, aggregate_type, records, starts, until = parts
+            expired = cls(group, topic, aggregate_type, int(records), int(starts), int(until))
+        except ValueError:
+            return None
+        return expired if kind == RECORDS_EXPIRED and 0 <= expired.until <= _LATEST_TIME else None
+
+    @property
+    def subject(self) -> str:
+        """The beginning of the code, which names the group and the topic."""
+        return _code((self.group, self.topic, ""))
+
+    def gap(self) -> Gap:
+        records = "1 record" if self.records == 1 else f"{self.records:,} records"
+        cause = f"Kafka has deleted up to {records} of {self.topic} that consumer group {self.group}"
+        return Gap(_code(astuple(self)), f"{cause} had not committed")
+
+
+def _code(parts: Iterable[object]) -> str:
+    return ",".join((RECORDS_EXPIRED, *(quote(str(part), safe="") for part in parts)))
+
+
+def read_gaps(rows: Iterable[Mapping[str, Any]], *, closed: bool = False) -> tuple[Gap, ...]:
+    """Return the open or the closed gaps of the statement `gap_read_open`. Any time may be stored."""
+
+    def seen_at(value: object) -> float | None:
+        return value if isinstance(value, int | float) and 0 <= value <= _LATEST_TIME else None
+
+    return tuple(
+        Gap(str(row["code"]), str(row["cause"]), seen_at(row["seen_at"]), row["position"], row["id"])
+        for row in rows
+        if row["closed"] == closed
+    )
 
 
 def described(gaps: Sequence[Gap]) -> str:
@@ -87,14 +137,18 @@ def usable(conn: Connection, definition: Definition) -> bool:
     return exists(conn, definition) and not trust.find_untrusted(conn, [table])
 
 
-def open_gaps(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
-    """Return the open gaps, oldest first within each shard; none if the table cannot be used or read."""
+def open_gaps(conn: Connection, definition: Definition, *, of_groups: bool = False) -> tuple[Gap, ...]:
+    """Return the open gaps, oldest first within each shard; none if the table cannot be used or read.
+
+    Those of consumer groups say nothing about the topics, and are left out without `of_groups`.
+    """
     try:
         shards = definition.shards if usable(conn, definition) else ()
         rows = [_execute(conn, shard, "gap_read_open").fetchone() for shard in shards]
     except psycopg.errors.InsufficientPrivilege:
         return ()
-    return tuple(read_gap(raw) for row in rows if row for raw in row[0])
+    gaps = (gap for row in rows if row for gap in read_gaps(row[0]))
+    return tuple(gap for gap in gaps if of_groups or not ExpiredRecords.of(gap))
 
 
 def diverged_offsets(conn: Connection, definition: Definition) -> frozenset[int]:
@@ -106,6 +160,8 @@ def record(conn: Connection, shard: Definition, gap: Gap) -> None:
     """Store a gap, unless an equal one is open or the table cannot be used. Raises psycopg errors."""
     if usable(conn, shard):
         _execute(conn, shard, "gap_record", code=gap.code, cause=gap.cause, position=gap.position)
+        if expired := ExpiredRecords.of(gap):
+            _execute(conn, shard, "gap_close_earlier", prefix=expired.subject, code=gap.code)
 
 
 def checkable(conn: Connection, definition: Definition, seconds: float) -> tuple[Gap, ...]:
@@ -139,7 +195,7 @@ def mark_repaired(conn: Connection, definition: Definition) -> None:
 
 def move(conn: Connection, old: Definition, successor: Definition) -> None:
     """Assign the open gaps of the shard `old` to `successor`, and forget the offsets that they hold."""
-    if open_gaps(conn, old):
+    if open_gaps(conn, old, of_groups=True):
         _execute(conn, old, "gap_move", successor=successor.postgres.slot)
 
 

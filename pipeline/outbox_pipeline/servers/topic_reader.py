@@ -171,6 +171,12 @@ def topic_pattern(template: str) -> re.Pattern[str]:
     return re.compile(f"{re.escape(before)}(?P<aggregate_type>[a-zA-Z0-9._-]+){re.escape(after)}")
 
 
+def aggregate_type_of(template: str, topic: str) -> str:
+    """Return the aggregate type whose events go to `topic`, or "" if its name does not tell."""
+    match = topic_pattern(template).fullmatch(topic)
+    return match.groupdict().get("aggregate_type", "") if match else ""
+
+
 class Reader:
     """A Kafka consumer that joins no consumer group. Use it as a context manager, or call `close`."""
 

@@ -5,6 +5,11 @@
 UPDATE {gap} SET closed_at = now(), closed_by = session_user || ': ' || %(by)s::text
 WHERE id = ANY (%(ids)s::bigint[]) AND closed_at IS NULL
 
+-- name: gap_close_earlier
+-- Close the open gaps whose code begins like that of a later one, which includes them.
+UPDATE {gap} SET closed_at = now(), closed_by = session_user || ': continued by a later gap'
+WHERE slot = %(slot)s AND starts_with(code, %(prefix)s) AND code <> %(code)s AND closed_at IS NULL
+
 -- name: gap_create
 -- Create the table of gaps: losses that were seen where the events cannot be named. Needs CREATE on the schema the first time.
 CREATE TABLE IF NOT EXISTS {gap} (
@@ -36,14 +41,24 @@ WHERE n.nspname = %(schema)s AND c.relname = %(gap)s
 UPDATE {gap} SET slot = %(successor)s, position = NULL WHERE slot = %(slot)s AND closed_at IS NULL
 
 -- name: gap_read_open
--- Read the gaps of a slot that are not closed, oldest first. Times are epoch seconds.
+-- Read the gaps of a slot that are not closed, oldest first, and the last closed ones of expired records. Times are epoch seconds.
 SELECT coalesce(jsonb_agg(to_jsonb(o) ORDER BY o.id), '[]') AS gaps
 FROM (
-    SELECT id, code, cause, extract(epoch FROM noted_at) AS seen_at, position
-    FROM {gap}
-    WHERE slot = %(slot)s AND closed_at IS NULL
-    ORDER BY id
-    LIMIT 100
+    (
+        SELECT id, code, cause, extract(epoch FROM noted_at) AS seen_at, position, false AS closed
+        FROM {gap}
+        WHERE slot = %(slot)s AND closed_at IS NULL
+        ORDER BY id
+        LIMIT 100
+    )
+    UNION ALL
+    (
+        SELECT id, code, '', NULL, NULL, true
+        FROM {gap}
+        WHERE slot = %(slot)s AND closed_at IS NOT NULL AND starts_with(code, 'records_expired,')
+        ORDER BY id DESC
+        LIMIT 100
+    )
 ) AS o
 
 -- name: gap_read_transactions
@@ -63,3 +78,14 @@ WHERE NOT EXISTS (
         AND g.position IS NOT DISTINCT FROM %(position)s::bigint
 )
 ON CONFLICT DO NOTHING
+
+-- name: gap_take_former_counts
+-- Read and reset what an earlier version has counted in its table of expired records, by group and topic.
+WITH taken AS (
+    UPDATE {expired} AS e SET records = 0 FROM {expired} AS old
+    WHERE (e.consumer_group, e.topic, e.partition) = (old.consumer_group, old.topic, old.partition) AND old.records > 0
+    RETURNING old.*
+)
+SELECT consumer_group, topic, sum(records)::bigint, sum(accounted)::bigint, extract(epoch FROM least(max(until), now() + '1 day'))::bigint
+FROM taken
+GROUP BY 1, 2

@@ -10,7 +10,7 @@ CREATE TABLE IF NOT EXISTS {table} (
 
 -- name: checkpoint_read
 -- Read the checkpoint's version, and its state unless the caller has that version already.
-SELECT version, CASE WHEN version IS DISTINCT FROM %(version)s::uuid THEN state END FROM {table}
+SELECT version, CASE WHEN version IS DISTINCT FROM %(version)s::uuid THEN state::text END FROM {table}
 
 -- name: checkpoint_write
 -- Store the checkpoint. Returns no row if another process has stored one since the expected version.
@@ -19,50 +19,9 @@ ON CONFLICT (only_row) DO UPDATE SET version = excluded.version, state = exclude
 WHERE stored.version = %(expected)s::uuid
 RETURNING version
 
--- name: expired_create
--- Create the table of records that Kafka deleted before a consumer group had committed them. Needs CREATE on the schema.
-CREATE TABLE IF NOT EXISTS {expired} (
-    consumer_group text NOT NULL,
-    topic text NOT NULL,
-    partition integer NOT NULL,
-    committed bigint NOT NULL,
-    accounted bigint NOT NULL,
-    records bigint NOT NULL,
-    until timestamptz,
-    PRIMARY KEY (consumer_group, topic, partition)
-)
-
--- name: expired_find
--- Return one row if the table of expired records exists. Takes no lock.
-SELECT WHERE to_regclass(%(table)s) IS NOT NULL
-
--- name: expired_read
--- Read what has expired unread, for each group and partition.
-SELECT consumer_group, topic, partition, committed, accounted, records, until FROM {expired}
-
--- name: expired_set_session
--- Keep a sample from waiting for a lock or for a synchronous standby.
-SELECT set_config('statement_timeout', '2s', false), set_config('synchronous_commit', 'local', false)
-
--- name: expired_store
--- Store what has expired unread in one partition, unless another session has changed the row since it was read.
-INSERT INTO {expired} AS known (consumer_group, topic, partition, committed, accounted, records, until)
-VALUES (%(group)s, %(topic)s, %(partition)s, %(committed)s, %(accounted)s, %(records)s, %(until)s)
-ON CONFLICT (consumer_group, topic, partition) DO UPDATE
-SET committed = excluded.committed, accounted = excluded.accounted, records = excluded.records, until = excluded.until
-WHERE known.accounted = %(old_accounted)s AND known.records = %(old_records)s
-
--- name: reconcile_covered
--- Select the rows that were written before their stamp. xmin has 32 bits, so ages are compared; a row over 2^32 transactions old may fail.
-coalesce(
-    (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint) - ({xids}::bigint[])[{stamp} + 1]
-        BETWEEN 0 AND (((SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint) - xmin::text::bigint) & 4294967295) - 1,
-    false
-)
-
--- name: reconcile_deletable
--- Select the rows that the checkpoint has passed, except those that it still looks for. The relay writes the history's rows anew.
-({position} <= {last} AND NOT {position}::bigint <@ {kept}::int8multirange AND (tableoid = ANY ({history}::oid[]) OR {covered}))
+-- name: reconcile_among
+-- Select the rows with some numbers that meet a condition.
+(({number})::bigint <@ {only}::int8multirange AND {condition})
 
 -- name: reconcile_match
 -- Find the rows of a topic's records by id, key and digest (in hex). With OFFSET 0 as the fence, it makes one lookup for each.
@@ -83,7 +42,6 @@ WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint
 -- name: reconcile_range
 -- Select the rows of a comparison. A limit that is NULL selects all rows.
 ({since}::timestamptz IS NULL OR {occurred_at} >= {since})
-AND ({before}::timestamptz IS NULL OR {occurred_at} < {before})
 AND ({after}::bigint IS NULL OR {position} > {after})
 AND {of_shard}
 
@@ -120,9 +78,9 @@ WHERE asked
 SELECT array_agg(position) FROM {dead_letter}
 
 -- name: reconcile_read_fingerprint
--- Read a digest of the row with a number, or NULL if there is none.
-SELECT min(encode(sha256(textsend(concat_ws(' ', id, key, extract(epoch FROM occurred_at), encode(content, 'hex')))), 'hex'))
-FROM ({rows}) AS o
+-- Read a digest of the row with a number, or NULL if there is none. An id that is not a UUID can come again, so more than the id counts.
+SELECT min(encode(sha256(textsend(concat_ws(' ', id, CASE WHEN NOT %(only_id)s THEN details END))), 'hex'))
+FROM ({rows}) AS o, concat_ws(' ', key, extract(epoch FROM occurred_at), encode(content, 'hex')) AS details
 WHERE number = %(number)s::bigint
 
 -- name: reconcile_read_groups
@@ -131,11 +89,20 @@ SELECT
     kind,
     (hashtext(coalesce(key, '')) & 2147483647) %% %(shards)s::integer,
     coalesce(relayed_at < to_timestamp(%(archived_before)s), false),
-    array_agg(number)
+    array_agg(number),
+    date_part('epoch', min(occurred_at))
 FROM ({rows}) AS o
 WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint
+    AND (%(before)s::float8 IS NULL OR coalesce(relayed_at, occurred_at) < to_timestamp(%(before)s::float8))
     AND (%(only)s::int8multirange IS NULL OR number <@ %(only)s::int8multirange)
 GROUP BY 1, 2, 3, number >> 16
+
+-- name: reconcile_read_latest_others
+-- Read for some keys the highest position of the rows that have none of some ids.
+SELECT kind, key, max(position)
+FROM ({rows}) AS o
+WHERE key = ANY (%(keys)s::text[]) AND position IS NOT NULL AND id NOT IN (SELECT unnest(%(ids)s::{id_type}[]))
+GROUP BY kind, key
 
 -- name: reconcile_read_log_end
 -- Read a WAL position, in bytes, after the commit of every row that is visible now.
@@ -151,18 +118,18 @@ SELECT min(number) FROM ({rows}) AS o WHERE number > %(after)s::bigint
 -- Read the numbers of the rows with these ids.
 SELECT array_agg(number) FROM ({rows}) AS o WHERE id = ANY (%(ids)s::{id_type}[])
 
+-- name: reconcile_read_places
+-- Read the numbers, keys and times of some rows, at most 65,536 in each result row.
+SELECT array_agg(number), array_agg(CASE WHEN %(keyed)s THEN key END), array_agg(date_part('epoch', occurred_at))
+FROM ({rows}) AS o
+WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
+GROUP BY number >> 16
+
 -- name: reconcile_read_positions
 -- Read the positions of the rows with these ids, each with the index of its id in the list.
 SELECT r.place - 1, o.position
 FROM unnest(%(ids)s::{id_type}[]) WITH ORDINALITY AS r (id, place)
 JOIN (SELECT {id} AS id, {position} AS position FROM {table}) AS o ON o.id = r.id
-
--- name: reconcile_read_rewritten
--- Count the rows up to a position that each stamp covers, and read the others, at most 65,536 in each result row.
-SELECT stamp, count(*) FILTER (WHERE covered), array_agg(number) FILTER (WHERE NOT covered)
-FROM (SELECT {position}::bigint AS number, {stamp} AS stamp, {covered} AS covered FROM {table} OFFSET 0) AS o
-WHERE number <= %(last)s::bigint
-GROUP BY stamp, number >> 16
 
 -- name: reconcile_read_rows
 -- Read the id, position, aggregate type and key of some rows, in the order in which they were written.
@@ -174,6 +141,14 @@ ORDER BY position, occurred_at, number
 -- name: reconcile_read_sequence
 -- Read the last value of a sequence, independent of any snapshot. Needs SELECT on it.
 SELECT coalesce(pg_sequence_last_value(%(sequence)s::regclass), 0)
+
+-- name: reconcile_read_snapshot
+-- Read the transactions that this snapshot does not see, as xmin spells them, and the files of the tables.
+SELECT
+    pg_snapshot_xmax(s)::xid::text,
+    ARRAY(SELECT pg_snapshot_xip(s)::xid)::text,
+    ARRAY(SELECT relfilenode FROM pg_class WHERE oid = ANY (%(leaves)s::bigint[]::oid[]))::text
+FROM pg_current_snapshot() AS s
 
 -- name: reconcile_read_state
 -- Read the tables beside the outbox with this role's privileges, and the sequence that numbers the rows. Catalogs only.
@@ -193,18 +168,19 @@ family AS (
 leaves AS (
     SELECT f.suffix, f.oid FROM family AS f WHERE (SELECT relkind FROM pg_class WHERE oid = f.oid) <> 'p'
 ),
-numbered AS (
+counted AS (
     -- With a cache or with steps, sessions take values in advance, and rows appear out of order.
-    SELECT s.seqrelid, a.attidentity = 'a' AS always, t.oid, t.relfilenode
+    SELECT s.seqrelid, s.seqcache, a.attidentity = 'a' AS always, t.oid, t.relfilenode
     FROM tables AS t
     JOIN pg_attribute AS a ON a.attrelid = t.oid AND a.attname = %(position)s::text
     JOIN pg_depend AS d ON d.refclassid = 'pg_class'::regclass AND d.refobjid = t.oid AND d.refobjsubid = a.attnum
         AND d.classid = 'pg_class'::regclass
     JOIN pg_sequence AS s ON s.seqrelid = d.objid
     WHERE t.suffix = '' AND a.attnotnull AND (a.attidentity <> '' OR a.atthasdef)
-        AND s.seqcache = 1 AND s.seqincrement = 1 AND s.seqmin > 0 AND NOT s.seqcycle
+        AND s.seqincrement = 1 AND s.seqmin > 0 AND NOT s.seqcycle
     LIMIT 1
-)
+),
+numbered AS (SELECT * FROM counted WHERE seqcache = 1)
 SELECT
     extract(epoch FROM statement_timestamp())::float8 AS at,
     extract(epoch FROM pg_postmaster_start_time())::text AS server,
@@ -227,7 +203,6 @@ SELECT
             AND current_setting('transaction_read_only') = 'off'
     ) AS writable,
     ARRAY(SELECT oid::bigint FROM leaves ORDER BY 1) AS leaves,
-    ARRAY(SELECT oid::bigint FROM leaves WHERE suffix = 'history') AS history_leaves,
     NOT EXISTS (
         SELECT
         FROM leaves AS l
@@ -240,11 +215,13 @@ SELECT
         )
     ) AS ids_indexed,
     (SELECT coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::bigint FROM leaves WHERE suffix = '') AS deleted,
+    (SELECT coalesce(sum(pg_stat_get_live_tuples(oid)), 0)::bigint FROM leaves WHERE suffix = '') AS live,
     -- A dead letter that is requeued keeps its position, so it does not count.
     (SELECT coalesce(sum(pg_stat_get_tuples_inserted(oid)), 0)::bigint FROM tables WHERE suffix = '')
         - (SELECT coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::bigint FROM tables WHERE suffix = 'dead_letter')
         AS inserted,
     (SELECT seqrelid::regclass::text FROM numbered) AS sequence,
+    (SELECT seqrelid::regclass::text FROM counted WHERE seqcache > 1) AS cached_sequence,
     coalesce((SELECT always FROM numbered), false) AS always,
     (
         SELECT coalesce(pg_sequence_last_value(seqrelid), 0)
@@ -255,10 +232,6 @@ SELECT
         SELECT ARRAY[oid, coalesce(nullif(relfilenode, 0), pg_relation_filenode(seqrelid)), pg_relation_filenode(seqrelid)]::bigint[]
         FROM numbered
     ) AS numbering
-
--- name: reconcile_read_transactions
--- Read the id of the oldest open transaction, and an id above those of all visible rows.
-SELECT pg_snapshot_xmin(s)::text::bigint, pg_snapshot_xmax(s)::text::bigint FROM pg_current_snapshot() AS s
 
 -- name: reconcile_rows
 -- Present the outbox or its history under the names that the other statements of the reconciliation use.
@@ -285,6 +258,36 @@ SELECT
     set_config('jit', 'off', false),
     set_config('row_security', 'off', false)
 
--- name: reconcile_stamp
--- Find the index, from 0, of the stamp that a row's position belongs to.
-width_bucket({position}::bigint, {bounds}::bigint[])
+-- name: reconcile_unchanged
+-- Select the rows that a snapshot has seen. VACUUM FULL moves rows to a new file without changing their xmin.
+(
+    age(xmin) NOT BETWEEN 0 AND age({following}::xid) AND NOT xmin = ANY ({open}::xid[])
+    AND pg_relation_filenode(tableoid) = ANY ({files}::oid[])
+)
+
+-- name: write_off_add
+-- Store that some rows are given up. An id that comes again has another time.
+INSERT INTO {write_off} (event_id, occurred_at, reason)
+SELECT id::text, coalesce(occurred_at, '-infinity'), %(reason)s
+FROM ({rows}) AS o
+WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
+ON CONFLICT DO NOTHING
+
+-- name: write_off_create
+-- Create the table of the events that an operator has given up. Needs CREATE on the schema.
+CREATE TABLE IF NOT EXISTS {table} (
+    event_id text COLLATE "C" NOT NULL,
+    occurred_at timestamptz NOT NULL,
+    reason text NOT NULL,
+    written_off_by text NOT NULL DEFAULT session_user,
+    written_off_at timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (event_id, occurred_at)
+)
+
+-- name: write_off_read
+-- Read which of some rows are given up, by reason, at most 65,536 in each result row.
+SELECT w.reason || ' (' || w.written_off_by || ')', array_agg(o.number)
+FROM ({rows}) AS o
+JOIN {write_off} AS w ON w.event_id = o.id::text COLLATE "C" AND w.occurred_at = coalesce(o.occurred_at, '-infinity')
+WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint AND o.number <@ %(only)s::int8multirange
+GROUP BY 1, o.number >> 16

@@ -17,7 +17,7 @@ SELECT {packed_id} AS packed, {id}::text AS text FROM {table} WHERE {packed_id} 
 SELECT get_byte(uuid_send(event_id), 15) & 127 AS bucket, string_agg(uuid_send(event_id), ''::bytea) AS packed
 FROM {inbox}
 WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid
-    AND (%(consumer)s::text IS NULL OR consumer = %(consumer)s)
+    AND (%(consumer)s::text IS NULL OR consumer = %(consumer)s) AND {recent}
 GROUP BY 1
 
 -- name: ids_read_pages
@@ -39,19 +39,11 @@ WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid
     AND (cardinality(%(types)s::text[]) = 0 OR {event_type} = ANY (%(types)s::text[]))
 GROUP BY 1
 
--- name: prune_add_found
--- Add ids to this session's table of found ids.
-INSERT INTO pg_temp.outboxctl_found SELECT unnest(%(ids)s::{id_type}[]) ON CONFLICT DO NOTHING
-
 -- name: prune_count
 -- Count the rows in a range of pages that are older than a time, and those of them that may be deleted.
 SELECT count(*) AS old, count(*) FILTER (WHERE {deletable}) AS deletable
 FROM {table}
 WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND {moment} < %(before)s
-
--- name: prune_create_found
--- Create this session's table of the ids that a comparison has found on Kafka.
-CREATE TEMPORARY TABLE outboxctl_found (outboxctl_id {id_type} PRIMARY KEY)
 
 -- name: prune_delete
 -- Delete the old rows that may be deleted from a range of pages, and return their number and their total size in bytes.
@@ -61,10 +53,6 @@ WITH gone AS (
     RETURNING pg_column_size(o.*) AS bytes
 )
 SELECT count(*) AS rows, coalesce(sum(bytes), 0)::bigint AS bytes FROM gone
-
--- name: prune_drop_found
--- Drop this session's table of found ids.
-DROP TABLE pg_temp.outboxctl_found
 
 -- name: prune_drop_partition
 -- Drop a partition whose rows have all been delivered. Holds ACCESS EXCLUSIVE on the outbox briefly.
@@ -93,9 +81,11 @@ JOIN pg_class AS c ON c.oid = i.inhrelid
 WHERE i.inhparent = to_regclass(%(table)s)
 ORDER BY 1
 
--- name: prune_remove_found
--- Remove ids from this session's table of found ids.
-DELETE FROM pg_temp.outboxctl_found WHERE outboxctl_id = ANY (%(ids)s::{id_type}[])
+-- name: prune_read_span
+-- Count the rows in a range of pages that are older than a time, and read the lowest and the highest of their numbers.
+SELECT count(*), min({number})::bigint, max({number})::bigint
+FROM {table}
+WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND {moment} < %(before)s
 
 -- name: replay_begin
 -- Log the start of a replay.
@@ -115,12 +105,6 @@ CREATE TABLE IF NOT EXISTS {replay_log} (
 -- name: replay_end
 -- Log the number of events that a replay has published.
 UPDATE {replay_log} SET events = %(events)s WHERE id = %(id)s
-
--- name: replay_find_places
--- Read what tells the topic, the partition and the relay's batch of the rows with these ids.
-SELECT {aggregate_type}, {aggregate_id}, {occurred_at}, {relayed_at}::timestamptz
-FROM {table}
-WHERE {id} = ANY (%(ids)s::{id_type}[])
 
 -- name: replay_read_rows
 -- Read the rows of a selection in the order of their positions, or of their times; reads the whole table unless ids are given.

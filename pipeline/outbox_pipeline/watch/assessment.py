@@ -95,7 +95,7 @@ def findings_of(facts: Facts) -> list[Finding]:
     hidden = {key for finding in findings for key in declared()[finding.code].hides}
     findings = [finding for finding in findings if finding.code not in hidden]
     if not comparing(findings):
-        findings = [finding for finding in findings if finding.code != "proof_stale"]
+        findings = [finding for finding in findings if finding.code != "reconciliation_stale"]
     return sorted(findings, key=lambda finding: -rank(finding.severity))  # stable: keeps the precedence
 
 
@@ -118,7 +118,7 @@ def verdict_of(facts: Facts) -> Verdict:
         cause=first.cause,
         next_step=first.next_step,
         evidence=first.evidence,
-        findings=tuple(finding for finding in others if finding.code not in ("healthy", "idle", "unproven")),
+        findings=tuple(finding for finding in others if finding.code not in delivery.NO_FAULT),
         unseen=tuple(one for one in unseen if not (by_relay and one.source == "connect")),
         notes=(*facts.notes, *filter(None, _notes(facts))),
         seconds_left=facts.left,
@@ -135,7 +135,7 @@ def _said_once(findings: list[Finding], clause: str) -> list[Finding]:
 def _in_order(facts: Facts) -> Finding:
     if facts.read_elsewhere:
         cause = "this server is a standby with a usable copy of the slot; delivery is not checked here"
-        return Finding("unproven", Severity.OK, cause, NextStep("watch the primary"))
+        return Finding("unverified", Severity.OK, cause, NextStep("watch the primary"))
     if facts.names.capture is not Capture.OUTBOX:
         return tables.in_order(facts)
     waiting = (
@@ -164,12 +164,12 @@ def _notes(facts: Facts) -> Iterator[str]:
             yield f"{sample.foreign}: this connector gets no ticks, and outboxctl watch only observes it"
         elif sample.no_tick:
             yield f"no tick is sent: {sample.no_tick}"
-    if sample.expiries.problem:
-        yield f"records that expire unread are not remembered: {sample.expiries.problem}"
     if sample.disk.problem:
         yield sample.disk.problem
     if facts.left is not None and (advice := without_disk_size(sample, facts.wal_rate)):
         yield f"the disk may be full sooner: {advice}"
+    if sample.standing and sample.standing.started_over:
+        yield f"all rows are compared again: {sample.standing.started_over}"
     yield from facts.destination.notes
     if facts.postgres is not None and not facts.postgres.server.monitor:
         yield (

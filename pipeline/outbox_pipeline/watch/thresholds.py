@@ -29,9 +29,9 @@ class Thresholds:
     pinned: float = PINNED_SECONDS
     pinned_bytes: int = 64 * MIB
     idle: float = 300.0
-    # With an older proof of delivery the verdict is `unproven`.
+    # With an older proof of delivery the verdict is `verifying`.
     proof_current: float = 10.0
-    proof_stale: float = 300.0
+    reconciliation_stale: float = 300.0
     # One rise of the statistics proves nothing: a session that is in a transaction again, or on PostgreSQL 14
     # any session, can report a burst of delivered rows long after it.
     looks_without_records: int = 3
@@ -57,7 +57,7 @@ def thresholds_of(watch: WatchSection, interval_seconds: float = 0.0) -> Thresho
     default = Thresholds()
     return Thresholds(
         proof_current=default.proof_current + 2 * interval_seconds,
-        proof_stale=default.proof_stale + 2 * interval_seconds,
+        reconciliation_stale=default.reconciliation_stale + 2 * interval_seconds,
         warn_left=watch.warn_left.total_seconds(),
         critical_left=watch.critical_left.total_seconds(),
         webhook_wait=watch.webhooks.max_wait.total_seconds(),

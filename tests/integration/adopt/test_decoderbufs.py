@@ -55,7 +55,7 @@ def test_it_is_watched_and_moves_to_pgoutput(
         example.sql(f"ALTER DATABASE {database.name} SET output_plugin_libraries = pgoutput, decoderbufs")
     example.start(EXAMPLE)
     status = example.run("--json", "--connector", name, "status", "--no-history").document()
-    assert (status["verdict"], status["slot"]["active"]) == ("unproven", True)
+    assert (status["verdict"], status["slot"]["active"]) == ("unverified", True)
     assert "decoderbufs" in example.run("--connector", name, "slots").out
     assert example.run("--json", "--connector", name, "doctor", exits=None).document()["unseen"] == []
     example.run("--connector", name, "audit")

@@ -75,7 +75,7 @@ def expect(existing: ExistingOutbox, key: str, *options: str, meanwhile: str = "
         assert not [one for one in said if ONLY_FOR_AN_OUTBOX.search(f"{one['cause']} {one['next_step']}")]
         # The stack's server may have no limit for its slots, which is a finding of its own.
         others = {one["code"] for one in said} - {"wal_unbounded", "slots_nearly_full"}
-        if key == "unproven" and not others:
+        if key == "unverified" and not others:
             return found
         return next(({**one, "slot": found["slot"]} for one in said if one["code"] == key), None)
 
@@ -111,15 +111,15 @@ def test_verdicts(existing: ExistingOutbox) -> None:
     write = "INSERT INTO inventory.customers (name) VALUES ('new')"
     fill = "INSERT INTO other (filler) SELECT repeat('x', 1000) FROM generate_series(1, 700)"
     catalog = existing.sql(CATALOG)
-    expect(existing, "unproven", meanwhile=write)
-    expect(existing, "unproven", "--slot", name, meanwhile=write)
+    expect(existing, "unverified", meanwhile=write)
+    expect(existing, "unverified", "--slot", name, meanwhile=write)
     for line in blocks(read("how-to/watch-debezium"))[0].commands():
         words = shlex.split(os.path.expandvars(line).replace("inventory", name), comments=True)
         said = existing.run(*words[1:], exits=None).out
         assert ("no_heartbeat" if "doctor" in words else name) in said
     assert "no_router" not in json.dumps(look(existing, "connectors", "validate"))
     with served_watch(Path.cwd(), of=("--url", stack.connect_url)) as watch:
-        until(lambda: watch.verdicts().get(name) == "unproven", "the watch's verdict")
+        until(lambda: watch.verdicts().get(name) == "unverified", "the watch's verdict")
         assert name in watch.metric("outbox_verdict")
         assert name in watch.get("/")
 
@@ -131,7 +131,7 @@ def test_verdicts(existing: ExistingOutbox) -> None:
         assert str(long.info.backend_pid) in pinned["cause"]
     with stack.frozen("kafka"):
         expect(existing, "kafka_unreachable", meanwhile=write)
-    expect(existing, "unproven", meanwhile=write)
+    expect(existing, "unverified", meanwhile=write)
     assert (existing.sql(CATALOG), existing.client.stored_config(name)) == (catalog, {**config, "name": name})
 
     existing.client.put_config(

@@ -31,7 +31,7 @@ def test_rows_without_records_are_reported(
 
     def stale() -> dict[str, Any] | None:
         found = status_after_events()
-        return found if found["verdict"] == "proof_stale" else None
+        return found if found["verdict"] == "reconciliation_stale" else None
 
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     existing.start(DEBEZIUM_DEFAULT)

@@ -141,6 +141,6 @@ def produce(relayed: Relayed, *event_ids: str, producer: Producer | None = None)
     for event_id in event_ids:
         headers: list[tuple[str, str | bytes | None]] = [("id", event_id.encode()), ("event_type", b"x")]
         headers.append(("event_version", b"1"))
-        headers.append(("occurred_at", b"2026-11-29T12:00:00.000000Z"))
+        headers.append(("occurred_at", f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}".encode()))
         producer.produce(topic, b"{}", b"k", headers=headers)
     producer.flush(10)

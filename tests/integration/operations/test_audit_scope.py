@@ -111,7 +111,7 @@ def test_a_neighbours_equal_id_does_not_hide_a_lost_event(shop: Shop, config: di
     assert (found["code"], found["missing"]) == (ExitCode.CRITICAL, ["2"])
     shop.pipeline.sql("SELECT pg_create_logical_replication_slot({slot}, 'pgoutput')")
     pruned = shop.pipeline.run("--json", "prune").document()
-    assert (pruned["rows"], pruned["unproven"]) == (1, 1)
+    assert (pruned["rows"], pruned["unverified"]) == (1, 1)
     assert shop.pipeline.sql("SELECT id FROM events") == [(2,)]
 
 
@@ -124,3 +124,17 @@ def test_only_aggregates_hides_a_neighbours_topics(shop: Shop) -> None:
     assert "invoice" not in tailed.err
     topics = until(lambda: pipeline.run("--json", "status").document()["topics"])
     assert [topic["name"] for topic in topics] == [shop.bench.topic]
+
+
+@pytest.mark.parametrize("earlier_record", [True, False], ids=["still on Kafka", "expired"])
+def test_an_event_whose_id_came_again_is_not_applied(shop: Shop, earlier_record: bool) -> None:
+    """The inbox has the id from before RESTART IDENTITY, so the consumer has skipped the event."""
+    with shop.bench.database.connect() as conn, conn.transaction():
+        claim(conn, "billing", ["1"], scope=shop.topic_of("order"))
+    if earlier_record:
+        shop.bench.producer.produce(shop.topic_of("order"), b"{}", b"another key", headers=[("id", "1")])
+    else:
+        shop.bench.run("UPDATE inbox SET received_at = now() - interval '40 days'")
+    shop.write(1, "order")
+    found = shop.audit("--inbox", from_file(shop.bench.dsn))
+    assert (found["delivered"], found["applied"], found["unapplied"]) == (1, 0, ["1"])

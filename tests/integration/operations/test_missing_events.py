@@ -170,6 +170,8 @@ def test_a_recreated_topic_beside_a_trimmed_one(new_relayed: NewRelayed) -> None
     relayed = new_relayed(archive=True, kafka={"aggregates": {"payment": {}}})
     relayed.write(5, aggregate_type="payment")
     payments = set(relayed.written)
+    with relayed.connect() as conn:
+        conn.execute("UPDATE outbox SET occurred_at = occurred_at - interval '30 days'")
     relayed.write(30)
     relayed.carry(Mode.ARCHIVE)
     expire(relayed, "payment")
@@ -181,7 +183,7 @@ def test_a_recreated_topic_beside_a_trimmed_one(new_relayed: NewRelayed) -> None
     assert (done["published"], set(done["audit"]["unknown"])) == (30, payments)
     ledger = relayed.ledger()
     assert (ledger.delivered, ledger.missing, ledger.duplicated, ledger.out_of_order) == (30, 5, 0, 0)
-    assert run(relayed, "prune")["unproven"] == 5
+    assert run(relayed, "prune")["unverified"] == 5
     assert ids_in(relayed, "outbox_history") == payments
     assert run(relayed, "write-off", "--only-unknown", "--reason", "consumers have them")["events"] == 5
     assert run(relayed, "prune")["rows"] == 5

@@ -93,7 +93,7 @@ def test_what_no_topic_has_stays(relayed: Relayed) -> None:
     with confirmed(relayed):
         pruned = relayed.outboxctl("--json", "prune")
         document = json.loads(pruned.stdout)
-        assert (pruned.returncode, document["rows"], document["unproven"]) == (ExitCode.OK, 100, 10)
+        assert (pruned.returncode, document["rows"], document["unverified"]) == (ExitCode.OK, 100, 10)
         assert relayed.left() == 10
         refused = relayed.outboxctl("--json", "prune")
     assert refused.returncode == ExitCode.REFUSED
@@ -111,7 +111,7 @@ def test_without_a_slot_only_delivered_rows_leave(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute("UPDATE outbox_publisher SET publisher = 'cdc'")
     done = run(relayed)
-    assert (done.rows, done.unproven, relayed.left()) == (30, 4, 4)
+    assert (done.rows, done.unverified, relayed.left()) == (30, 4, 4)
 
 
 @pytest.mark.slow
@@ -137,7 +137,7 @@ def test_days_are_dropped(new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPat
     assert (locked.partitions, locked.rows) == ([], 0)
     assert "in use by another session" in locked.stopped
     assert done.partitions == [f"outbox_{days[0]:%Y%m%d}"]
-    assert (done.rows, done.unproven, relayed.left()) == (60, 1, 41)
+    assert (done.rows, done.unverified, relayed.left()) == (60, 1, 41)
     assert done.freed_bytes > 0
 
 
@@ -221,7 +221,7 @@ def test_clocks_that_are_wrong_prove_nothing(relayed: Relayed) -> None:
         )
     with confirmed(relayed):
         done = run(relayed)
-        assert (done.rows, done.unproven) == (20, 10)  # delivered, and old by their own clock
+        assert (done.rows, done.unverified) == (20, 10)  # delivered, and old by their own clock
         with pytest.raises(Refused, match="none of them is known to be delivered"):
             run(relayed)
     assert relayed.left() == 40

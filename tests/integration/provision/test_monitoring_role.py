@@ -46,7 +46,9 @@ def test_the_script_of_the_plan_creates_a_role_that_can_only_watch(site: Site) -
     assert not any("SCRAM-SHA-256$" in one.statement for one in planned)
     with site.connect(site.definition.watch.roles[0]) as conn:
         conn.execute("SELECT FROM events.outbox, events.outbox_position_seq, pg_ls_waldir()")
-        conn.execute("UPDATE events.outbox_expired SET records = 0")
+        conn.execute("SELECT FROM events.outbox_write_off")
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            conn.execute("INSERT INTO events.outbox_write_off VALUES ('1', now(), 'forged')")
         conn.execute("DELETE FROM events.outbox_heartbeat")
         for forbidden in (
             "INSERT INTO events.outbox DEFAULT VALUES",

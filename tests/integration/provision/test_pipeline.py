@@ -124,7 +124,8 @@ def test_destroy_lists_the_tables_beside_the_outbox_and_keeps_the_applications(u
     own = [
         "outbox",
         "outbox_dedup",
-        "outbox_expired",
+        "outbox_gap",
+        "outbox_write_off",
         "outbox_checkpoint",
         "outbox_dead_letter",
         "outbox_relay_batch",
@@ -411,7 +412,7 @@ def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) ->
     codes = {found["code"] for found in sound.document()["findings"]}
     assert sound.code == 4
     exposed = {"role_physical_replication", "role_other_databases", "role_other_plugins"}  # server defaults
-    exposed.add("messages_public")
+    exposed |= {"messages_public", "short_retention"}  # the broker keeps records as long as outbox.keep
     assert exposed <= codes
     assert codes - exposed <= {"heartbeat_missing", "wal_unbounded", "wal_sender_timeout"}
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN payload SET DEFAULT '{{}}'")

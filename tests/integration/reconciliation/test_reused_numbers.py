@@ -32,7 +32,7 @@ def pruned(by_hand: HandPublished, definition: Definition) -> int:
         try:
             return prune.prune(Pipeline(conn, definition), prune.read_clock(conn) + timedelta(days=40)).rows
         except Refused as error:
-            if "none of them is known to be delivered" not in error.problem:
+            if "rows are older than outbox.keep" not in error.problem:
                 raise
             return 0
 
@@ -51,8 +51,8 @@ def test_records_from_before_a_restart_of_the_sequence_prove_nothing(
         by_hand.run(restart)
         by_hand.produce(write(by_hand, 6)[4:])
         by_hand.decided(reconciler)
-        unproven = reconciler.rows(Outcome.MISSING, Outcome.UNKNOWN)
-        assert [row.id for some in unproven for row in some] == [1, 2, 3, 4]
+        unresolved = reconciler.rows(Outcome.MISSING, Outcome.UNKNOWN)
+        assert [row.id for some in unresolved for row in some] == [1, 2, 3, 4]
     assert pruned(by_hand, definition) == 2
     assert by_hand.run('SELECT "Id" FROM "Events" ORDER BY 1') == [(1,), (2,), (3,), (4,)]
 
@@ -120,12 +120,12 @@ def test_deletes_do_not_hide_a_row_behind_the_checkpoint(
     if trimmed:
         by_hand.trim("order", OFFSET_END)
     with compare(by_hand.definition, final=True) as found:
-        assert late not in [str(row.id) for some in found.rows(Outcome.DELIVERED) for row in some]
+        assert late not in [str(row.id) for some in found.session().listed(found.found) for row in some]
     for _ in range(2):
         pruned(by_hand, by_hand.definition)
     left = [one for (one,) in by_hand.run("SELECT id::text FROM outbox")]
     assert late in left
-    assert left == [late] or (trimmed and 2 not in deleted)  # with twins, no position proves anything
+    assert left == [late] or trimmed
 
 
 @pytest.mark.parametrize("sent", [(0,), (1,), (0, 1)], ids=["first", "second", "both"])
@@ -181,36 +181,3 @@ def test_an_old_row_is_not_pruned_for_the_record_of_a_young_one_with_its_id(rela
     by_hand.confirm()
     with relayed.site.admin() as conn, pytest.raises(Refused, match="none of them is known"):
         prune.prune(Pipeline(conn, definition), prune.read_clock(conn))
-
-
-def delivered_and_expired(new_relayed: NewRelayed) -> HandPublished:
-    """Five rows that the checkpoint has found, and whose records Kafka has removed since."""
-    by_hand = HandPublished(new_relayed(kafka={"defaults": {"partitions": 1}, "aggregates": {"order": {}}}))
-    by_hand.run(
-        "INSERT INTO outbox SELECT gen_random_uuid(), 'order', 'k1', 'Old', 1, '{}', now()"
-        " FROM generate_series(1, 5)"
-    )
-    by_hand.publish()
-    assert by_hand.decided().delivered == 5
-    by_hand.trim("order", OFFSET_END)
-    return by_hand
-
-
-def test_a_checkpoint_without_stamps_keeps_its_proofs(new_relayed: NewRelayed) -> None:
-    by_hand = delivered_and_expired(new_relayed)
-    by_hand.run("UPDATE outbox_checkpoint SET state = state - 'stamps'")
-    assert pruned(by_hand, by_hand.definition) == 5
-
-
-@pytest.mark.parametrize("rewritten", [False, True], ids=["as written", "rewritten"])
-def test_a_replayed_record_does_not_make_later_rows_missing(new_relayed: NewRelayed, rewritten: bool) -> None:
-    by_hand = delivered_and_expired(new_relayed)
-    by_hand.produce(
-        by_hand.run("SELECT aggregate_type, aggregate_id, id::text FROM outbox WHERE position = 2")
-    )
-    by_hand.decided()
-    if rewritten:
-        by_hand.run("UPDATE outbox SET event_version = 1")
-    assert missing(by_hand.definition) == []
-    assert pruned(by_hand, by_hand.definition) == (1 if rewritten else 5)
-    assert by_hand.decided().missing == 0

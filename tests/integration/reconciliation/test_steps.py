@@ -8,13 +8,14 @@ from typing import Any
 import psycopg
 import pytest
 from confluent_kafka import Producer
-from psycopg import sql
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import outbox
 from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.operations import missing_rows
+from outbox_pipeline.operations.delivery import DELETABLE
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare, rounds
 from outbox_pipeline.reconciliation.standing import OPEN_TRANSACTION, PUBLISHER
 from outbox_pipeline.relay import Mode
@@ -29,12 +30,8 @@ def by_hand(relayed: Relayed) -> HandPublished:
 
 
 def deletable(by_hand: HandPublished) -> set[str]:
-    with Reconciler(by_hand.definition) as reconciler, by_hand.relayed.connect() as conn:
-        condition = reconciler.deletable()
-        assert condition is not None
-        return {
-            row[0] for row in conn.execute(sql.SQL("SELECT id::text FROM outbox WHERE {}").format(condition))
-        }
+    with compare(by_hand.definition, final=True) as found:
+        return {str(row.id) for batch in found.rows(*DELETABLE) for row in batch}
 
 
 def test_a_row_is_in_flight_then_missing_then_found_or_written_off(by_hand: HandPublished) -> None:
@@ -57,9 +54,9 @@ def test_a_row_is_in_flight_then_missing_then_found_or_written_off(by_hand: Hand
 
     by_hand.produce([("order", "k3", lost[0])])
     assert by_hand.decided().missing_ids == (lost[1],)
-    with Reconciler(by_hand.definition) as reconciler:
-        assert reconciler.write_off("not needed", ids=[ids[0]]) == 0
-        assert reconciler.write_off("not needed", dry_run=True) == reconciler.write_off("not needed") == 1
+    with pytest.raises(Refused, match="is not missing"):
+        by_hand.write_off("not needed", ids=[ids[0]])
+    assert by_hand.write_off("not needed", dry_run=True) == by_hand.write_off("not needed") == 1
     standing = by_hand.decided()
     assert (standing.delivered, standing.missing, standing.written_off) == (200, 0, 1)
     assert deletable(by_hand) == by_hand.sent
@@ -133,17 +130,18 @@ def test_expired_is_not_missing_and_topics_are_judged_one_by_one(by_hand: HandPu
     expired = by_hand.write(10, aggregate_type="log")
     lost = by_hand.write(3)
     by_hand.write(5, aggregate_type="log")
+    by_hand.run("UPDATE outbox SET occurred_at = occurred_at - interval '30 days'")
     by_hand.publish(without=lost)
     lost += by_hand.write(2, aggregate_type="log")
     by_hand.publish(without=lost)
     by_hand.trim("log", 10)
     assert by_hand.decided().delivered == 5
-    assert (by_hand.ids(Outcome.EXPIRED), by_hand.ids(Outcome.MISSING)) == (expired, lost)
+    assert (by_hand.ids(Outcome.UNKNOWN), by_hand.ids(Outcome.MISSING)) == (expired, lost)
     assert len(deletable(by_hand)) == 5
     by_hand.trim("log", 15)
     by_hand.write(1, aggregate_type="log")  # the checkpoint knows that its record was not among those
     with compare(by_hand.definition, final=True) as found:
-        assert (found.standing.delivered, found.standing.expired, found.standing.missing) == (5, 10, 6)
+        assert (found.standing.delivered, found.standing.unknown, found.standing.missing) == (5, 10, 6)
 
 
 @pytest.mark.slow
@@ -161,7 +159,7 @@ def test_a_later_record_in_a_compacted_topic_supersedes_a_row(by_hand: HandPubli
     by_hand.run(
         "UPDATE outbox SET payload = NULL, occurred_at = now() - '2 days'::interval WHERE id = %s", deleted[1]
     )
-    assert (by_hand.decided().missing, by_hand.ids(Outcome.EXPIRED)) == (0, deleted)
+    assert (by_hand.decided().missing, by_hand.ids(Outcome.UNKNOWN)) == (0, deleted)
 
 
 @pytest.mark.slow
@@ -227,7 +225,6 @@ def test_a_restored_or_renumbered_outbox_claims_no_more_than_it_has(by_hand: Han
         assert reconciler.standing().missing == 45
         by_hand.run("SELECT setval('outbox_position_seq', 1)")
         assert "has not reached" in reconciler.step().unavailable
-        assert reconciler.deletable() is None
 
 
 @pytest.mark.slow
@@ -246,8 +243,9 @@ def test_a_row_behind_the_checkpoint_is_not_taken_for_delivered(
             " VALUES (gen_random_uuid(), 'order', 'k2', 'Late', 1, '{}', now(), %s) RETURNING id::text",
             position,
         )
-        until(lambda: reconciler.step().unknown == 1, "the statistics of the row")
-        assert reconciler.deletable() is None
+        until(lambda: reconciler.step().started_over, "the statistics of the row")
+        standing = by_hand.decided(reconciler)
+        assert (standing.unknown, standing.missing) == ((1, 0) if position == 3 else (0, 1))
     with compare(by_hand.definition, final=True) as found:
         assert (found.written, found.standing.missing_ids) == (6, (late,))
 
@@ -273,7 +271,7 @@ def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> Non
         standing = by_hand.decided(reader)
         assert (standing.missing_ids, standing.stored) == (tuple(lost), False)
         with pytest.raises(Refused, match="cannot store"):
-            reader.write_off("no")
+            reader.write_off("no", [Outcome.MISSING])
     assert by_hand.run("SELECT * FROM outbox_checkpoint") == []
 
 
@@ -302,5 +300,7 @@ def test_the_relay(new_relayed: NewRelayed, mode: Mode) -> None:
         topic = relayed.definition.kafka.topic_of("order")
         admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
         until(lambda: reconciler.step().missing >= 50, "the loss of the topic")
-        assert reconciler.write_off("the consumers had read it") >= 50
+        with relayed.site.admin() as conn:
+            pipeline = Pipeline(conn, relayed.definition)
+            assert missing_rows.write_off(pipeline, "the consumers had read it").events >= 50
         assert reconciler.step().missing == 0

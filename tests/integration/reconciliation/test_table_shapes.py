@@ -37,7 +37,6 @@ def test_a_table_without_a_position_is_compared_only_at_once(
     assert missing(definition) == [rows[0][2], rows[1][2]]
     with Reconciler(definition) as reconciler:
         assert "no column that a sequence fills" in reconciler.step().unavailable
-        assert reconciler.deletable() is None
 
 
 def test_serial_ids_of_an_earlier_life_prove_nothing(relayed: Relayed) -> None:
@@ -55,7 +54,6 @@ def test_serial_ids_of_an_earlier_life_prove_nothing(relayed: Relayed) -> None:
         by_hand.run('TRUNCATE "Events" RESTART IDENTITY')
         write(by_hand, 5)
         assert by_hand.decided(reconciler).missing_ids == ("1", "2", "3", "4", "5")
-        assert reconciler.deletable() is None  # a writer could choose a lower id
     assert missing(definition) == ["1", "2", "3", "4", "5"]
 
 
@@ -74,7 +72,7 @@ def test_rows_of_a_former_poller_are_not_missing(relayed: Relayed) -> None:
     by_hand.produce([(kind, key, "") for kind, key, _ in write(by_hand, 2)])
     by_hand.produce(write(by_hand, 1))
     write(by_hand, 1)
-    assert (missing(definition, Outcome.EXPIRED), missing(definition)) == (["1", "2"], ["4"])
+    assert (missing(definition, Outcome.UNKNOWN), missing(definition)) == (["1", "2"], ["4"])
 
 
 def test_a_transformation_leaves_rows_unknown_until_one_is_found_in_their_topic(relayed: Relayed) -> None:
@@ -116,11 +114,8 @@ def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_re
         " VALUES (gen_random_uuid(), 'order', 'k1', 'Late', 1, '{}', now(), 2)"
     )
     by_hand.trim("order", OFFSET_END)
-    with pytest.raises(Refused, match="none of them is known to be delivered"):
+    with pytest.raises(Refused, match="only the checkpoint says"):
         pruned()
-    with Reconciler(by_hand.definition) as reconciler:
-        assert (by_hand.decided(reconciler).expired, reconciler.write_off("a test row")) == (1, 1)
-    assert pruned() == 1
 
 
 def test_a_row_whose_id_was_taken_long_before_its_insert_is_compared(relayed: Relayed) -> None:

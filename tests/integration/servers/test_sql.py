@@ -25,14 +25,13 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.outbox_table import OutboxTable, insertion
 from outbox_pipeline.provision import tables
-from outbox_pipeline.reconciliation import Reconciler
+from outbox_pipeline.reconciliation import OutboxRow, Reconciler
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
-from outbox_pipeline.reconciliation.stamps import Stamp
 from outbox_pipeline.relay import Mode, relay_objects
 from outbox_pipeline.relay.worker_session import identifiers
 from outbox_pipeline.servers import auxiliary_tables, catalog, outbox_shape, row_format
-from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
+from outbox_pipeline.servers.outbox_shape import EVERY_ROW, IdKind, OutboxShape
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.row_format import RowFormat
@@ -42,7 +41,7 @@ pytestmark = pytest.mark.matrix
 
 NAMES = sorted(variants(statements.__name__))
 # These are put together at run time, and test_the_reconciliation_reads_every_shape runs them.
-NAMES = [name for name in NAMES if not name.startswith(("reconcile_", "checkpoint_"))]
+NAMES = [name for name in NAMES if not name.startswith(("reconcile_", "checkpoint_", "write_off_"))]
 OF_THE_RELAY = (
     "relay_",
     "switch_",
@@ -77,11 +76,13 @@ WORDS = {
     "condition": sql.SQL("true"),
     "columns": sql.SQL("position"),
     "texts": sql.SQL(""),
+    "number": sql.SQL("position"),
+    "recent": sql.SQL("true"),
     "moment": sql.SQL("now()"),
     "deletable": sql.SQL("true"),
     "relayed_at": sql.SQL("NULL"),
     "cause": sql.SQL("NULL"),
-    "expired": sql.SQL("outbox_expired"),
+    "expired": sql.SQL("former_counts"),
 }
 
 
@@ -93,6 +94,10 @@ def test_every_statement_is_understood(site: Site) -> None:
             replace(site.definition.outbox, payload=Payload.BYTEA, table=BYTEA), TODAY
         ):
             conn.execute(statement)
+        conn.execute(
+            "CREATE TABLE former_counts (consumer_group text, topic text, partition int, accounted bigint,"
+            " records bigint, until timestamptz)"
+        )
         conn.execute(
             "CREATE TABLE x (id bigint, event_id uuid, consumer text, reason text, selection text,"
             " events bigint, publisher text, why text, only_row boolean, since timestamptz, slot text,"
@@ -220,7 +225,15 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
                 (*rows.compacted("topic", one, one, (1, 9), 1), rows.numbers_of([event_id.decode()]))
             )
             assert rows.log_end() > 0
-            assert not rows.rewritten([Stamp(5, rows.transactions()[1], 5)], 9)
+            assert not any((rows.fingerprint(1), list(rows.places(one, keyed=True)), rows.written_off(one)))
+            assert not rows.latest_others([OutboxRow(event_id.decode(), 1, "topic", "key")])
+            same = rows.unchanged_in(conn)
+            assert not conn.execute(
+                found.statement("prune_count", moment=sql.SQL("now()"), deletable=same.among(one)),
+                {**EVERY_ROW, "before": None},
+            ).fetchall()[0][1]
+            if not shape:
+                same.write_off(one, "a reason")
     with Reconciler(definition) as reconciler:
         assert bool(reconciler.standing().unavailable) == (state.sequence is None)
 

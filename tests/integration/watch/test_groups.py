@@ -91,32 +91,46 @@ def test_expired_records_are_critical_until_they_are_replayed(watched: Watched) 
     watched.commit()  # the consumer skips them
     found = watched.status(lag=0)["records_expired"]
     assert found["severity"] == "critical"
-    [command] = found["next_step"]["commands"]
-    step = shlex.split(command)[shlex.split(command).index("replay") :]
-    assert watched.run(*step, "--dry-run").code == 0
-    assert watched.run("replay", "--since", "2999-01-01", "--reason", "something else").code == 0
-    assert "records_expired" in watched.status(lag=0)
-    assert watched.run(*step).code == 0
+    replay, write_off = map(words_of, found["next_step"]["commands"])
+    assert watched.run(*replay).code == watched.run("audit").code == 0
+    assert "records_expired" in watched.status(lag=23)
+    assert watched.run(*write_off).code == 0
     assert "records_expired" not in watched.status(lag=23)
     assert {arrival(one).header("id") for one in watched.relayed.read()} == set(watched.relayed.written)
 
 
+def words_of(command: str) -> list[str]:
+    return shlex.split(command)[3:]  # after the program and its file
+
+
 @pytest.mark.slow
-def test_an_expired_marker_is_no_loss_and_pruned_events_need_consent(watched: Watched) -> None:
-    watched.status(lag=0)
+def test_an_expired_marker_is_no_loss_and_a_write_off_covers_no_later_one(watched: Watched) -> None:
     expire(watched.kafka, watched.topic)
     assert "records_expired" not in watched.status(lag=0)
-    watched.publish(20)
+    for records in (21, 42):
+        watched.publish(20)
+        expire(watched.kafka, watched.topic)
+        assert f"up to {records} records" in watched.status(lag=0)["records_expired"]["cause"]
+    assert len(watched.run("--json", "write-off", "--reason", "late").document()["gaps"]) == 1
+    assert "records_expired" not in watched.status(lag=0)  # though the group has not moved
+    watched.publish(1)
     expire(watched.kafka, watched.topic)
     assert "records_expired" in watched.status(lag=0)
+
+
+@pytest.mark.slow
+def test_what_an_earlier_version_has_counted_becomes_a_gap(watched: Watched) -> None:
     with watched.relayed.connect() as conn:
-        conn.execute("TRUNCATE outbox_history")
-    step = ("replay", "--for-group", watched.group, "--reason", "late")
-    refused = watched.run(*step)
-    assert (refused.code, "--accept-loss" in refused.err) == (5, True)
-    assert "records_expired" in watched.status(lag=0)
-    assert watched.run(*step, "--accept-loss").code == 0
-    assert "records_expired" not in watched.status(lag=0)
+        conn.execute(
+            "CREATE TABLE outbox_expired (consumer_group text, topic text, partition int, committed bigint,"
+            " accounted bigint, records bigint, until timestamptz)"
+        )
+        conn.execute(
+            "INSERT INTO outbox_expired VALUES (%s, %s, 0, 0, 7, 7, now())", (watched.group, watched.topic)
+        )
+        conn.execute("DROP TABLE outbox_gap, outbox_write_off")
+    assert watched.run("relay", "--init", "--archive").code == 0
+    assert "up to 7 records" in watched.status(lag=0)["records_expired"]["cause"]
 
 
 @pytest.mark.parametrize(("policy", "events"), [("delete", 3), ("compact", 4)])
@@ -131,27 +145,3 @@ def test_until_never_sets_a_compacted_topic_back(
     watched.relayed.carry(Mode.ARCHIVE)
     done = watched.run("--json", "replay", "--until", between.isoformat(), "--reason", "test")
     assert done.document()["events"] == events
-
-
-@pytest.mark.slow
-def test_only_events_that_kafka_no_longer_has_are_replayed_and_counted(watched: Watched) -> None:
-    watched.status(lag=0)
-    watched.publish(20)
-    expire(watched.kafka, watched.topic)
-    expired = set(watched.relayed.written)
-    watched.publish(30)
-    assert "records_expired" in watched.status(lag=30)
-    with watched.relayed.connect() as conn:
-        conn.execute("CREATE TABLE backup AS SELECT * FROM outbox_history WHERE position <= 8")
-        conn.execute("DELETE FROM outbox_history WHERE position <= 8")
-        step = ("--json", "replay", "--for-group", watched.group, "--reason", "late")
-        short = watched.run(*step)
-        assert (short.code, short.document()["events"]) == (5, 15)
-        assert "records_expired" in watched.status(lag=45)
-        conn.execute("INSERT INTO outbox_history SELECT * FROM backup")
-    rest = watched.run(*step)
-    assert (rest.code, rest.document()["events"]) == (0, 8)
-    assert "records_expired" not in watched.status(lag=53)
-    assert watched.run(*step).document()["events"] == 0
-    ids = [arrival(one).header("id") for one in watched.relayed.read()]
-    assert sorted(map(str, ids[30:])) == sorted(expired)

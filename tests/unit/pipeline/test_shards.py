@@ -102,7 +102,7 @@ def test_the_worst_shard_gives_the_verdict_and_is_named() -> None:
 
 def test_healthy_needs_a_proof_for_every_shard() -> None:
     assert assessed(HEALTHY, HEALTHY).verdict.key == "healthy"
-    assert assessed(HEALTHY, with_standing(HEALTHY, proven_at=None)).verdict.key == "unproven"
+    assert assessed(HEALTHY, with_standing(HEALTHY, proven_at=None)).verdict.key == "verifying"
 
 
 @pytest.mark.parametrize("pending", [0, 3])

@@ -10,6 +10,7 @@ import pytest
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.findings import Severity
 from outbox_pipeline.reconciliation import Outcome, Unconfirmed
+from outbox_pipeline.reconciliation.checkpoint import BEFORE_FIRST_LOOK, EXPIRED_UNREAD
 from outbox_pipeline.watch.output import document, stages
 from outbox_pipeline.watch.sources.sample import Sample
 from support.watch_samples import (
@@ -80,8 +81,8 @@ def test_what_still_loses_events_is_repaired_first() -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"delivered": 12_403, "in_flight": 3}, "all 12,403 events up to 4 s ago are on Kafka, 3 in flight;"),
-        ({"written_off": 2}, "5,000 events up to 4 s ago are on Kafka, 2 written off;"),
+        ({"delivered": 12_403, "in_flight": 3}, "every event up to 4 s ago has reached Kafka, 3 in flight;"),
+        ({"written_off": 2}, "no event up to 4 s ago is missing, 2 written off;"),
         ({"delivered": 0}, "no event up to 4 s ago is missing;"),
         ({"by_batch_numbers": True}, "the broker has confirmed every event up to 4 s ago;"),
     ],
@@ -107,10 +108,6 @@ def test_the_time_of_a_heartbeat_is_called_so() -> None:
             {"proven_at": NOW - 25, "in_flight": 2, "waiting_for": "the publisher"},
             "of the last 25 s has been found on Kafka yet, 2 in flight; waiting for the publisher",
         ),
-        (
-            {"expired": 7, "groups": (Unconfirmed(Outcome.EXPIRED, TOPIC, "retention", NOW, 7),)},
-            f"it is not known whether 7 events reached {TOPIC}: retention",
-        ),
     ],
 )
 def test_without_a_proof_neither_healthy_nor_idle(
@@ -118,8 +115,29 @@ def test_without_a_proof_neither_healthy_nor_idle(
 ) -> None:
     doubted = with_standing(sample, **changes)
     for answer in (verdict(doubted), verdict(sample, later(doubted, 600))):
-        assert (answer.key, answer.severity) == ("unproven", Severity.OK)
+        key = "unverified" if "unavailable" in changes else "verifying"
+        assert (answer.key, answer.severity) == (key, Severity.OK)
         assert words in answer.cause
+
+
+@EITHER_PUBLISHER
+@pytest.mark.parametrize(
+    ("reason", "step"),
+    [(BEFORE_FIRST_LOOK, "write-off --only-unknown"), (EXPIRED_UNREAD, "recover --include-unknown")],
+)
+def test_unknown_events_are_a_warning(sample: Sample, reason: str, step: str) -> None:
+    groups = (Unconfirmed(Outcome.UNKNOWN, TOPIC, reason, NOW, 7),)
+    answer = verdict(with_standing(sample, unknown=7, groups=groups))
+    assert (answer.key, answer.severity) == ("events_unknown", Severity.WARNING)
+    assert answer.cause == f"it is not known whether 7 events reached {TOPIC}: {reason}"
+    assert step in answer.next_step.command_line
+
+
+@pytest.mark.parametrize(("without_row", "step"), [(2, "outboxctl recover"), (3, "outboxctl write-off")])
+def test_missing_events_without_rows_can_only_be_written_off(without_row: int, step: str) -> None:
+    groups = (Unconfirmed(Outcome.MISSING, TOPIC, "", NOW, 3),)
+    answer = verdict(with_standing(HEALTHY, missing=3, missing_without_row=without_row, groups=groups))
+    assert (answer.key, answer.next_step.command_line.startswith(step)) == ("events_missing", True)
 
 
 @EITHER_PUBLISHER
@@ -129,7 +147,7 @@ def test_a_stale_proof_is_a_warning(sample: Sample) -> None:
         verdict(with_standing(sample, proven_at=NOW - 301)),
         verdict(first_pass, later(first_pass, 301)),
     ):
-        assert (answer.key, answer.severity) == ("proof_stale", Severity.WARNING)
+        assert (answer.key, answer.severity) == ("reconciliation_stale", Severity.WARNING)
 
 
 def uncompared(seconds: int, *, passed: bool = True, **counts: int) -> Sample:
@@ -143,10 +161,10 @@ def uncompared(seconds: int, *, passed: bool = True, **counts: int) -> Sample:
 @pytest.mark.parametrize(
     ("counts", "key"),
     [
-        ({"inserted": 9, "live": 9}, "proof_stale"),
-        ({"inserted": 9, "deleted": 9}, "proof_stale"),  # keep=False
-        ({"inserted": 9}, "unproven"),  # rolled back
-        ({"live": 9}, "unproven"),  # analyzed
+        ({"inserted": 9, "live": 9}, "reconciliation_stale"),
+        ({"inserted": 9, "deleted": 9}, "reconciliation_stale"),  # keep=False
+        ({"inserted": 9}, "unverified"),  # rolled back
+        ({"live": 9}, "unverified"),  # analyzed
     ],
 )
 def test_rows_that_cannot_be_compared_and_leave_no_record(counts: dict[str, int], key: str) -> None:
@@ -155,19 +173,19 @@ def test_rows_that_cannot_be_compared_and_leave_no_record(counts: dict[str, int]
 
     before, after = [look(0, 0), look(15, 0), look(20, 1), look(25, 2), look(30, 3)], look(35, 3)
     assert verdict(*before, after).key == key
-    assert verdict(*before, with_group(after, end=5001)).key == "unproven"
-    assert "proof_stale" not in {
+    assert verdict(*before, with_group(after, end=5001)).key == "unverified"
+    assert "reconciliation_stale" not in {
         one.code for one in verdict(*before, replace(after, kafka=None)).all_findings
     }
 
 
 def test_rows_that_are_counted_late_or_still_on_their_way_are_no_suspicion() -> None:
     late = [uncompared(at, inserted=min(at, 11), live=min(at, 11)) for at in (3, 6, 11, 20, 30)]
-    assert verdict(uncompared(0), *late).key == "unproven"
+    assert verdict(uncompared(0), *late).key == "unverified"
     burst = [uncompared(seconds, inserted=900, live=900) for seconds in (60, 70, 80, 90)]
-    assert verdict(uncompared(0), uncompared(15), *burst).key == "unproven"
+    assert verdict(uncompared(0), uncompared(15), *burst).key == "unverified"
     waiting = [uncompared(at, passed=False, inserted=at, live=at) for at in (20, 25, 30, 35)]
-    assert verdict(uncompared(0), uncompared(15), *waiting).key == "unproven"
+    assert verdict(uncompared(0), uncompared(15), *waiting).key == "unverified"
 
 
 def test_a_fault_that_stops_delivery_explains_a_stale_proof() -> None:

@@ -183,7 +183,14 @@ def test_every_key_has_an_alert_or_is_fine() -> None:
             keys = [key for key in declared() if (key in pattern.split("|")) != (operator == "!~")]
             assert keys == alerting.verdicts_of(alert)
             watched |= set(keys)
-    assert set(declared()) - watched == {"healthy", "idle", "unproven", "catching_up", "snapshot_running"}
+    assert set(declared()) - watched == {
+        "healthy",
+        "idle",
+        "unverified",
+        "verifying",
+        "catching_up",
+        "snapshot_running",
+    }
 
 
 @needs_promtool

@@ -201,7 +201,12 @@ def test_names_cannot_break_the_page() -> None:
 
 def test_every_verdict_has_its_sentence_and_its_place_in_the_picture() -> None:
     assert all(kind.headline for kind in declared().values())
-    assert {key for key, kind in declared().items() if not kind.stage} == {"healthy", "idle", "unproven"}
+    assert {key for key, kind in declared().items() if not kind.stage} == {
+        "healthy",
+        "idle",
+        "unverified",
+        "verifying",
+    }
     stages = {"", "table", "slot", "relay", "exchange", "connector", "topic", "group", "webhooks"}
     assert {kind.stage for kind in declared().values()} <= stages
 

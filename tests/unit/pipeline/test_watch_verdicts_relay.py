@@ -174,7 +174,7 @@ def test_a_connector_that_runs_beside_the_relay_is_to_be_stopped() -> None:
 def test_a_standby_runs_no_worker() -> None:
     standby = with_server(relayed(HEALTHY, workers=0, held=frozenset()), in_recovery=True)
     answer = verdict(standby)
-    assert (answer.key, answer.findings) == ("unproven", ())
+    assert (answer.key, answer.findings) == ("unverified", ())
 
 
 def shown(sample: Sample) -> list[stages.Stage]:

@@ -161,11 +161,11 @@ def standby(**slot: object) -> Sample:
 
 
 def test_a_standby_with_a_synced_copy_has_no_fault_and_proves_nothing() -> None:
-    assert verdict(standby(failover=True, synced=True, sender=None)).key == "unproven"
+    assert verdict(standby(failover=True, synced=True, sender=None)).key == "unverified"
     # While it is copied, a worker of the server's own holds it.
     worker = replace(SENDER, pid=77, backend_type="slotsync worker", application="", reply_at=None)
     copied = standby(failover=True, synced=True, sender=worker)
-    assert verdict(copied).key == "unproven"
+    assert verdict(copied).key == "unverified"
 
 
 @pytest.mark.parametrize(
@@ -309,7 +309,7 @@ def test_the_more_urgent_speaks_first_and_then_the_more_exact() -> None:
 
 def test_every_key_has_a_rule_or_is_the_absence_of_one() -> None:
     by_rule = {key for setup in Setup for key, _ in rules_in(setup)}
-    assert set(declared()) - by_rule == {"healthy", "idle", "unproven"}
+    assert set(declared()) - by_rule == {"healthy", "idle", "unverified", "verifying"}
 
 
 @pytest.mark.parametrize("setup", Setup)

@@ -10,13 +10,21 @@ groups:
           summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} are being lost or were lost"
           runbook: outboxctl runbook OutboxEventsAtRisk
 
-      - alert: OutboxProofStale
-        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxProofStale}) >= 1
+      - alert: OutboxReconciliationStale
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxReconciliationStale}) >= 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "recent events of pipeline {{ $$labels.pipeline }} have not been compared with Kafka, so a loss would go unnoticed"
-          runbook: outboxctl runbook OutboxProofStale
+          runbook: outboxctl runbook OutboxReconciliationStale
+
+      - alert: OutboxEventsUnknown
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxEventsUnknown}) >= 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "it is not known whether some events of pipeline {{ $$labels.pipeline }} reached Kafka"
+          runbook: outboxctl runbook OutboxEventsUnknown
 
       - alert: OutboxRescueWindow
         expr: max by (pipeline, shard) (outbox_finding{pipeline="$pipeline", $OutboxRescueWindow}) == 2

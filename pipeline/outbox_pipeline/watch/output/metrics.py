@@ -233,7 +233,7 @@ def _events(facts: Facts) -> Iterator[Metric]:
         (
             "outbox_events_unknown",
             "Events of which it is not known whether they reached Kafka.",
-            standing.unknown + standing.expired,
+            standing.unknown,
         ),
         (
             "outbox_events_compared_until_timestamp_seconds",

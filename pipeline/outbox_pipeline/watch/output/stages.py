@@ -145,7 +145,7 @@ def _table(facts: Facts) -> Stage:
         parts.append(f"{standing.missing:,} missing")
     elif waits := None if relayed(facts) else delivery.oldest_in_flight(facts):
         parts.append(f"oldest undelivered {duration(waits)}")
-    elif standing and waits == 0 and not (standing.unknown or standing.expired or standing.written_off):
+    elif standing and waits == 0 and not (standing.unknown or standing.written_off):
         parts.append("all delivered")
     return Stage(0, "table", facts.names.table, rate, ", ".join(parts))
 

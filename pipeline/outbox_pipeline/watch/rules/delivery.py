@@ -7,6 +7,7 @@ from itertools import pairwise
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
+from outbox_pipeline.reconciliation.checkpoint import EXPIRED_UNREAD
 from outbox_pipeline.servers.gap_table import described
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.watch.estimates.facts import Facts, lasted, standing_since
@@ -15,10 +16,13 @@ from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.rules.slot_and_offset import remembered
 
-# The absence of a fault. One unproven shard makes the pipeline unproven.
-VerdictKind("unproven", "", "Delivery is not proven", Severity.OK, precedence=9000, alerts=())
+# The absence of a fault. One shard that is not verified decides for the pipeline.
+VerdictKind("unverified", "", "Delivery cannot be verified", Severity.OK, precedence=9000, alerts=())
+VerdictKind("verifying", "", "Delivery is being verified", Severity.OK, precedence=9010, alerts=())
 VerdictKind("healthy", "", "The pipeline is healthy", Severity.OK, precedence=9020, alerts=())
 VerdictKind("idle", "", "The pipeline is idle", Severity.OK, precedence=9040, alerts=())
+
+NO_FAULT = frozenset({"unverified", "verifying", "healthy", "idle"})
 
 SHOWN = 3  # ids, topics or properties in one finding
 CATCH_UP = NextStep(
@@ -30,6 +34,20 @@ AUDIT = NextStep(
     "find out whether these events are missing. If so, look for what filters or reroutes them: the "
     "connector's transforms and include lists, or kafka.topic",
     ("outboxctl audit",),
+)
+ACCEPT_LOSS = NextStep(
+    "no row is left to publish. Restore the rows from a backup, or accept the loss",
+    ("outboxctl write-off --reason 'no rows are left'",),
+)
+ACCEPT_UNKNOWN = NextStep(
+    "if the consumers have these events, accept that; otherwise publish them with the option "
+    "--include-unknown of recover",
+    ("outboxctl write-off --only-unknown --reason 'the consumers have them'",),
+)
+PUBLISH_UNKNOWN = NextStep(
+    "publish them again; an inbox skips those that it has seen. If you know that the consumers have them, "
+    "write them off instead, with the option --only-unknown",
+    ("outboxctl recover --include-unknown",),
 )
 # An idle session reports its inserts to the statistics up to 10 s late (pgstat.c, PGSTAT_IDLE_INTERVAL).
 LATE_COUNT_SECONDS = 12.0
@@ -88,7 +106,41 @@ def _bring_back(facts: Facts, standing: Standing) -> NextStep:
             return cause.next_step
     if facts.slot is not None and facts.sample.drift:
         return restore(facts, lost=True)
-    return RECREATE_TOPIC if facts.slot and facts.kafka and facts.kafka.missing_topics else RECOVERY
+    if facts.slot and facts.kafka and facts.kafka.missing_topics:
+        return RECREATE_TOPIC
+    if not 0 < standing.missing == standing.missing_without_row:
+        return RECOVERY
+    if any(gap.needs_repair for gap in remembered(facts)):
+        return RECOVERY
+    return _decide_unknown(standing) if standing.unknown else ACCEPT_LOSS
+
+
+def _decide_unknown(standing: Standing) -> NextStep:
+    """Publish what expired while nobody looked. What is older than the first look is only accepted."""
+    reasons = {group.reason for group in _groups(standing, Outcome.UNKNOWN)}
+    return PUBLISH_UNKNOWN if EXPIRED_UNREAD in reasons else ACCEPT_UNKNOWN
+
+
+@VerdictKind(
+    "events_unknown",
+    "table",
+    "Events may be missing from Kafka",
+    Severity.WARNING,
+    precedence=1010,
+    setups=Setup.OUTBOX | Setup.RELAY,
+    alerts=("OutboxEventsUnknown",),
+)
+def events_unknown(facts: Facts) -> Diagnosis | None:
+    standing = facts.sample.standing
+    if standing is None or standing.unavailable or not standing.unknown:
+        return None
+    first = _groups(standing, Outcome.UNKNOWN)[0]
+    return Diagnosis(
+        f"it is not known whether {count(standing.unknown, 'event')} reached {first.topic or 'Kafka'}: "
+        f"{first.reason}",
+        _decide_unknown(standing),
+        evidence={"unknown": standing.unknown},
+    )
 
 
 def proof_age(facts: Facts) -> float | None:
@@ -112,23 +164,25 @@ def oldest_in_flight(facts: Facts) -> float | None:
 
 
 @VerdictKind(
-    "proof_stale",
+    "reconciliation_stale",
     "table",
-    "Delivery has not been proven for a while",
+    "Events have not been compared for a while",
     Severity.WARNING,
     precedence=1020,
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxProofStale",),
+    alerts=("OutboxReconciliationStale",),
 )
-def proof_stale(facts: Facts) -> Diagnosis | None:
+def reconciliation_stale(facts: Facts) -> Diagnosis | None:
     standing, age = facts.sample.standing, proof_age(facts)
     if standing is None or facts.postgres is None:
         return None
+    if standing.repair:
+        return Diagnosis(_not_compared(standing), NextStep(standing.remedy, standing.repair))
     if standing.unavailable:
         return _rows_without_records(facts)
     if age is None:
         age = lasted(facts.points, lambda point: point.never_proven)
-    if age < facts.thresholds.proof_stale:
+    if age < facts.thresholds.reconciliation_stale:
         return None
     return Diagnosis(_behind(facts, standing), CATCH_UP, evidence={"seconds": age})
 
@@ -142,7 +196,7 @@ def _rows_without_records(facts: Facts) -> Diagnosis | None:
     if quiet is None or facts.slot is None or not facts.past:
         return None
     # A record is on Kafka before the slot passes it, but within one sample Kafka may be read first.
-    confirmed, old = facts.past[-1].confirmed or 0, facts.sample.at - facts.thresholds.proof_stale
+    confirmed, old = facts.past[-1].confirmed or 0, facts.sample.at - facts.thresholds.reconciliation_stale
     due = [
         (point.inserted, point.kept_or_deleted)
         for point in facts.past
@@ -173,7 +227,7 @@ def _behind(facts: Facts, standing: Standing) -> str:
 
 
 def in_order(facts: Facts, flow: str, idle: str = "") -> Finding:
-    """Return the finding of a pipeline without faults: `healthy`, `idle` or `unproven`.
+    """Return the finding of a pipeline without faults: `healthy`, `idle`, `verifying` or `unverified`.
 
     `flow` describes the traffic. `idle` does so instead if no events are being written.
     """
@@ -181,27 +235,19 @@ def in_order(facts: Facts, flow: str, idle: str = "") -> Finding:
     key, step = "idle" if idle else "healthy", NextStep()
     if standing is None:  # only PostgreSQL is watched
         known = "" if idle else "events flow: "
-    elif doubt := _doubt(facts, standing):
-        key, step = "unproven", NextStep(doubt[1])
-        known = f"{doubt[0]}; otherwise nothing is wrong: "
+    elif standing.unavailable:
+        key, step = "unverified", NextStep(standing.remedy)
+        known = f"{_not_compared(standing)}; otherwise nothing is wrong: "
+    elif standing.unknown or not is_current(facts):
+        key, known = "verifying", f"{_behind(facts, standing)}; otherwise nothing is wrong: "
     else:
         known = f"{_proven(facts, standing)}; "
     evidence = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
     return Finding(key, Severity.OK, known + (idle or flow), step, evidence=evidence)
 
 
-def _doubt(facts: Facts, standing: Standing) -> tuple[str, str] | None:
-    """Return why delivery is not proven and what would prove it; None if it is proven."""
-    if standing.unavailable:
-        return f"events are not compared with Kafka: {standing.unavailable}", standing.remedy
-    if undecided := _groups(standing, Outcome.UNKNOWN, Outcome.EXPIRED):
-        events, first = count(sum(one.count for one in undecided), "event"), undecided[0]
-        why = first.reason or first.outcome
-        return (
-            f"it is not known whether {events} reached {first.topic or 'Kafka'}: {why}",
-            "if the consumers have these events, write them off (see the runbook unproven)",
-        )
-    return None if is_current(facts) else (_behind(facts, standing), "")
+def _not_compared(standing: Standing) -> str:
+    return f"events are not compared with Kafka: {standing.unavailable}"
 
 
 def _proven(facts: Facts, standing: Standing) -> str:
@@ -214,11 +260,9 @@ def _proven(facts: Facts, standing: Standing) -> str:
     rest = "".join(f", {number:,} {what}" for what, number in others.items() if number)
     if standing.by_batch_numbers:
         return f"the broker has confirmed every event {until}{rest}"
-    if not standing.delivered:
+    if not standing.delivered or standing.superseded or standing.written_off:
         return f"no event {until} is missing{rest}"
-    every = "" if standing.delivered == 1 or standing.superseded or standing.written_off else "all "
-    are = "is" if standing.delivered == 1 else "are"
-    return f"{every}{count(standing.delivered, 'event')} {until} {are} on Kafka{rest}"
+    return f"every event {until} has reached Kafka{rest}"
 
 
 @VerdictKind(

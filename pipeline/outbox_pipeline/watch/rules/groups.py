@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from datetime import UTC
+from datetime import UTC, datetime
 
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text import shell
-from outbox_pipeline.servers.expired_records import Expired
+from outbox_pipeline.servers.gap_table import ExpiredRecords
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartition
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
 from outbox_pipeline.watch.rules.formatting import count, duration
+from outbox_pipeline.watch.rules.slot_and_offset import open_gaps
 
 GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})
 
@@ -24,31 +25,31 @@ GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})
     alerts=("OutboxEventsAtRisk",),
 )
 def records_expired(facts: Facts) -> Diagnosis | None:
-    found = [one for one in facts.sample.expiries.open if one.group in facts.names.groups]
-    if not found:
+    losses = filter(None, map(ExpiredRecords.of, open_gaps(facts)))
+    watched = [loss for loss in losses if loss.group in facts.names.groups]
+    if not watched:
         return None
-    worst = max(found, key=lambda one: one.records)
-    others = (
-        f" (and {sum(one.records for one in found) - worst.records:,} more, see --json)" if found[1:] else ""
-    )
+    worst = max(watched, key=lambda loss: loss.records)
+    others = sum(loss.records for loss in watched) - worst.records
+    replays = dict.fromkeys(_replay(loss) for loss in watched if loss.aggregate_type or loss.until)
     return Diagnosis(
-        f"Kafka has deleted up to {count(worst.records, 'record')} of {worst.topic} that consumer group "
-        f"{worst.group} had not committed{others}",
+        worst.gap().cause + (f" (and {others:,} more, see --json)" if others else ""),
         NextStep(
-            "publish the events again; every group gets them, after newer ones. A consumer that has stopped "
-            'at the deleted offsets goes on with expired="continue"',
-            tuple(map(_replay, found)),
+            "publish the events again whose rows are left; every group gets them, after newer ones. Then "
+            "accept the loss of those that were pruned, unless you can restore them. A consumer that has "
+            'stopped at the deleted offsets goes on with expired="continue"',
+            (*replays, "outboxctl write-off --reason 'expired unread; retained rows were replayed'"),
         ),
-        evidence={"expired": [{"group": e.group, "topic": e.topic, "records": e.records} for e in found]},
+        evidence={"expired": [{"group": e.group, "topic": e.topic, "records": e.records} for e in watched]},
     )
 
 
-def _replay(expired: Expired) -> str:
-    words = ["--for-group", expired.group]
+def _replay(expired: ExpiredRecords) -> str:
+    words = []
     if expired.aggregate_type:
         words += ["--aggregate-type", expired.aggregate_type]
     if expired.until:
-        words += ["--until", f"{expired.until.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"]
+        words += ["--until", f"{datetime.fromtimestamp(expired.until, UTC):%Y-%m-%dT%H:%M:%SZ}"]
     return shell.command("outboxctl replay {} --reason {}", words, "expired unread")
 
 

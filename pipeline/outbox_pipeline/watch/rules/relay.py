@@ -310,11 +310,11 @@ def longest_wait(relay: RelaySample) -> str:
 
 
 def in_order(facts: Facts) -> Finding:
-    """Return the finding for a relay without faults: healthy, idle or unproven."""
+    """Return the finding for a relay without faults: healthy, idle, verifying or unverified."""
     relay = seen(facts)
     if relay is None:
         cause = "this server is a standby, which does not show whether the relay of its primary publishes"
-        return Finding("unproven", Severity.OK, cause, NextStep("watch the primary"))
+        return Finding("unverified", Severity.OK, cause, NextStep("watch the primary"))
     workers = f"{count(relay.workers, 'worker')}, {count(relay.stripes or 0, 'stripe')}"
     if relay.oldest_seconds is None and relay.stripes and _quiet(facts):
         words = f"the relay ({workers}) has published every event, and no new ones are being written"

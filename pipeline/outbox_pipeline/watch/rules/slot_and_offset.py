@@ -15,7 +15,7 @@ from itertools import pairwise
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding
 from outbox_pipeline.servers.catalog import DEBEZIUM, OpenTransaction, Slot
-from outbox_pipeline.servers.gap_table import Gap
+from outbox_pipeline.servers.gap_table import ExpiredRecords, Gap
 from outbox_pipeline.servers.positions import (
     HolderKind,
     LogMark,
@@ -193,12 +193,17 @@ def reader_passed_offset(facts: Facts) -> bool:
     )
 
 
-def remembered(facts: Facts) -> tuple[Gap, ...]:
-    """Return the open gaps."""
+def open_gaps(facts: Facts) -> tuple[Gap, ...]:
+    """Return the open gaps of all kinds."""
     if facts.sample.gaps is not None:
         return facts.sample.gaps
     table = facts.postgres.gap_table if facts.postgres else None
     return table.open if table else ()
+
+
+def remembered(facts: Facts) -> tuple[Gap, ...]:
+    """Return the open gaps for which events may be missing from the topics."""
+    return tuple(gap for gap in open_gaps(facts) if not ExpiredRecords.of(gap))
 
 
 def _marks(points: Sequence[Point]) -> Iterator[LogMark]:

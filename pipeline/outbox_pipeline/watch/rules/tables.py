@@ -107,4 +107,4 @@ def in_order(facts: Facts) -> Finding:
     flow += [f"{size(facts.unconfirmed)} of WAL unconfirmed"] if facts.unconfirmed is not None else []
     cause = "nothing is wrong with the slot; without event ids, the delivery of each change cannot be proven"
     evidence = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
-    return Finding("unproven", Severity.OK, "; ".join((cause, *flow)), evidence=evidence)
+    return Finding("unverified", Severity.OK, "; ".join((cause, *flow)), evidence=evidence)

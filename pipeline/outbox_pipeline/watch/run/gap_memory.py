@@ -17,13 +17,14 @@ from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.servers import gap_table, lsn, postgres
-from outbox_pipeline.servers.gap_table import Gap
+from outbox_pipeline.servers.gap_table import ExpiredRecords, Gap
 from outbox_pipeline.watch.assessment import findings_of
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.gap_files import GapFiles
 from outbox_pipeline.watch.rules import declared, delivery
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.slot_and_offset import reader_passed_offset, seen_before
+from outbox_pipeline.watch.run.unread_expiry import UnreadExpiry
 
 APPLICATION_NAME = "outboxctl gaps"
 SLOT_RECREATED = "slot_recreated"
@@ -83,6 +84,7 @@ class GapMemory:
         self._definition, self._store = definition, store
         self._files = GapFiles.of(os.environ, definition)
         self._unstored: dict[str, Gap] = {}
+        self._expiry = UnreadExpiry(definition)
         self._compared = definition.ownership.has_outbox
 
     def noted(self, facts: Facts) -> Facts:
@@ -102,6 +104,7 @@ class GapMemory:
         for gap in self._new_gaps(facts):
             if gap.code not in known:
                 self._unstored.setdefault(gap.code, replace(gap, seen_at=facts.sample.at))
+        self._note_expired(facts, known)
         gaps = tuple((known | self._unstored).values())
         notes = facts.notes
         if on_machine and facts.names.capture is Capture.OUTBOX:
@@ -121,6 +124,23 @@ class GapMemory:
             gaps += filter(None, [recreated_slot(facts, since=self._files.written_off_at())])
         return gaps
 
+    def _note_expired(self, facts: Facts, known: dict[str, Gap]) -> None:
+        """Add the gaps of consumer groups, and take those that they continue out of `known`."""
+        shard = self._definition.shard
+        if facts.read_elsewhere or (shard and shard.number > 1):  # all shards see the same groups
+            return
+        table = facts.postgres.gap_table if facts.postgres else None
+        for gap in self._expiry.new_gaps(
+            facts.sample, (known | self._unstored).values(), table.closed if table else ()
+        ):
+            for earlier in [*known.values(), *self._unstored.values()]:
+                if _have_one_subject(earlier, gap):
+                    known.pop(earlier.code, None)
+                    self._unstored.pop(earlier.code, None)
+                    with suppress(OSError):
+                        self._files.remove(earlier)
+            self._unstored[gap.code] = replace(gap, seen_at=facts.sample.at)
+
     def _store_unstored(self, facts: Facts) -> None:
         table = facts.postgres.gap_table if facts.postgres else None
         if self._unstored and table and table.writable and self._store and not facts.sample.foreign:
@@ -136,9 +156,14 @@ class GapMemory:
         self._unstored = {}
 
 
+def _have_one_subject(gap: Gap, other: Gap) -> bool:
+    first, second = ExpiredRecords.of(gap), ExpiredRecords.of(other)
+    return first is not None and second is not None and first.subject == second.subject
+
+
 def _is_decided(facts: Facts, gap: Gap) -> bool:
     """Return whether every row has been compared since the gap, so that missing ones are named instead."""
     age = delivery.proof_age(facts)
-    if age is None or facts.sample.at - age < (gap.seen_at or 0.0):
+    if age is None or ExpiredRecords.of(gap) or facts.sample.at - age < (gap.seen_at or 0.0):
         return False
     return gap.position is None or gap.position != facts.present.offset

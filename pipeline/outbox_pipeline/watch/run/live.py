@@ -116,7 +116,7 @@ class WatchOptions:
     tick: bool = True
     sample: bool = True  # False: only tick
     history_file: Path | None = None
-    store: bool = True  # False: remember no gap, proof or expiry in the database
+    store: bool = True  # False: remember no gap or proof in the database
     only_ours: bool = True  # tick and maintain only if apply created the connector
     maintain: Callable[[], object] | None = None  # its result is reported unless it is empty
     maintenance_seconds: float = 6 * 3600.0
@@ -142,7 +142,7 @@ class _WatchedShard:
         self.tick_seconds = interval.total_seconds() if options.tick and interval else 0.0  # 0: no ticks
         self.ticks = heartbeat.Ticks()
         self.latency = LatencyProbe(definition.heartbeat_topic if definition.watch.ticker else "")
-        self.sampler = Sampler.of(definition, reconciliation, store=options.store)
+        self.sampler = Sampler.of(definition, reconciliation)
         past = history.load(self._history_file) if self._history_file else history.History()
         memory = GapMemory(definition, store=options.store)
         limits = thresholds_of(definition.watch, options.interval_seconds)

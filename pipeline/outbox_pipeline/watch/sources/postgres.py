@@ -29,7 +29,7 @@ from outbox_pipeline.servers import (
 )
 from outbox_pipeline.servers.captured_tables import SkippedTables
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot, publication_statement
-from outbox_pipeline.servers.gap_table import read_gap
+from outbox_pipeline.servers.gap_table import read_gaps
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.positions import publication_of
 from outbox_pipeline.servers.relay_names import RelayNames
@@ -251,9 +251,8 @@ class PostgresSource(_Session):
         if found["oid"] != self._gap_oid:
             trusted = found["readable"] and not trust.find_untrusted(conn, [name], self._policy)
             self._gap_oid, gaps = (found["oid"] if trusted else None), None
-        known = tuple(read_gap(raw) for raw in gaps or ())
         writable = found["writable"] and self._gap_oid is not None
-        return GapTable(writable, known)
+        return GapTable(writable, read_gaps(gaps or ()), read_gaps(gaps or (), closed=True))
 
     def _open_gaps(self) -> composed.Composed:
         return composed.SQL(sql.get("gap_read_open")).format(gap=gap_table.name_of(self._table))

@@ -15,7 +15,6 @@ from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.captured_tables import SkippedTables
 from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot
 from outbox_pipeline.servers.destination import DestinationNames, DestinationSample
-from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
 from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.servers.publisher import SWITCH_TO_RELAY, Publisher, slot_seen
 from outbox_pipeline.servers.shard_layout import ShardLayout
@@ -180,6 +179,7 @@ class GapTable:
 
     writable: bool = False
     open: tuple[Gap, ...] = ()
+    closed: tuple[Gap, ...] = ()  # the last ones of expired records
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,14 +306,6 @@ class KafkaSample:
             for partition, offsets in self.ranges(group).items()
         }
 
-    def group_offsets(self) -> dict[GroupPartition, GroupOffset]:
-        return {
-            (group.name, *partition): GroupOffset(group.committed[partition], self.starts[partition], unread)
-            for group in self.groups
-            for partition, unread in self.unread(group).items()
-            if partition in group.committed and partition in self.starts
-        }
-
 
 @dataclass(frozen=True, slots=True)
 class EndpointSample:
@@ -363,7 +355,6 @@ class Sample:
     no_tick: str | None = None  # why no tick may be sent; empty: it may; None: not known or not wanted
     lost_heartbeat_table: str = ""  # its name, if our connector needs it and the publication lacks it
     foreign: str | None = None  # evidence that apply did not create the connector; None: unknown
-    expiries: Expiries = field(default_factory=Expiries)
     drift: tuple[Drift, ...] = ()  # safety-related properties that differ from the definition
     standing: Standing | None = None  # of the whole pipeline's reconciliation; None: it was not asked
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's

@@ -6,9 +6,7 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Protocol, Self, TypeVar
 
 import psycopg
@@ -27,7 +25,6 @@ from outbox_pipeline.connect.source_server import UnknownServer
 from outbox_pipeline.connect.transport import NotKafkaConnect, NotOffered
 from outbox_pipeline.servers import Connection, postgres, shard_layout, slots, time_limits
 from outbox_pipeline.servers.destination import DestinationSample, destination_of
-from outbox_pipeline.servers.expired_records import Expiries, ExpiryMemory
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.servers.trust import TrustPolicy
 from outbox_pipeline.watch.sources.disk import SizedDisk, of_path
@@ -47,7 +44,6 @@ from outbox_pipeline.watch.sources.sample import (
 from outbox_pipeline.watch.verdict import Unseen
 
 RECONCILIATION_SECONDS = 3.0  # a step that takes longer goes on, and the sample gets the previous result
-EXPIRIES_SECONDS = 2.0
 LONGEST_SECONDS = 10.0  # for a whole sample; a source that takes longer counts as unseen
 APPLICATION_NAME = "outboxctl watch sample"
 ANY_MAJOR = 18  # any PostgreSQL version will do: the safety-related properties are the same for all
@@ -171,7 +167,6 @@ class Sampler:
         definition: Definition | None = None,
         reconciliation: ReconciliationSource | None = None,
         webhooks: SampleSource[WebhooksSample] | None = None,
-        expiries: ExpiryMemory | None = None,
         login_seconds: float = 0.0,
     ) -> None:
         self._names = names
@@ -184,7 +179,6 @@ class Sampler:
             "webhooks": webhooks,
         }
         self._sources = {name: source for name, source in sources.items() if source is not None}
-        self._expiries = expiries
         self._disk = disk  # a string is a path on it
         self._definition = definition  # what the live connector is compared with
         self.reconciliation = reconciliation
@@ -198,12 +192,10 @@ class Sampler:
         reconciliation: ReconciliationSource | None = None,
         *,
         only_postgres: bool = False,
-        store: bool = True,
     ) -> Self:
         """Create a sampler for the servers of a definition. It connects when the first sample is taken.
 
-        `reconciliation` belongs to the whole pipeline, and the caller closes it. With `store=False`, records
-        that expired unread are not remembered.
+        `reconciliation` belongs to the whole pipeline, and the caller closes it.
         """
         names = names_of(definition)
         policy = TrustPolicy.of(definition)
@@ -218,11 +210,10 @@ class Sampler:
             return cls(
                 names, TablesSource(connect, definition.connect.config), of_connect, of_kafka, disk=disk
             )
-        outbox, of_connect, of_kafka, expiries, login = definition.outbox, None, None, None, 0.0
+        outbox, of_connect, of_kafka, login = definition.outbox, None, None, 0.0
         if definition.has_kafka and not only_postgres:
             of_connect = ConnectSource(definition.connect) if definition.connect.has_api else None
             of_kafka = KafkaSource(definition.kafka, names.groups, heartbeat_topic=definition.heartbeat_topic)
-            expiries = ExpiryMemory(definition, store=store) if names.groups else None
             # With OAuth, each client waits one second for its first token (confluent-kafka 2.16). There is
             # one client per consumer group, one for metadata, and two for reading records.
             login = len(names.groups) + 3.0 if "oauth_cb" in definition.kafka.client else 0.0
@@ -236,7 +227,6 @@ class Sampler:
             definition=definition,
             reconciliation=reconciliation,
             webhooks=WebhooksSource(definition) if definition.watch.webhooks.inbox else None,
-            expiries=expiries,
             login_seconds=login,
         )
 
@@ -280,7 +270,6 @@ class Sampler:
             destination=answer("destination", DestinationSample),
             disk=self._look_at_disk(seen, deadline),
             canary_seconds=canary_seconds,
-            expiries=self._note_expiries(seen, kafka),
         )
         if self._definition is not None and isinstance(connect, ConnectSample):
             sample = _compared(sample, connect.config, self._definition)
@@ -319,21 +308,6 @@ class Sampler:
             return kafka
         return replace(kafka, ends={at: end for at, end in kafka.ends.items() if at[0] in self._names.topics})
 
-    def _note_expiries(
-        self, seen: PostgresSample | Unseen | None, kafka: KafkaSample | Unseen | None
-    ) -> Expiries:
-        memory = self._expiries
-        if memory is None:
-            return Expiries()
-        if not isinstance(seen, PostgresSample):
-            return replace(memory.latest, problem="")
-        if self._is_idle("expiries"):
-            offsets = kafka.group_offsets() if isinstance(kafka, KafkaSample) else {}
-            self._running["expiries"] = background_thread.start(partial(memory.note, offsets))
-        with suppress(TimeoutError):
-            self._running["expiries"].result(timeout=EXPIRIES_SECONDS)
-        return memory.latest
-
     def _is_idle(self, name: str) -> bool:
         return name not in self._running or self._running[name].done()
 
@@ -365,8 +339,6 @@ class Sampler:
             self._sources[name].close()
         if isinstance(self._disk, SizedDisk):
             self._disk.close()
-        if self._expiries is not None and self._is_idle("expiries"):
-            self._expiries.close()
 
     def __enter__(self) -> Self:
         return self

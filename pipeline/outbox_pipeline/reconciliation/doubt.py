@@ -1,0 +1,94 @@
+"""The signs that the checkpoint is no longer true. The one reaction is to compare again from the start.
+
+The checkpoint knows rows by their positions, and records by their offsets. `setval`, a restore or a writer
+can give a position to another row, and a broker that has lost the end of its log gives out offsets again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from math import inf
+
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint
+from outbox_pipeline.reconciliation.expiry import RecordDigest
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.records import RecordForm, Topics
+from outbox_pipeline.reconciliation.rows import Rows
+from outbox_pipeline.reconciliation.standing import KEPT_IN_DOUBT
+from outbox_pipeline.servers.offset_reader import Partition
+
+
+def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
+    """Start over if rows may have taken positions that were compared already."""
+    state = rows.state
+    surplus = state.inserted - (state.last or 0)
+    if sign := _sign_of_reused_positions(checkpoint, rows):
+        for group in checkpoint.groups:
+            if group.outcome in KEPT_IN_DOUBT and group.positions:
+                group.keep_only(_older_rows(rows, group.positions, group.judged_at))
+        checkpoint.start_over(sign)
+        checkpoint.restarted_at = state.at
+    if sign or not checkpoint.last_known or checkpoint.relayed:  # with a relay, rows move between tables
+        checkpoint.surplus = max(0, surplus)
+    checkpoint.numbering = list(state.numbering)
+
+
+def _older_rows(rows: Rows, positions: PositionSet, before: float) -> PositionSet:
+    groups = rows.groups(positions.first, positions.last, only=positions, before=before)
+    return PositionSet.union(group.numbers for group in groups)
+
+
+def _sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
+    state, known = rows.state, checkpoint.last_known
+    if not known:
+        return None
+    last = state.last or 0
+    # The checkpoint may be newer than `state`, so the sequence is read again.
+    if last < known and rows.last_position() < known:
+        return "the sequence of the positions went back"
+    fingerprint = rows.fingerprint(checkpoint.last_row.position) if checkpoint.last_row else None
+    if checkpoint.last_row and fingerprint not in (None, checkpoint.last_row.fingerprint):
+        return f"the row at position {checkpoint.last_row.position} was changed or replaced"
+    if fingerprint is None and _has_new_files(checkpoint.numbering, state.numbering):
+        return "the table and its sequence were emptied or restored"
+    # Every other row takes a value of the sequence. PostgreSQL's count of rows can only be too low.
+    has_surplus = not checkpoint.relayed and state.inserted - last > checkpoint.surplus
+    if has_surplus and state.inserted - rows.last_position() > checkpoint.surplus:
+        return "rows were inserted at positions that had been passed"
+    return None
+
+
+def _has_new_files(before: Sequence[int], now: Sequence[int]) -> bool:
+    return bool(before) and all(old != new for old, new in zip(before[1:], now[1:], strict=False))
+
+
+def shortened_partition(checkpoint: Checkpoint, name: str, ends: Sequence[int]) -> Partition | None:
+    """Return a partition of the topic that ends earlier than it did. Pure."""
+    for mark in checkpoint.marks:
+        for number, (before, now) in enumerate(zip(mark.ends.get(name, ()), ends, strict=False)):
+            if now < before:
+                return name, number
+    for number, partition in enumerate(checkpoint.topics[name].partitions):
+        if partition.offset > (ends[number] if number < len(ends) else -1):
+            return name, number
+    return None
+
+
+def rewritten_partition(
+    checkpoint: Checkpoint, kafka: Topics, form: RecordForm, partitions: Collection[Partition]
+) -> Partition | None:
+    """Return one of `partitions` that no longer has the last record that was read from it."""
+    expected = {}
+    for name, number in partitions:
+        progress = checkpoint.topics[name].partitions[number]
+        if progress.last_record and progress.last_record.offset >= progress.start:
+            expected[name, number] = progress.last_record
+    ranges = {partition: range(record.offset, record.offset + 1) for partition, record in expected.items()}
+    answers: dict[Partition, RecordDigest | None] = {}
+    for batches in kafka.read(ranges, form, inf, messages=False) if ranges else ():
+        answers |= {at: batch.last_record for at, batch in batches.items() if batch.next_offset}
+    for partition, record in answers.items():
+        compacted_away = record is None and kafka.retention(partition[0]).may_compact
+        if record != expected[partition] and not compacted_away:
+            return partition
+    return None

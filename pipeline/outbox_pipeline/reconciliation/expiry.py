@@ -1,0 +1,100 @@
+"""What is known of one partition, and whether retention can have removed the record of a row. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from outbox_connectors.record import partition_of
+from outbox_pipeline.reconciliation.position_set import PositionSet
+
+# By how much a writer's clock may be ahead before a row that was found once is called missing.
+TOLERANCE_SECONDS: Final = 1.0
+LATEST_TIME: Final = 2.0**37  # epoch seconds, in the year 6325
+_partition_of = lru_cache(maxsize=65_536)(partition_of)
+
+
+class RowPlace(NamedTuple):
+    """What tells where a row's record would be."""
+
+    number: int
+    key: str | None  # None: it does not tell the partition
+    occurred_at: float | None  # epoch seconds
+
+
+@dataclass(frozen=True, slots=True)
+class RecordDigest:
+    """Identifies a record. If its offset holds another one later, the log was truncated."""
+
+    offset: int
+    checksum: int
+
+
+@dataclass(slots=True)
+class PartitionProgress:
+    """How far a partition has been read, and which rows can have lost their records before that."""
+
+    start: int = 0  # the first offset that Kafka had at the last look
+    offset: int = 0  # the next to read
+    last_record: RecordDigest | None = None
+    # A row's record may have expired unread if the row is within both of these limits.
+    expired_position: int = 0
+    expired_before: float = 0.0
+    awaits_record: bool = False  # the next record that is read tells `expired_before`
+
+    def skip_expired(self, end: int, position: int, retained_since: float) -> None:
+        """Move past the records that Kafka has removed, which were those of rows up to `position`.
+
+        `end` is where the partition ends. Retention has removed nothing from after `retained_since`.
+        """
+        self.offset = min(self.start, end)
+        self.expired_position = position
+        self.expired_before = max(self.expired_before, retained_since)
+        self.awaits_record = self.start != end
+
+    def note_oldest_record(self, timestamp: int) -> None:
+        """Take the timestamp, in milliseconds, of the oldest record that is left."""
+        self.expired_before = min(max(0, timestamp + 1) / 1000, LATEST_TIME)  # it was rounded down
+        self.awaits_record = False
+
+
+def _own(partitions: Sequence[PartitionProgress], key: str | None) -> Sequence[PartitionProgress]:
+    if key is None or len(partitions) < 2:
+        return partitions
+    return (partitions[_partition_of(key.encode(), len(partitions))],)
+
+
+def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[RowPlace]) -> PositionSet:
+    """Return the rows that are older than what their own partition had lost when it was read."""
+    return PositionSet.of(
+        number
+        for number, key, occurred_at in rows
+        if any(
+            number <= partition.expired_position
+            and (occurred_at is None or occurred_at < partition.expired_before)
+            for partition in _own(partitions, key)
+        )
+    )
+
+
+def expired_by_now(
+    partitions: Sequence[PartitionProgress], rows: Iterable[RowPlace], retained_since: float
+) -> PositionSet:
+    """Return the rows whose records would be gone if they had been delivered when they were written.
+
+    Beyond the retention, the loss of any partition counts: partitions may have been added since, which
+    moves keys.
+    """
+    latest = max((partition.expired_before for partition in partitions), default=0.0)
+    anywhere = min(latest, retained_since)
+
+    def is_gone(row: RowPlace) -> bool:
+        own = [partition for partition in _own(partitions, row.key) if partition.expired_position]
+        if row.occurred_at is None:
+            return bool(own)
+        limit = max([anywhere, *(partition.expired_before for partition in own)])
+        return bool(latest) and row.occurred_at < limit + TOLERANCE_SECONDS
+
+    return PositionSet.of(row.number for row in rows if is_gone(row))

@@ -1,0 +1,118 @@
+"""The checkpoint as JSON. The monitoring role may write it, so it is checked like any other input. No I/O."""
+
+from __future__ import annotations
+
+import json
+import struct
+import zlib
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from functools import cache
+from types import NoneType, UnionType
+from typing import Any, Final, get_args, get_origin, get_type_hints
+
+from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint
+from outbox_pipeline.reconciliation.expiry import LATEST_TIME
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.standing import Outcome
+
+FORMAT: Final = 2
+
+
+class MalformedCheckpoint(ValueError):
+    """The stored text is not a checkpoint. The message names the field, and none of its content."""
+
+
+def document(checkpoint: Checkpoint) -> dict[str, Any]:
+    """Return what is stored of a checkpoint."""
+    return {**_plain(checkpoint), "format": FORMAT}
+
+
+def parse(text: str) -> Checkpoint:
+    """Read a stored checkpoint, also one of the format before. Raises MalformedCheckpoint."""
+    try:
+        stored = json.loads(text)
+        if stored["format"] == 1:
+            stored = _upgraded(stored)
+        known_format = stored["format"] == FORMAT
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        known_format = False
+    if not known_format:
+        raise MalformedCheckpoint("its format is not known")
+    checkpoint: Checkpoint = _typed(Checkpoint, stored, "state")
+    for mark in checkpoint.marks:
+        for name, ends in mark.ends.items():
+            if name not in checkpoint.topics or len(ends) > len(checkpoint.topics[name].partitions):
+                raise MalformedCheckpoint("state.marks names a partition that state.topics lacks")
+    if any(len(pair) != 2 for pair in checkpoint.late):
+        raise MalformedCheckpoint("state.late is not valid")
+    return checkpoint
+
+
+def _upgraded(stored: dict[str, Any]) -> dict[str, Any]:
+    for group in stored["groups"]:
+        if group["outcome"] == "expired":
+            group["outcome"] = Outcome.UNKNOWN.value
+    for topic in stored["topics"].values():
+        topic["partitions"] = [
+            {"offset": offset, "expired_position": trimmed, "expired_before": LATEST_TIME if trimmed else 0}
+            for offset, trimmed in zip(topic["offsets"], topic["trimmed"], strict=True)
+        ]
+    surplus = EVERYTHING if stored.get("surplus") is None else stored["surplus"]
+    tally = {**stored["tally"], "unkept_at": stored["unkept_at"]}
+    first_look = stored["proven_at"] is None
+    return {**stored, "surplus": surplus, "tally": tally, "first_look": first_look, "format": FORMAT}
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, PositionSet):
+        return value.encoded()
+    if is_dataclass(value):
+        return {field.name: _plain(getattr(value, field.name)) for field in fields(value) if field.compare}
+    if isinstance(value, dict):
+        return {key: _plain(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_plain(item) for item in value]
+    return value.value if isinstance(value, Enum) else value
+
+
+@cache
+def _stored_fields(kind: type) -> dict[str, Any]:
+    hints = get_type_hints(kind)
+    return {field.name: hints[field.name] for field in fields(kind) if field.compare}
+
+
+def _typed(kind: Any, value: Any, path: str) -> Any:
+    """Return `value` as the annotation `kind` describes it."""
+    origin, arguments = get_origin(kind), get_args(kind)
+    if origin is UnionType:
+        return None if value is None and NoneType in arguments else _typed(arguments[0], value, path)
+    if origin is list and isinstance(value, list):
+        return [_typed(arguments[0], item, path) for item in value]
+    if origin is dict and isinstance(value, dict):
+        return {_typed(str, key, path): _typed(arguments[1], item, path) for key, item in value.items()}
+    try:
+        if kind is PositionSet:
+            return PositionSet.decoded(value)
+        if kind is Outcome:
+            return Outcome(value)
+        if isinstance(kind, type) and is_dataclass(kind) and isinstance(value, dict):
+            present = {name: hint for name, hint in _stored_fields(kind).items() if name in value}
+            return kind(
+                **{name: _typed(hint, value[name], f"{path}.{name}") for name, hint in present.items()}
+            )
+    except MalformedCheckpoint:
+        raise
+    except (ValueError, TypeError, struct.error, zlib.error):
+        raise MalformedCheckpoint(f"{path} is not valid") from None
+    if not _is_scalar(kind, value):
+        raise MalformedCheckpoint(f"{path} is not valid")
+    return value
+
+
+def _is_scalar(kind: Any, value: Any) -> bool:
+    if kind is float and type(value) in (int, float):
+        return bool(0 <= value <= LATEST_TIME)
+    if kind is int and type(value) is int:
+        return 0 <= value <= EVERYTHING
+    return kind in (str, bool) and type(value) is kind

@@ -1,0 +1,79 @@
+"""Notice records that Kafka has deleted before a consumer group had committed them. No I/O.
+
+Kafka shows this only while the committed offset is below the start of the partition. Once the consumer has
+skipped ahead nothing is left to see, so the loss becomes a gap.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from math import inf
+
+from outbox_connectors.definition import Definition
+from outbox_pipeline.reconciliation.rounds import SKEW_SECONDS
+from outbox_pipeline.servers.gap_table import ExpiredRecords, Gap
+from outbox_pipeline.servers.offset_reader import Partition
+from outbox_pipeline.servers.topic_reader import aggregate_type_of
+from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, PostgresSample, Sample
+
+
+class UnreadExpiry:
+    """Follows the groups of one pipeline through the samples of one process."""
+
+    def __init__(self, definition: Definition) -> None:
+        self._definition = definition
+        # For a group and a partition: a committed offset, and that of the first record after it.
+        self._first_unread: dict[tuple[str, Partition], tuple[int, int]] = {}
+
+    def new_gaps(self, sample: Sample, still_open: Iterable[Gap], closed: Iterable[Gap]) -> list[Gap]:
+        """Return a gap for each loss that is not known yet. It replaces the open one of its `subject`."""
+        if not (isinstance(sample.kafka, KafkaSample) and isinstance(sample.postgres, PostgresSample)):
+            return []
+        open_losses = list(filter(None, map(ExpiredRecords.of, still_open)))
+        known = {
+            (loss.subject, loss.starts)
+            for loss in (*open_losses, *filter(None, map(ExpiredRecords.of, closed)))
+        }
+        relay = sample.postgres.relay
+        transactional = self._definition.connect.exactly_once or bool(relay and relay.set_up)
+        return [
+            loss.gap()
+            for group in sample.kafka.groups
+            for loss in self._losses(sample.kafka, group, sample.at, transactional=transactional)
+            if (loss.subject, loss.starts) not in known
+        ]
+
+    def _losses(
+        self, kafka: KafkaSample, group: GroupSample, now: float, *, transactional: bool
+    ) -> Iterator[ExpiredRecords]:
+        # By topic: the offsets that were lost, the start, and the time of the oldest record that is left.
+        lost: defaultdict[str, list[tuple[int, int, float]]] = defaultdict(list)
+        for partition, unread in kafka.unread(group).items():
+            if partition not in group.committed or partition not in kafka.starts:
+                continue
+            committed, start = group.committed[partition], kafka.starts[partition]
+            if committed >= start:
+                self._first_unread[group.name, partition] = committed, unread.offset
+                continue
+            # A consumer that commits after each record stays before the last transaction marker.
+            first = committed + 1 if transactional else committed
+            seen_committed, seen_first = self._first_unread.get((group.name, partition), (None, 0))
+            if seen_committed == committed:
+                first = max(first, seen_first)
+            if first < start:
+                lost[partition[0]].append((start - first, start, min(unread.written_at or inf, now)))
+        for topic, partitions in lost.items():
+            records, starts, times = zip(*partitions, strict=True)
+            kind = aggregate_type_of(self._definition.kafka.topic, topic)
+            yield ExpiredRecords(
+                group.name, topic, kind, sum(records), sum(starts), self._until(max(times), now)
+            )
+
+    def _until(self, oldest_left: float, now: float) -> int:
+        columns = self._definition.outbox.columns
+        if columns is not None and not columns.occurred_at:
+            return 0
+        # The time of an event does not say when its record was published.
+        published = now if self._definition.record.timestamp else max(0.0, oldest_left)
+        return int(published + SKEW_SECONDS)

@@ -1,0 +1,168 @@
+"""Topics that are older than their retention, and a checkpoint that must not be believed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import LiteralString
+
+import pytest
+from confluent_kafka import OFFSET_END, TopicPartition
+
+from fixtures.relay import NewRelayed
+from outbox_connectors.errors import Refused
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.operations import audit, missing_rows, prune
+from outbox_pipeline.reconciliation import Outcome, Reconciler, stored_form
+from support.hand_published import HandPublished, missing
+from support.kafka_admin import administrator
+from support.waiting import PATIENCE_SECONDS
+
+KEYS = ("a", "d")  # of the partitions 0 and 1
+FORGE: LiteralString = "UPDATE outbox_checkpoint SET version = gen_random_uuid(), state = "
+
+
+@pytest.fixture
+def by_hand(new_relayed: NewRelayed) -> HandPublished:
+    return HandPublished(new_relayed(kafka={"defaults": {"partitions": 2}, "aggregates": {"order": {}}}))
+
+
+def write(by_hand: HandPublished, key: str, age: str = "0", count: int = 2) -> list[str]:
+    rows = by_hand.run(
+        "INSERT INTO outbox SELECT gen_random_uuid(), 'order', %s, 'Placed', 1, '{}', now() - %s::interval"
+        " FROM generate_series(1, %s) RETURNING id::text",
+        *(key, age, count),
+    )
+    return [event_id for (event_id,) in rows]
+
+
+def empty(by_hand: HandPublished, partition: int) -> None:
+    admin = administrator(by_hand.definition.kafka.client)
+    for future in admin.delete_records([TopicPartition(by_hand.topic(), partition, OFFSET_END)]).values():
+        future.result(PATIENCE_SECONDS)
+
+
+def pruned(by_hand: HandPublished, *, expired_too: bool = False) -> prune.PruneResult:
+    outbox = replace(by_hand.definition.outbox, prune_expired=expired_too)
+    by_hand.run(
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots"
+        " WHERE database = current_database()"
+    )
+    by_hand.run("UPDATE outbox_publisher SET publisher = 'cdc'")
+    with by_hand.relayed.site.admin() as conn:
+        return prune.prune(
+            Pipeline(conn, replace(by_hand.definition, captured=outbox)), prune.read_clock(conn)
+        )
+
+
+def audited(by_hand: HandPublished) -> audit.AuditReport:
+    with by_hand.relayed.site.admin() as conn:
+        return audit.audit(Pipeline(conn, by_hand.definition), settle_seconds=0)
+
+
+def test_only_a_row_older_than_what_its_own_partition_has_lost_is_unknown(by_hand: HandPublished) -> None:
+    expired = write(by_hand, KEYS[0], "15 days")
+    by_hand.publish()
+    empty(by_hand, 0)
+    lost = write(by_hand, KEYS[1], "15 days") + write(by_hand, KEYS[0], "1 hour") + write(by_hand, KEYS[1])
+    assert (missing(by_hand.definition, Outcome.UNKNOWN), missing(by_hand.definition)) == (expired, lost)
+    by_hand.decided()
+    assert (by_hand.ids(Outcome.UNKNOWN), by_hand.ids(Outcome.MISSING)) == (expired, lost)
+    with by_hand.relayed.site.admin() as conn:
+        rows = missing_rows.find(Pipeline(conn, by_hand.definition), include_unknown=True)
+    assert [str(row.id) for row in rows] == expired + lost
+
+
+def test_prune_believes_the_checkpoint_only_if_the_owner_says_so(by_hand: HandPublished) -> None:
+    for key in KEYS:
+        write(by_hand, key, "15 days")
+    by_hand.publish()
+    by_hand.decided()
+    empty(by_hand, 0)
+    done = pruned(by_hand)
+    assert (done.rows, done.unverified, done.expired) == (2, 2, 2)
+    report = audited(by_hand)
+    assert (report.exit_code, report.delivered, report.pruned, report.unexpected) == (0, 2, 2, 0)
+    with pytest.raises(Refused, match="only the checkpoint says"):
+        pruned(by_hand)
+    assert pruned(by_hand, expired_too=True).rows == 2
+
+
+@pytest.mark.parametrize(
+    "forgery",
+    ["jsonb_set(state, '{groups}', '[]')", """jsonb_set(state, '{groups,0,outcome}', '"written_off"')"""],
+    ids=["delivered", "written off"],
+)
+def test_a_forged_checkpoint_deletes_nothing_and_is_corrected(
+    by_hand: HandPublished, forgery: LiteralString
+) -> None:
+    lost = write(by_hand, KEYS[0], "30 days")
+    by_hand.decided()
+    by_hand.run(FORGE + forgery)
+    assert by_hand.decided().missing == 0
+    with pytest.raises(Refused, match="none of them is known to be delivered"):
+        pruned(by_hand, expired_too=True)
+    assert by_hand.decided().missing_ids == tuple(lost)
+
+
+def test_a_malformed_checkpoint_is_named_and_rebuilt_with_its_write_offs(by_hand: HandPublished) -> None:
+    write(by_hand, KEYS[0], "30 days")
+    by_hand.decided()
+    assert by_hand.write_off("not needed") == 2
+    by_hand.run(FORGE + """state || '{"position": "x"}'""")
+    with Reconciler(by_hand.definition) as reconciler:
+        standing = by_hand.decided(reconciler)
+    assert standing.started_over.endswith("was malformed: state.position is not valid")
+    assert (standing.missing, standing.written_off) == (0, 2)
+    assert pruned(by_hand).rows == 2
+
+
+def test_a_partition_that_has_another_record_where_one_was_read_is_compared_again(
+    by_hand: HandPublished,
+) -> None:
+    """No broker is crashed here: the checkpoint is made to remember a record that Kafka does not have."""
+    write(by_hand, KEYS[0])
+    by_hand.publish()
+    by_hand.decided()
+    [(stored,)] = by_hand.run("SELECT state::text FROM outbox_checkpoint")
+    assert stored_form.parse(stored).topics[by_hand.topic()].partitions[0].last_record
+    path = ["topics", by_hand.topic(), "partitions", "0", "last_record", "checksum"]
+    by_hand.run(FORGE + "jsonb_set(state, %s, '1')", path)
+    write(by_hand, KEYS[0])
+    by_hand.publish()
+    with Reconciler(by_hand.definition) as reconciler:
+        standing = by_hand.decided(reconciler)
+    assert (standing.delivered, standing.started_over) == (
+        4,
+        f"partition 0 of topic {by_hand.topic()} has lost records",
+    )
+
+
+def test_deleting_an_empty_topic_is_no_loss(by_hand: HandPublished) -> None:
+    by_hand.create_topic("retired")
+    by_hand.write(3, aggregate_type="retired")
+    by_hand.publish()
+    by_hand.decided()
+    by_hand.run("DELETE FROM outbox")
+    by_hand.trim("retired", OFFSET_END)
+    by_hand.decided()
+    by_hand.delete_topic("retired")
+    assert by_hand.decided().missing == 0
+
+
+@pytest.mark.slow
+def test_no_unknown_row_brings_a_deleted_key_of_a_compacted_topic_back(by_hand: HandPublished) -> None:
+    by_hand.create_topic("state", {"cleanup.policy": "compact,delete"})
+    first, tombstone = by_hand.write(2, keys=1, aggregate_type="state")
+    by_hand.run("UPDATE outbox SET occurred_at = now() - interval '30 days'")
+    by_hand.publish()
+    by_hand.trim("state", OFFSET_END)
+    by_hand.decided()
+
+    def published() -> list[str]:
+        with by_hand.relayed.site.admin() as conn:
+            rows = missing_rows.find(Pipeline(conn, by_hand.definition), include_unknown=True)
+        return [str(row.id) for row in rows]
+
+    assert published() == [first, tombstone]
+    assert by_hand.write_off("not needed", ids=[tombstone]) == 1
+    assert published() == []

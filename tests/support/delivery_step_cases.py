@@ -1,0 +1,42 @@
+"""The cases of `printed_step_cases` in which Kafka has removed records, or rows cannot be compared."""
+
+from __future__ import annotations
+
+from support import group_offsets
+from support.operated_pipeline import Mode, OperatedPipeline
+from support.printed_step_cases import ALL, CASES, Follow, case
+from support.waiting import until
+
+__all__ = ["CASES"]
+
+
+def expire_before_a_look(p: OperatedPipeline) -> list[str]:
+    """Let the records expire that there are, and return their ids. Each key gets a newer record."""
+    group_offsets.expire(p.definition.kafka, p.topic)
+    expired = list(p.written)
+    newer = p.write()
+    until(lambda: not p.missing(newer), "the newer events")
+    return expired
+
+
+@case("events_unknown", ALL, Mode.ADOPTED, last=True)
+def rows_older_than_the_first_look(p: OperatedPipeline, follow: Follow) -> None:
+    expired = expire_before_a_look(p)
+    p.sql("DELETE FROM {table}_checkpoint")
+    assert "written off" in follow()
+    assert p.missing(expired) == expired
+    del p.written[: len(expired)]
+
+
+@case("events_unknown", ALL, Mode.CONNECTOR, last=True)
+def records_expired_and_the_checkpoint_is_malformed(p: OperatedPipeline, follow: Follow) -> None:
+    expire_before_a_look(p)
+    p.sql("UPDATE {table}_checkpoint SET version = gen_random_uuid(), state = '7'")
+    follow()
+
+
+@case("reconciliation_stale", (Mode.CONNECTOR,), Mode.CONNECTOR)
+def sequence_with_a_cache(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("ALTER TABLE {table} ALTER position SET CACHE 20")
+    p.write()
+    follow()

@@ -1,0 +1,344 @@
+"""Random lives of a pipeline, in which the reconciliation is judged by the model's ledger."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from random import Random
+from typing import Final
+
+import pytest
+
+from outbox_connectors.definition import Encoding
+from outbox_pipeline.operations.delivery import DELETABLE
+from outbox_pipeline.reconciliation import Comparison, Outcome, doubt, stored_form
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint, TopicProgress
+from outbox_pipeline.reconciliation.comparison import Run
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.records import RecordForm
+from outbox_pipeline.reconciliation.rounds import SKEW_SECONDS, Round, Routing
+from outbox_pipeline.servers.outbox_shape import HeaderNames
+from support.reconciliation_model import (
+    DEFINITION,
+    RETENTION,
+    TOPIC,
+    Event,
+    Log,
+    ModelRows,
+    ModelTopics,
+    Servers,
+)
+from support.run_length import SEED, sized
+
+ALL_RECORDS: Final = 1000
+ACTION_SECONDS: Final = 2 * SKEW_SECONDS
+KEEP: Final = 10 * ACTION_SECONDS
+KEYS: Final = ("a", "d")
+
+
+@dataclass(slots=True)
+class Life:
+    """What can happen to a pipeline, and what must hold afterwards. An action chooses by `pick`."""
+
+    serial_ids: bool
+    servers: Servers = field(default_factory=Servers)
+    stored: str = json.dumps(stored_form.document(Checkpoint()))
+    forged: bool = False
+    truncated: bool = False  # and no stored checkpoint has seen that yet
+    misled: bool = False  # records were truncated that no step had read, so it may pass over their successors
+
+    def act(self, action: str, pick: int = ALL_RECORDS) -> None:
+        self.servers.now += ACTION_SECONDS
+        getattr(self, action)(pick)
+
+    # -- the application and the connector
+
+    def _new_event(self, position: int, pick: int) -> Event:
+        self.servers.inserted += 1
+        event_id = b"%d" % (position if self.serial_ids else self.servers.inserted)
+        return Event(position, event_id, KEYS[pick % len(KEYS)], self.servers.now)
+
+    def begin(self, pick: int) -> None:
+        self.servers.sequence += 1
+        self.servers.open.append(self._new_event(self.servers.sequence, pick))
+
+    def rollback(self, pick: int) -> None:
+        if self.servers.open:
+            self.servers.open.pop(pick % len(self.servers.open))
+
+    def commit(self, pick: int) -> None:
+        if self.servers.open:
+            event = self.servers.open.pop(pick % len(self.servers.open))
+            self.servers.wal.append(event)
+            self.servers.hidden.append(event)
+
+    def show(self, pick: int) -> None:
+        if self.servers.hidden:
+            event = self.servers.hidden.pop(pick % len(self.servers.hidden))
+            self.servers.rows[event.position] = event
+
+    def write(self, pick: int) -> None:
+        self.begin(pick)
+        self.commit(-1)
+        self.show(-1)
+
+    def _unsent(self) -> list[Event]:
+        return [event for event in self.servers.wal if not event.sent]
+
+    def send(self, pick: int) -> None:
+        for event in self._unsent()[: pick + 1]:
+            event.sent = True
+            self.servers.now += 1
+            self.servers.publish(event)
+
+    def lose(self, pick: int) -> None:
+        for event in self._unsent()[:1]:
+            event.sent = event.harmed = True
+
+    def confirm(self, pick: int) -> None:
+        self.servers.confirmed = len(self.servers.wal) - len(self._unsent())
+
+    def drain(self, pick: int) -> None:
+        while self.servers.open or self.servers.hidden:
+            self.commit(0)
+            self.show(0)
+        self.send(ALL_RECORDS)
+
+    # -- faults, and time
+
+    def age(self, pick: int) -> None:
+        """Let half a retention pass, and remove what is older than a whole one from one partition."""
+        if self.truncated:  # what is lost and would have expired before the next look leaves no trace
+            return
+        self.servers.now += RETENTION * 0.51
+        log = self.servers.logs[pick % len(self.servers.logs)]
+        log.start = max(log.start, sum(at < self.servers.now - RETENTION for _, at in log.records))
+
+    def trim(self, pick: int) -> None:
+        """Remove the oldest record, as retention by size does."""
+        log = self.servers.logs[pick % len(self.servers.logs)]
+        if not self.truncated and log.start + 1 < len(log.records):
+            log.start += 1
+
+    def truncate(self, pick: int) -> None:
+        log = self.servers.logs[pick % len(self.servers.logs)]
+        for _ in range(min(1 + pick // 2, len(log.records) - log.start)):
+            log.records.pop()[0].harmed = self.truncated = True
+        read = (
+            self.checkpoint().topics.get(TOPIC, TopicProgress()).partitions[pick % len(self.servers.logs) :]
+        )
+        if not (read and read[0].last_record and read[0].last_record.offset >= len(log.records)):
+            self.misled = True
+        if log.start == len(log.records):  # nothing shows any more how old the expired records were
+            for event, _ in log.records:
+                event.harmed = True
+
+    def delete_topic(self, pick: int) -> None:
+        for log in self.servers.logs:
+            for event, _ in log.records:
+                event.harmed = True
+        self.servers.topic_id += 1
+        self.servers.logs = [Log() for _ in self.servers.logs]
+
+    def rewrite_row(self, pick: int) -> None:
+        """Put another row at the position of a row."""
+        self.drain(pick)
+        if self.servers.rows:
+            self.servers.now += ACTION_SECONDS
+            position = sorted(self.servers.rows)[pick % len(self.servers.rows)]
+            self.servers.rows[position] = event = self._new_event(position, pick)
+            self.servers.wal.append(event)
+
+    def restart_sequence(self, pick: int) -> None:
+        """Empty the table, with TRUNCATE or with DELETE, and number the rows from 1 again."""
+        self.drain(pick)
+        self.servers.rows.clear()
+        self.servers.sequence = 0
+        self.servers.files += pick % 2
+
+    def forge(self, pick: int) -> None:
+        """Make the checkpoint claim that everything was delivered, or written off."""
+        checkpoint = self.checkpoint()
+        claimed = PositionSet.of(self.servers.rows)
+        checkpoint.forget(claimed)
+        checkpoint.position = self.servers.sequence
+        if pick % 2:
+            checkpoint.record(Outcome.WRITTEN_OFF, TOPIC, "forged", claimed, self.servers.now)
+        self._store(checkpoint)
+        self.forged = True
+
+    # -- outboxctl
+
+    def _routing(self) -> Routing:
+        form = RecordForm(HeaderNames(), Encoding.PLAIN)
+        return Routing(form, "", SKEW_SECONDS if self.serial_ids else None, (TOPIC,), keyed=True)
+
+    def checkpoint(self) -> Checkpoint:
+        checkpoint = stored_form.parse(self.stored)
+        doubt.follow_sequence(checkpoint, ModelRows(self.servers))
+        return checkpoint
+
+    def _store(self, checkpoint: Checkpoint) -> None:
+        self.stored = json.dumps(stored_form.document(checkpoint))
+
+    def killed_step(self, pick: int) -> Checkpoint:
+        checkpoint, kafka = self.checkpoint(), ModelTopics(self.servers, pick)
+        rows = ModelRows(self.servers)
+        Round(DEFINITION, self._routing(), checkpoint, rows, kafka, sys.float_info.max).run(None)
+        if not self.forged:
+            self._check_alarm(checkpoint)
+        return checkpoint
+
+    def step(self, pick: int) -> None:
+        checkpoint = self.killed_step(pick)
+        self._store(checkpoint)
+        if checkpoint.started_over or checkpoint.proven_at == self.servers.now:
+            self.truncated = False
+
+    def _check_alarm(self, checkpoint: Checkpoint) -> None:
+        current = checkpoint.proven_at == self.servers.now
+        for row in self.servers.rows.values():
+            outcome = checkpoint.outcome_of(row.position)
+            assert outcome is not Outcome.MISSING or row.harmed or self.misled, "a false alarm"
+            assert outcome is not Outcome.WRITTEN_OFF or row.written_off
+            assert outcome is not Outcome.IN_FLIGHT or not current
+            if outcome is Outcome.DELIVERED:
+                assert row.reached_kafka, "delivered without a record"
+                assert not current or self._was_on_kafka_until_it_expired(row), "healthy over a lost record"
+
+    def _was_on_kafka_until_it_expired(self, row: Event) -> bool:
+        return any(event is row for event, _ in self.servers.logs[row.partition].records)
+
+    def _may_have_expired(self, row: Event) -> bool:
+        log = self.servers.logs[row.partition]
+        if log.start == len(log.records):
+            return bool(log.start) and row.occurred_at < self.servers.now - RETENTION
+        return bool(log.start) and row.occurred_at <= log.records[log.start][1]
+
+    def _compare(self, before: float | None = None, *, whole_topic: bool = False) -> Comparison:
+        checkpoint = self.checkpoint()
+        run = Run(DEFINITION, ModelRows(self.servers), self._routing(), checkpoint)
+        if before:
+            run.select_older(before)
+        if whole_topic:
+            run.observe(lambda records, with_row: None, (), messages=False)
+        comparison = run.compare(ModelTopics(self.servers), 0.0, None, None, final=False)
+        for row in self.servers.rows.values():
+            if before is None or row.occurred_at < before:
+                self._check_comparison(comparison, row)
+        if comparison.found & checkpoint.unresolved:
+            self.step(ALL_RECORDS)
+            checkpoint = self.checkpoint()
+        checkpoint.learn(comparison.checkpoint, comparison.found, self.servers.now)
+        self._store(checkpoint)
+        return comparison
+
+    def _check_comparison(self, comparison: Comparison, row: Event) -> None:
+        """Whatever the checkpoint says, only a row that is older than its partition's records is excused."""
+        assert (row.position in comparison.found) == self.servers.has_record(row)
+        assert row.position not in comparison.numbers(Outcome.WRITTEN_OFF) or row.written_off
+        if row.position in comparison.numbers(Outcome.MISSING):
+            assert row.harmed or self.forged or self.misled, "a false alarm"
+        elif row.position in comparison.believed:
+            assert self._may_have_expired(row) or row.occurred_at < self.servers.now - RETENTION
+            assert row.reached_kafka or self.forged or row.written_off
+        elif row.position in comparison.numbers(Outcome.UNKNOWN) and not self.serial_ids:
+            assert self._may_have_expired(row), "unknown without evidence of expiry"
+
+    def audit(self, pick: int) -> None:
+        self._compare(whole_topic=True)
+
+    def prune(self, pick: int) -> None:
+        self.step(ALL_RECORDS)
+        comparison = self._compare(self.servers.now - KEEP)
+        for position in comparison.numbers(*DELETABLE) - comparison.believed:
+            row = self.servers.rows.pop(position)
+            assert self.servers.has_record(row) or row.written_off, "an undelivered row was pruned"
+            assert row.occurred_at < self.servers.now - KEEP
+
+    def recover(self, pick: int) -> None:
+        outcomes = (Outcome.MISSING, Outcome.UNKNOWN) if pick % 2 else (Outcome.MISSING,)
+        for position in self._compare().numbers(*outcomes):
+            self.servers.now += 1
+            self.servers.publish(self.servers.rows[position])
+        self.audit(pick)
+
+    def write_off(self, pick: int) -> None:
+        for position in self._compare().numbers(Outcome.MISSING, Outcome.UNKNOWN):
+            self.servers.rows[position].written_off = True
+        self.audit(pick)
+
+    def settle(self) -> Checkpoint:
+        self.act("drain")
+        for action in ("step", "confirm", "step", "step"):
+            self.act(action)
+        return self.checkpoint()
+
+
+WEIGHTS: Final = {
+    **dict.fromkeys(("write", "send", "confirm", "step"), 12),
+    **dict.fromkeys(("begin", "commit", "show", "age"), 4),
+    **dict.fromkeys(("lose", "trim", "prune", "killed_step"), 2),
+    **dict.fromkeys(("rollback", "truncate", "audit", "recover", "rewrite_row"), 1),
+    **dict.fromkeys(("delete_topic", "restart_sequence", "write_off"), 0.4),
+    "forge": 0.15,
+}
+
+
+def live(life: Life, history: Sequence[tuple[str, int]]) -> None:
+    """Go through a history. Afterwards, `recover --include-unknown` must leave nothing to report."""
+    for action, pick in history:
+        life.act(action, pick)
+    life.settle()
+    life.act("recover", 1)
+    checkpoint = life.settle()
+    if checkpoint.unresolved & PositionSet.of(life.servers.rows):  # it has started over, and forgot proofs
+        life.act("recover", 1)
+        checkpoint = life.settle()
+    assert not checkpoint.unresolved & PositionSet.of(life.servers.rows)
+    assert life.forged or all(row.reached_kafka or row.written_off for row in life.servers.rows.values())
+
+
+@pytest.mark.parametrize("serial_ids", [False, True], ids=["uuid", "serial"])
+def test_random_lives(serial_ids: bool) -> None:
+    for seed in range(SEED, SEED + sized(100, 5000)):
+        random = Random(seed)
+        actions = random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=100)
+        try:
+            live(Life(serial_ids), [(action, random.randrange(6)) for action in actions])
+        except AssertionError as error:
+            error.add_note(f"OUTBOX_SEED={seed}")
+            raise
+
+
+@pytest.mark.parametrize("serial_ids", [False, True], ids=["uuid", "serial"])
+@pytest.mark.parametrize(
+    ("history", "missing", "unknown"),
+    [
+        ("write send step:0 confirm step:0", [], []),
+        ("begin write send confirm step commit show lose", [1], []),
+        ("write send write lose confirm step prune", [2], []),
+        ("write write send step truncate:2 write write write send", [1, 2], []),
+        ("write:0 send step truncate:0 truncate:1 write:0 send", [1], []),
+        ("write send step delete_topic", [1], []),
+        ("write write send step rewrite_row:0 lose", [1], []),
+        ("write:0 send step restart_sequence:1 write:0 lose write:0 send", [1], []),
+        ("write:0 send step restart_sequence:0 write:0 lose write:0 send", [1], []),
+        ("write:0 write:1 send age:0 age:0 age:1 write:0 write:1 lose lose", [3, 4], [1, 2]),
+        ("write:0 write:1 send step age:0 age:0 age:1", [], []),
+        ("write:0 write:1 lose send trim write:1 send trim:0 trim:1", [1], [2]),
+        ("write:1 write:0 lose send write:0 send trim:0 trim:1", [1], [2]),
+        ("write lose confirm step forge:0 audit", [1], []),
+        ("write lose confirm step forge:1 audit", [1], []),
+    ],
+)
+def test_lives_with_one_fault(history: str, missing: list[int], unknown: list[int], serial_ids: bool) -> None:
+    life = Life(serial_ids)
+    for word in history.split():
+        action, _, pick = word.partition(":")
+        life.act(action, int(pick or ALL_RECORDS))
+    checkpoint = life.settle()
+    assert list(checkpoint.positions(Outcome.MISSING)) == missing
+    assert list(checkpoint.positions(Outcome.UNKNOWN)) == unknown
