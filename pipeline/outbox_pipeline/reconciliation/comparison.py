@@ -220,6 +220,8 @@ class Run:
             stored=self._stored,
         )
         checkpoint.relayed = not final and this.is_relayed()
+        # What the steps have decided is not waited for again, unless a writer may still fill such a position.
+        passed = Mark(0.0, [], {}, self._stored.decided if rows.state.always else 0, [], lsn=0)
         deadline = inf
         for number, _ in enumerate(pauses(inf, tick, lambda: not checkpoint.relayed)):
             rows.refresh()
@@ -227,7 +229,7 @@ class Run:
             shards = self._definition.postgres.shards
             confirmed = [EVERYTHING] * shards if final else this.confirmed(lock_holder)
             mark = Mark(rows.state.at, confirmed, this.ends(), checkpoint.position, [], self._lsn)
-            checkpoint.marks = [mark]
+            checkpoint.marks = [passed, mark]
             self._take_round(this, mark, first=not number)
             deadline = min(deadline, time.monotonic() + wait)
             awaited = (checkpoint.in_flight & self._wanted) - self._believed

@@ -43,11 +43,6 @@ def empty(by_hand: HandPublished, partition: int) -> None:
 
 def pruned(by_hand: HandPublished, *, expired_too: bool = False) -> prune.PruneResult:
     outbox = replace(by_hand.definition.outbox, prune_expired=expired_too)
-    by_hand.run(
-        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots"
-        " WHERE database = current_database()"
-    )
-    by_hand.run("UPDATE outbox_publisher SET publisher = 'cdc'")
     with by_hand.relayed.site.admin() as conn:
         return prune.prune(
             Pipeline(conn, replace(by_hand.definition, captured=outbox)), prune.read_clock(conn)
@@ -80,6 +75,7 @@ def test_prune_believes_the_checkpoint_only_if_the_owner_says_so(by_hand: HandPu
     empty(by_hand, 0)
     done = pruned(by_hand)
     assert (done.rows, done.unverified, done.expired) == (2, 2, 2)
+    by_hand.run("DROP TABLE outbox_relay")  # a relay leaves records without rows by design
     report = audited(by_hand)
     assert (report.exit_code, report.delivered, report.pruned, report.unexpected) == (0, 2, 2, 0)
     with pytest.raises(Refused, match="only the checkpoint says"):
