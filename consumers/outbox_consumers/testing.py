@@ -59,8 +59,8 @@ JOB_STEPS: Final[Mapping[str, tuple[type, str, str]]] = {
     "job worked": (HandlerTransaction, "call", "after"),
     "job postponed": (JobQueue, "fail", "after"),
     "job dead": (JobQueue, "mark_dead", "after"),
-    "job about to commit": (JobQueue, "finish_one", "after"),
-    "job committed": (JobWorker, "_adapt_take_size", "before"),
+    "job about to commit": (HandlerTransaction, "commit", "before"),
+    "job committed": (HandlerTransaction, "commit", "after"),
 }
 _MAY_BE_EMPTY: Final = ("_take", "take", "fetch")  # an empty result does not count as a step
 

@@ -82,7 +82,8 @@ class DurableInbox(JobApplication):
     `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain a NOTIFY, so on a busy
     database `notify=False` may be better. A job then waits up to a second before a worker finds it.
 
-    With `sessions`, handlers run in the transaction of your ORM, as for `Consumer`.
+    `concurrency` is how many handlers each worker runs at once. It, `pool_size` and `sessions` are as for
+    `Consumer`.
 
     `start`, `expired`, `record`, `ignore`, `unknown`, `untyped`, `id_scope` and `keep_ids` apply to events
     from Kafka, as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`. The ids
@@ -100,6 +101,8 @@ class DurableInbox(JobApplication):
         retry: RetryStrategy | None = None,
         table: str = DEFAULT_TABLE,
         keep_ids: KeepIds = None,
+        concurrency: int = 1,
+        pool_size: int = 10,
         batch_size: int = 1000,
         start: Start = "earliest",
         expired: Expired = "stop",
@@ -122,11 +125,15 @@ class DurableInbox(JobApplication):
                 f"lease={lease:g}, grace={grace:g}, keep={keep:g}: "
                 "lease must be at least 1 second, and grace and keep must not be negative"
             )
+        if concurrency < 1 or pool_size < 1:
+            raise UsageError(f"concurrency={concurrency}, pool_size={pool_size}: both must be at least 1")
         orm = orm_of(sessions)
         database = Database(dsn_of(dsn, orm), name, table, lock_timeout, idle_timeout=0)
         super().__init__(name, database, grace, keep_ids)
         self._orm = orm
         self._retry = retry or RetryStrategy()
+        self._concurrency = concurrency
+        self._pool_size = pool_size
         self._lease = lease
         self._keep = keep
         self._stale: OnStale = "stop" if stale == "dead_letter" else stale
@@ -165,7 +172,7 @@ class DurableInbox(JobApplication):
         After `max_attempts` failures, the job is marked as dead and the next job with its key can run. The
         default is the RetryStrategy's limit, or 10 if it has none.
 
-        A call that takes longer than `timeout` seconds counts as a failure. Its running statement is
+        A call that takes longer than `timeout` seconds counts as a failure. Its task or running statement is
         cancelled, and its writes are never committed.
 
         `version` is the version of `event.data` that the handler expects. Older payloads are converted to it
@@ -300,7 +307,14 @@ class DurableInbox(JobApplication):
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
         lease = Lease(self._lease, self._grace, kill)
         settings = WorkerSettings(
-            located(self._database), lease, self._retry, self._keep, self._layout, self._orm
+            located(self._database),
+            lease,
+            self._retry,
+            self._keep,
+            self._layout,
+            self._orm,
+            self._concurrency,
+            self._pool_size,
         )
         trace_handlers(self._routes, self.name)
         return JobWorker(name, settings, self._routes, self.counters, self._now)

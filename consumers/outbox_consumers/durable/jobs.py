@@ -111,6 +111,7 @@ class LeasedJob:
     suspect: bool
     priority: int
     event: Event
+    queue: bytes | None = None  # of its key
 
 
 def leased_job(found: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
@@ -118,7 +119,13 @@ def leased_job(found: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
     event = event_of(found, layout)
     event._attempt = found["attempts"] + 1
     return LeasedJob(
-        found["position"], found["taken"], found["attempts"], found["suspect"], found["priority"], event
+        found["position"],
+        found["taken"],
+        found["attempts"],
+        found["suspect"],
+        found["priority"],
+        event,
+        found.get("queue"),
     )
 
 

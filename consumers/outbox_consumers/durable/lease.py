@@ -7,9 +7,9 @@ cannot delay it.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -20,89 +20,109 @@ from psycopg import sql as composing
 from outbox_consumers import sql
 from outbox_consumers.durable.jobs import LeasedJob, WorkCounters
 from outbox_consumers.durable.queue import PURGE_AT_ONCE, JobQueue
+from outbox_consumers.handlers.executor import Call
+from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import Database
+from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import OwnStatements
 
 log = logging.getLogger("outbox_consumers")
 
-SLOW_JOB_SECONDS: Final = 1.0  # once a job has run this long, the worker's unstarted jobs are released
+SLOW_JOB_SECONDS: Final = 1.0  # if no job has begun for so long, the worker's waiting jobs are released
 RETRY_SECONDS: Final = 1.0
 CHECK_SECONDS: Final = 1.0  # between checks for workers whose lease has expired
 LONGEST_DELAY: Final = 60.0  # before a job that exceeded its time limit is tried again
 EXIT_OVERDUE: Final = 70
 
 
-@dataclass(frozen=True, slots=True)
-class RunningJob:
-    """A job whose handler is running, with its start time and time limit in seconds (None for no limit)."""
+@dataclass(slots=True, eq=False)
+class JobAttempt:
+    """One attempt of a job by the worker with the id `worker`. It is filled in as the attempt proceeds."""
 
     job: LeasedJob
-    since: float  # monotonic clock
-    limit: float | None
-    max_attempts: int
+    route: Route
+    worker: int
+    call: Call | None = None
+    transaction: HandlerTransaction | None = None
+    began_at: float | None = None  # on the monotonic clock
+    seconds: float = 0.0  # that its handler took
+    wrote: bool = False
+    timed_out: bool = False
+
+    def seconds_overdue(self, now: float) -> float:
+        """Return by how much the handler has exceeded its time limit; negative if it has not."""
+        if self.began_at is None or self.route.timeout is None:
+            return -math.inf
+        return now - self.began_at - self.route.timeout
 
 
 class JobsInProgress:
-    """The jobs that one worker has leased.
+    """The jobs that one worker has leased: those that wait, run, or are to be marked as done.
 
-    Each method is atomic, so one thread cannot release a job that the other thread has taken to run.
-
-    Shared by the worker's two threads: one calls the handlers, the other renews the lease.
+    Each method is atomic, so the thread that renews the lease cannot release a job that has begun.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._waiting: deque[LeasedJob] = deque()
-        self._running: RunningJob | None = None
+        self._waiting: dict[tuple[int, int], LeasedJob] = {}  # by position and token
+        self._running: set[JobAttempt] = set()
         self._handled: list[LeasedJob] = []
+        self._progress_at = 0.0
 
-    def add(self, jobs: Sequence[LeasedJob]) -> None:
+    def add(self, jobs: Sequence[LeasedJob], now: float) -> None:
         with self._lock:
-            self._waiting.extend(jobs)
+            self._waiting.update({(job.position, job.token): job for job in jobs})
+            self._progress_at = now
 
-    def take_next(self) -> LeasedJob | None:
-        """Remove and return the next waiting job, or None if there is none. The caller then owns the job."""
-        with self._lock:
-            return self._waiting.popleft() if self._waiting else None
+    def is_waiting(self, job: LeasedJob) -> bool:
+        return (job.position, job.token) in self._waiting
 
-    def begin(self, running: RunningJob) -> None:
+    def remove(self, job: LeasedJob) -> bool:
+        """Make the caller the owner of a waiting job. Returns False if it has been released."""
         with self._lock:
-            self._running = running
+            return self._waiting.pop((job.position, job.token), None) is not None
 
-    def end(self) -> None:
+    def begin(self, attempt: JobAttempt, now: float) -> bool:
+        """Note that a handler is called. Returns False if its job has been released, so that it must not."""
+        if not self.remove(attempt.job):
+            return False
         with self._lock:
-            self._running = None
+            attempt.began_at = self._progress_at = now
+            self._running.add(attempt)
+        return True
+
+    def end(self, attempt: JobAttempt, now: float) -> None:
+        """Note that a handler has ended, unless that is known."""
+        with self._lock:
+            if attempt in self._running and attempt.began_at is not None:
+                self._running.remove(attempt)
+                attempt.seconds = now - attempt.began_at
 
     def add_handled(self, job: LeasedJob) -> None:
         with self._lock:
             self._handled.append(job)
 
     def take_handled(self) -> list[LeasedJob]:
-        """Return the jobs whose handlers have finished, and stop tracking them.
-
-        The caller must mark these jobs as done in the database.
-        """
+        """Return the jobs whose handlers have finished. The caller must mark them as done."""
         with self._lock:
             jobs, self._handled = self._handled, []
             return jobs
 
-    def take_waiting(self) -> list[LeasedJob]:
+    def take_waiting(self, but: LeasedJob | None = None) -> list[LeasedJob]:
+        """Return the jobs that have not begun, and never will here. The caller must give them back."""
         with self._lock:
-            jobs = list(self._waiting)
-            self._waiting.clear()
+            jobs = [job for job in self._waiting.values() if job is not but]
+            self._waiting = {key: job for key, job in self._waiting.items() if job is but}
             return jobs
 
-    def running_seconds(self, now: float) -> float:
-        """Return the seconds since the running handler was called; 0 if none is running."""
-        running = self._running
-        return 0.0 if running is None else now - running.since
+    def running(self) -> list[JobAttempt]:
+        with self._lock:
+            return list(self._running)
 
-    def overdue(self, now: float) -> RunningJob | None:
-        running = self._running
-        if running is None or running.limit is None or now - running.since < running.limit:
-            return None
-        return running
+    def stalled_seconds(self, now: float) -> float:
+        """Return for how long handlers have run without another one beginning; 0 if none runs."""
+        return now - self._progress_at if self._running else 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,9 +165,8 @@ class LeaseRenewal:
         self._thread = threading.Thread(target=self._run, name="outbox lease", daemon=True)
         self._stopped = threading.Event()
         self._woken = threading.Event()
-        self.label = ""  # of the worker's transactions on an ORM's connections
+        self.label = ""  # the application_name of its handlers' transactions
         self._worker: int | None = None
-        self._worker_conn: psycopg.Connection[Any] | None = None  # the worker's, for cancelling
         self._expires_at = 0.0
         self._extend_at = self._check_at = 0.0
 
@@ -158,14 +177,10 @@ class LeaseRenewal:
         self._stopped.set()
         self._thread.join(2 * RETRY_SECONDS + 10)
 
-    def set_worker(self, worker: int | None, session: psycopg.Connection[Any] | None = None) -> None:
-        """Start renewing the lease of the worker with the id `worker`, or stop renewing if it is None.
-
-        `session` is the connection on which that worker runs its handlers. It is needed to cancel the
-        statement of a handler that exceeds its time limit.
-        """
+    def set_worker(self, worker: int | None) -> None:
+        """Start renewing the lease of the worker with the id `worker`, or stop renewing if it is None."""
         self._expires_at = self._clock() + self._lease.seconds
-        self._worker, self._worker_conn = worker, session
+        self._worker = worker
 
     def is_held(self) -> bool:
         """Return whether the lease is still valid by the local clock. Only the database is authoritative."""
@@ -176,12 +191,16 @@ class LeaseRenewal:
         return max(0.0, self._expires_at - self._clock()) if self._worker is not None else 0.0
 
     def job_seconds(self) -> float:
-        """Return the seconds since the running handler was called; 0 if none is running."""
-        return self._jobs.running_seconds(self._clock())
+        """Return the seconds since the oldest running handler was called; 0 if none is running."""
+        now = self._clock()
+        return max((now - (attempt.began_at or now) for attempt in self._jobs.running()), default=0.0)
 
-    def wait(self, seconds: float) -> None:
-        self._woken.wait(seconds)
-        self._woken.clear()
+    def wait(self, seconds: float) -> bool:
+        """Wait for a sign of new jobs, and return whether there was one."""
+        woken = self._woken.wait(seconds)
+        if woken:
+            self._woken.clear()
+        return woken
 
     def wake(self) -> None:
         """Interrupt `wait`. Safe to call from a signal handler."""
@@ -249,20 +268,16 @@ class LeaseRenewal:
             self._woken.set()
 
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
-        """Enforce the time limit of the job that the worker is running.
-
-        If the running job takes more than SLOW_JOB_SECONDS, the remaining jobs are released so that other
-        workers can run them.
-        """
+        """Enforce the time limits of the running jobs, and release those that wait behind slow ones."""
         worker, now = self._worker, self._clock()
         if worker is None:
             return
         try:
-            if self._jobs.running_seconds(now) >= SLOW_JOB_SECONDS:
+            if self._jobs.stalled_seconds(now) >= SLOW_JOB_SECONDS:
                 self._release_others(conn, worker)
-            running = self._jobs.overdue(now)
-            if running is not None:
-                self._end_overdue(conn, worker, running)
+            for attempt in self._jobs.running():
+                if attempt.seconds_overdue(now) >= 0:
+                    self._end_overdue(conn, attempt)
         except psycopg.Error:
             # Let the lease expire, which frees any jobs that could not be released above.
             self.set_worker(None)
@@ -270,38 +285,42 @@ class LeaseRenewal:
 
     def _release_others(self, conn: psycopg.Connection[Any], worker: int) -> None:
         waiting, handled = self._jobs.take_waiting(), self._jobs.take_handled()
+        if not (waiting or handled):
+            return
         with conn.transaction():
             if waiting:
                 self._counters.given_back += self._queue.give_back(conn, worker, waiting)
             if handled:
                 self._counters.done += self._queue.finish(OwnStatements(conn), worker, handled)
 
-    def _end_overdue(self, conn: psycopg.Connection[Any], worker: int, running: RunningJob) -> None:
+    def _end_overdue(self, conn: psycopg.Connection[Any], attempt: JobAttempt) -> None:
         """Fail a job whose handler has exceeded its time limit.
 
-        The handler's running statement is cancelled, and its writes are never committed. If the lease's
-        `kill` option is set and the handler is still running after the grace period, the process exits.
+        Its task or running statement is cancelled, and its writes are never committed. If the lease's `kill`
+        option is set and the handler is still running after the grace period, the process exits.
         """
-        job, limit = running.job, running.limit or 0
-        late = self._clock() - running.since - limit
-        if self._lease.kill and late > self._lease.grace:
+        job, limit = attempt.job, attempt.route.timeout or 0
+        if self._lease.kill and attempt.seconds_overdue(self._clock()) > self._lease.grace:
             log.error("the handler of %r has not returned; ending the process", job.event)
             os._exit(EXIT_OVERDUE)
+        if attempt.timed_out:
+            return
         attempts = job.attempts + 1
         text = f"took longer than {limit:g} s"
         with conn.transaction():
-            if attempts >= running.max_attempts:
-                taken = self._queue.mark_dead(conn, worker, job, attempts, text)
+            if attempts >= attempt.route.max_attempts:
+                held = self._queue.mark_dead(conn, attempt.worker, job, attempts, text)
             else:
-                delay = min(limit, LONGEST_DELAY)
-                taken = self._queue.fail(conn, worker, job, attempts, text, delay)
-        if taken:
-            log.error("%r %s, attempt %d", job.event, text, attempts)
-            self._counters.timeouts += 1
-            conn.execute(sql.get("durable_cancel_handler"), {"label": self.label})
-            session = self._worker_conn
-            if session is not None and not session.closed:
-                session.cancel_safe(timeout=5)
+                held = self._queue.fail(conn, attempt.worker, job, attempts, text, min(limit, LONGEST_DELAY))
+        attempt.timed_out = True
+        if not held:
+            return
+        log.error("%r %s, attempt %d", job.event, text, attempts)
+        self._counters.timeouts += 1
+        if attempt.call is not None:
+            attempt.call.cancel()
+        if attempt.transaction is not None and not attempt.transaction.asynchronous:
+            attempt.transaction.cancel_statement()
 
 
 def _connect(database: Database) -> psycopg.Connection[Any]:

@@ -17,31 +17,28 @@ States of a job:
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import Any, Final
 
 import psycopg
 from psycopg.rows import dict_row
+from psycopg.sql import quote
 
-from outbox_connectors.shared.clients.drivers import run
+from outbox_connectors.shared.clients.drivers import run, sqlstate_of
 from outbox_consumers.durable.jobs import LeasedJob, leased_job
 from outbox_consumers.failures.dead_letter import storable
-from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import OwnStatements, Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues
 from outbox_consumers.records.record_layout import RecordLayout
 
 PURGE_AT_ONCE: Final = 1000
-PLAN_SECONDS: Final = 1.0
 
 
 class JobQueue(KeyQueues):
     """The jobs of one consumer.
 
-    PostgreSQL could plan a prepared statement while the table is empty, and keep using that plan after the
-    table has grown to a million rows. So only the statements that end a single job are prepared, and `take`
-    discards the plans of its session every PLAN_SECONDS.
+    No statement is prepared: PostgreSQL could plan one while the table is empty, and keep using that plan
+    after the table has grown to a million rows.
     """
 
     def __init__(self, consumer: str, table: str, keep: float, layout: RecordLayout | None = None) -> None:
@@ -49,17 +46,15 @@ class JobQueue(KeyQueues):
         self._layout = layout
         self._keep = keep
         self._finish = self._sql["durable_finish_keeping" if keep else "durable_finish"]
-        self._finish_one = self._sql["durable_finish_one_keeping" if keep else "durable_finish_one"]
-        self._plans_until = 0.0
+        self._finish_one = self._sql["durable_finish_one_keeping" if keep else "durable_finish_one"].decode()
+        self._advance_one = self._sql["durable_advance_one"].decode()
+        self._quoted_consumer = quote(consumer)
 
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
         """Lease and return up to `limit` jobs, highest priority first. An unregistered worker gets none."""
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         self._run(cursor, "durable_take", worker=worker, limit=limit)
         jobs = [leased_job(found, self._layout) for found in cursor.fetchall()]
-        if jobs and conn.prepare_threshold is not None and time.monotonic() >= self._plans_until:
-            cursor.execute(self._sql["durable_discard_plans"], prepare=False)
-            self._plans_until = time.monotonic() + PLAN_SECONDS
         return sorted(jobs, key=lambda job: (-job.priority, job.position))
 
     def finish(self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob]) -> int:
@@ -68,13 +63,13 @@ class JobQueue(KeyQueues):
         run(transaction, self.advancing([queue for (queue,) in ended]))
         return len(ended)
 
-    async def finish_one(self, transaction: HandlerTransaction, worker: int, job: LeasedJob) -> bool:
-        """Mark a job as done in its handler's transaction. Returns False if this worker has lost it."""
-        ended = await transaction.execute(self._finish_one, _fence(worker, job), prepare=True)
-        if ended and (queue := ended[0][0]) is not None:
-            values = {"consumer": self._consumer, "queue": queue}
-            await transaction.execute(self._sql["durable_advance_one"], values, prepare=True)
-        return bool(ended)
+    def finish_statement(self, worker: int, job: LeasedJob) -> str:
+        """Return statements without parameters that mark a job as done, or fail with `is_lost_job`."""
+        statement = self._finish_one % _fence(worker, job)
+        if job.queue is None:
+            return statement
+        advance = self._advance_one % {"consumer": self._quoted_consumer, "queue": f"'{job.queue.hex()}'"}
+        return f"{statement};{advance}"
 
     def fail(
         self,
@@ -114,6 +109,13 @@ class JobQueue(KeyQueues):
         if not self._keep:
             return 0
         return self._run(cursor_of(conn), "durable_purge", keep=self._keep, limit=PURGE_AT_ONCE).rowcount
+
+
+def is_lost_job(error: BaseException) -> bool:
+    """Return whether `finish_statement` has failed because its worker no longer holds the job."""
+    return sqlstate_of(error) == psycopg.errors.UndefinedObject.sqlstate and "outbox_job_is_lost" in str(
+        error
+    )
 
 
 def _fences(worker: int, jobs: Sequence[LeasedJob]) -> dict[str, object]:

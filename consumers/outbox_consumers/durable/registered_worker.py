@@ -32,7 +32,7 @@ DATABASE_ERRORS: Final = (psycopg.Error, ReadOnlyDatabase)  # the latter during 
 
 
 class WorkerSession(ConsumerSession):
-    """The PostgreSQL session of a job worker, on which a statement begins a transaction. Not thread-safe."""
+    """The session on which a worker takes and ends jobs. Its first statement begins a transaction."""
 
     def _connect(self) -> psycopg.Connection[Any]:
         conn = connect(self.database, "outbox worker")
@@ -50,6 +50,8 @@ class WorkerSettings:
     keep: float  # seconds for which done jobs are kept
     layout: RecordLayout | None
     orm: Orm | None = None
+    concurrency: int = 1
+    pool_size: int = 1
 
 
 class RegisteredWorker(ABC):
@@ -104,14 +106,22 @@ class RegisteredWorker(ABC):
     def _finish(self) -> None:
         """Complete or release the jobs that this worker still holds."""
 
+    def _registered(self) -> None:
+        """Follow each registration, once `renewal.label` is known."""
+        return
+
+    def _is_registered(self) -> bool:
+        conn = self._registered_conn
+        return conn is not None and not conn.closed and self.renewal.is_held()
+
     def _ensure_registered(self) -> None:
         """Make sure that this worker is registered in the database and holds a lease.
 
         It registers again after a reconnect, and after its lease has expired.
         """
-        conn = self._session.connection()
-        if conn is self._registered_conn and self.renewal.is_held():
+        if self._is_registered():
             return
+        conn = self._session.connection()
         self._former_id, self._worker_id = self._worker_id or self._former_id, 0
         self.renewal.set_worker(None)
         values = {
@@ -130,7 +140,8 @@ class RegisteredWorker(ABC):
         assert found is not None
         self._worker_id, self._former_id, self._registered_conn = found[0], 0, conn
         self.renewal.label = found[1]
-        self.renewal.set_worker(self._worker_id, conn)
+        self.renewal.set_worker(self._worker_id)
+        self._registered()
 
     def _unregister(self) -> None:
         try:

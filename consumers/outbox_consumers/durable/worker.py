@@ -6,30 +6,40 @@
                                      v
                               ROLLBACK, then schedule a retry or mark as dead
 
-The statement that marks a job as done runs in the handler's transaction and checks that this worker still
+The statement that marks a job as done runs in the handler's transaction, and fails unless this worker still
 holds the job. A worker that has lost its lease therefore commits nothing, however late it resumes.
+
+The worker's thread takes jobs and records failures on a connection of its own. An executor makes the attempts,
+`concurrency` at once. Only the head of a key's queue can be taken, so any jobs may run side by side.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import random
+import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 
 import psycopg
 
+from outbox_consumers import sql
 from outbox_consumers.durable.jobs import LeasedJob, WorkCounters
-from outbox_consumers.durable.lease import RunningJob
+from outbox_consumers.durable.lease import JobAttempt
+from outbox_consumers.durable.queue import is_lost_job
 from outbox_consumers.durable.registered_worker import (
     DATABASE_ERRORS,
     POLL_SECONDS,
     RegisteredWorker,
     WorkerSettings,
 )
+from outbox_consumers.errors import InboxUnusable, Stopped
 from outbox_consumers.event import about
 from outbox_consumers.failures.classification import (
     Disposition,
@@ -41,26 +51,27 @@ from outbox_consumers.failures.classification import (
 from outbox_consumers.failures.dead_letter import FailureHistory, describe, stored_error
 from outbox_consumers.failures.process_crashes import CrashedTooOften
 from outbox_consumers.failures.tracebacks import exc_info
-from outbox_consumers.handlers.attempt import Attempts, Superseded
-from outbox_consumers.handlers.executor import Call, run_blocking
+from outbox_consumers.handlers.attempt import Attempts
+from outbox_consumers.handlers.executor import CANCEL_SECONDS, CHECK_SECONDS, Call, Executor, HandlerCancelled
 from outbox_consumers.handlers.orm import handler_transactions
+from outbox_consumers.handlers.plain import plain_transactions
 from outbox_consumers.handlers.pool import Pool
-from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.handlers.transaction import HandlerTransaction
+from outbox_consumers.handlers.routes import Routes
+from outbox_consumers.handlers.session import Database, connect
+from outbox_consumers.handlers.transaction import HandlerTransaction, NewTransaction
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.loop.embedded import Host
 
 log = logging.getLogger("outbox_consumers")
 
 UNKNOWN_SECONDS: Final = 30.0  # until a job without a handler becomes ready again
-TAKE_SECONDS: Final = 0.5  # target duration of the jobs that are taken at once
-QUICK_CALL_SECONDS: Final = 0.01  # a job that takes longer is marked as done at once, even without writes
-GROUP_SECONDS: Final = 0.02  # for so long, quick jobs without writes wait to be marked as done together
-MAX_TAKE: Final = 200
+AHEAD_SECONDS: Final = 0.25  # of work that is taken in advance; more would be missed by idle workers
+MAX_AHEAD: Final = 200  # jobs
+GROUP_SECONDS: Final = 0.02  # for so long, jobs without writes wait to be marked as done together
 
 
 class JobWorker(RegisteredWorker):
-    """A worker that calls the handler of one job at a time."""
+    """A worker that calls the handlers of up to `concurrency` jobs at once."""
 
     def __init__(
         self,
@@ -72,141 +83,215 @@ class JobWorker(RegisteredWorker):
     ) -> None:
         super().__init__(name, settings, counters, now)
         self._routes = routes
-        self._attempts: Attempts  # set when it runs
-        self._handled_count = 0  # jobs without effects, handled since the last flush
-        self._group_began = 0.0  # when the first job since the last flush was handled
-        self._take_size = 1
+        self._executor: Executor  # this and the next are set when it runs
+        self._new_transaction: NewTransaction
+        self._pool = self._new_pool()
+        self._unsubmitted: deque[LeasedJob] = deque()
+        self._submitted: dict[Call, JobAttempt] = {}
+        self._ahead = 0  # jobs to hold beyond those that run
+        self._job_seconds = math.inf  # the estimate for the handler that ended last
+        self._more_ready = False  # the last take got all that it asked for
+        self._take_at = 0.0
+        self._flush_at = math.inf
         self._unknown_types: set[str] = set()
 
     @contextmanager
     def _prepared_for(self, host: Host) -> Iterator[None]:
-        pool = Pool(self._session.connection, 1)
-        with (
-            closing(host.executor(1)) as executor,
-            handler_transactions(self._settings.orm, self._session, pool, executor) as transactions,
-        ):
-            self._attempts = Attempts(transactions, executor)
-            yield
+        settings = self._settings
+        try:
+            with (
+                closing(host.executor(settings.concurrency)) as self._executor,
+                handler_transactions(settings.orm, self._session, self._pool, self._executor) as transactions,
+            ):
+                self._new_transaction = transactions
+                yield
+        finally:
+            self._pool.close()
 
-    def _ensure_registered(self) -> None:
-        """Also label the transactions on an ORM's connections, so that others can end them."""
-        super()._ensure_registered()
+    def _registered(self) -> None:
+        """Label the handlers' sessions, so that another worker can end them when this lease has expired."""
         self._session.database = replace(self._session.database, label=self.renewal.label)
+        if self._settings.orm is None:
+            self._pool.close()
+            self._pool = self._new_pool()
+            self._new_transaction = plain_transactions(self._session.database, self._pool)
+
+    def _new_pool(self) -> Pool:
+        size = min(self._settings.pool_size, self._settings.concurrency)
+        return Pool(partial(_connect_labelled, self._session.database), size)
 
     def _work_once(self, stopping: Callable[[], bool]) -> None:
+        if not self._is_registered():
+            self._finish()  # registering anew would give the running jobs to other workers
         try:
             self._ensure_registered()
-            jobs = self._take()
+            if wanted := self._wanted():
+                self._take(wanted)
         except DATABASE_ERRORS as error:
             self._back_off_or_raise(error)
             return
         self._outages = 0
-        if not jobs:
-            self.renewal.wait(POLL_SECONDS)
-            return
-        begun = self._now()
-        self._jobs.add(jobs)
-        while not stopping() and self.renewal.is_held() and (job := self._jobs.take_next()) is not None:
-            self._handle(job)
-        self._finish()
-        self._adapt_take_size(len(jobs), self._now() - begun)
+        self._submit()
+        if self._submitted:
+            self._collect(GROUP_SECONDS)
+        if self._now() >= self._flush_at or not (self._submitted or self._unsubmitted):
+            self._flush_handled()
+        idle = not (self._submitted or self._unsubmitted or self._wanted())
+        if self.renewal.wait(CHECK_SECONDS if idle else 0):
+            self._take_at = 0.0
 
     def _finish(self) -> None:
+        """Release the jobs that have not begun, and wait for the others or for their cancellation."""
+        self._release_waiting()
+        give_up_at = math.inf
+        while self._submitted and time.monotonic() < give_up_at:
+            self._collect(CHECK_SECONDS)
+            self._flush_handled()
+            if all(call.cancelled for call in self._submitted):
+                give_up_at = min(give_up_at, time.monotonic() + CANCEL_SECONDS)
         self._flush_handled()
-        self._give_back(self._jobs.take_waiting())
 
-    def _take(self) -> list[LeasedJob]:
+    # -- Taking
+
+    def _wanted(self) -> int:
+        """Return how many jobs to take now."""
+        concurrency, held = self._settings.concurrency, len(self._submitted) + len(self._unsubmitted)
+        reserve = self._ahead // 2 if self._more_ready else 0
+        if held >= concurrency + reserve or time.monotonic() < self._take_at:
+            return 0
+        if self._suspect_runs() or any(job.suspect for job in self._unsubmitted):
+            return 0
+        affordable = concurrency * AHEAD_SECONDS / max(self._job_seconds, 1e-6)
+        return max(0, concurrency + int(min(affordable, 2 * self._ahead + 1, MAX_AHEAD)) - held)
+
+    def _take(self, limit: int) -> list[LeasedJob]:
+        held = len(self._submitted) + len(self._unsubmitted)
         conn = self._session.connection()
         self._queue.sort_new(conn)
         self._queue.activate_due(conn)
-        jobs = self._queue.take(conn, self._worker_id, self._take_size)
+        jobs = self._queue.take(conn, self._worker_id, limit)
         self._session.commit()
         self._counters.taken += len(jobs)
+        self._jobs.add(jobs, self._now())
+        self._unsubmitted.extend(jobs)
+        self._more_ready = len(jobs) == limit
+        self._ahead = max(0, held + len(jobs) - self._settings.concurrency)
+        self._take_at = 0.0 if self._more_ready else time.monotonic() + POLL_SECONDS
         return jobs
 
-    def _handle(self, job: LeasedJob) -> None:
+    # -- Attempts
+
+    def _submit(self) -> None:
+        """Hand jobs to the executor: twice as many as it runs, so that it need not wait for this thread."""
+        concurrency = self._settings.concurrency
+        room = 1 if concurrency == 1 else 2 * concurrency  # a single call runs inside `submit`
+        while self._unsubmitted and len(self._submitted) < room and not self._suspect_runs():
+            job = self._unsubmitted[0]
+            if job.suspect and self._submitted and self._jobs.is_waiting(job):
+                return
+            self._start(self._unsubmitted.popleft())
+
+    def _suspect_runs(self) -> bool:
+        return len(self._submitted) == 1 and any(attempt.job.suspect for attempt in self._submitted.values())
+
+    def _start(self, job: LeasedJob) -> None:
         route = self._routes.find(job.event.raw_type)
         if route is None:
-            self._defer_unknown(job)
+            if self._jobs.remove(job):
+                self._defer_unknown(job)
             return
-        quick = route.seconds <= QUICK_CALL_SECONDS and not job.suspect
-        if not quick:
-            self._flush_handled()
-        if job.suspect:
-            # A worker died holding this job. Run it alone, so that another crash can be attributed to it.
-            self._give_back(self._jobs.take_waiting())
-            self._take_size = 1
         if job.attempts >= route.max_attempts:
-            self._mark_dead(job, job.attempts, CrashedTooOften("its worker died each time"))
-        else:
-            self._attempt(job, route)
+            if self._jobs.remove(job):
+                self._mark_dead(job, job.attempts, CrashedTooOften("its worker died each time"))
+            return
+        if job.suspect and self._jobs.is_waiting(job):
+            # A worker died holding this job. It runs alone, so that another crash can be attributed to it.
+            self._release_waiting(but=job)
+        if job.suspect or (self._settings.concurrency == 1 and route.seconds > GROUP_SECONDS):
+            self._flush_handled()
+        attempt = JobAttempt(job, route, self._worker_id)
 
-    def _attempt(self, job: LeasedJob, route: Route) -> None:
-        begun, later = self._now(), False
+        def new_transaction(asynchronous: bool) -> HandlerTransaction:
+            attempt.transaction = self._new_transaction(asynchronous)
+            return attempt.transaction
 
-        async def finish(transaction: HandlerTransaction) -> None:
-            nonlocal later
-            self._jobs.end()
-            route.note_duration(self._now() - begun)
-            later = (
-                not transaction.begun and route.seconds <= QUICK_CALL_SECONDS and self._settings.orm is None
-            )
-            if not later and not await self._queue.finish_one(transaction, self._worker_id, job):
-                raise Superseded
+        function = partial(self._attempt, Attempts(new_transaction, self._executor), attempt)
+        self._submitted[self._executor.submit(function, asynchronous=route.asynchronous)] = attempt
 
-        self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
+    async def _attempt(self, attempts: Attempts, attempt: JobAttempt, call: Call) -> None:
+        """Runs in the executor. Does nothing if the job was released while it waited."""
+
+        async def mark_done(transaction: HandlerTransaction) -> None:
+            self._jobs.end(attempt, self._now())
+            # An ORM's callbacks must not run before the job is done.
+            attempt.wrote = transaction.begun or self._settings.orm is not None
+            if attempt.wrote:
+                transaction.send_with_commit(self._queue.finish_statement(attempt.worker, attempt.job))
+
+        attempt.call = call
+        if not self.renewal.is_held() or not self._jobs.begin(attempt, self._now()):
+            return
         try:
-            try:
-                run_blocking(self._attempts.make(Call(), route, [job.event], finish))
-            finally:
-                self._jobs.end()
-        except Superseded:
-            self._count_fenced(1)
-        except Exception as error:
-            route.note_duration(self._now() - begun)
-            self._record_failure(job, route, error)
-        except BaseException:
-            self._give_back([job])
-            raise
-        else:
-            if later:
-                self._add_handled(job)
+            await attempts.make(call, attempt.route, [attempt.job.event], mark_done)
+        finally:
+            self._jobs.end(attempt, self._now())
+
+    def _collect(self, timeout: float) -> None:
+        """Record the outcomes of the attempts that have ended. Raises what must end the worker."""
+        fatal: BaseException | None = None
+        for call in self._executor.collect(timeout):
+            attempt, error = self._submitted.pop(call), call.error
+            self._take_at = 0.0  # the next job of its key is ready
+            if attempt.began_at is None:
+                continue
+            attempt.route.note_duration(attempt.seconds)
+            self._job_seconds = attempt.route.seconds
+            if error is None:
+                self._note_done(attempt)
+            elif isinstance(error, Exception):
+                self._record_failure(attempt, error)
             else:
-                self._counters.done += 1
+                self._give_back([attempt.job])
+                fatal = fatal if isinstance(error, HandlerCancelled) else error
+        if fatal is not None:
+            raise fatal
+
+    # -- Outcomes
+
+    def _note_done(self, attempt: JobAttempt) -> None:
+        if attempt.wrote:
+            self._counters.done += 1
+        else:
+            self._jobs.add_handled(attempt.job)
+            self._flush_at = min(self._flush_at, self._now() + GROUP_SECONDS)
 
     def _flush_handled(self) -> None:
         """Mark finished jobs as done if their handlers wrote nothing to the database, then commit."""
-        jobs, self._handled_count = self._jobs.take_handled(), 0
+        jobs = self._jobs.take_handled()
+        self._flush_at = math.inf
         if not jobs:
             return
-        try:
-            done = self._queue.finish(OwnStatements(self._session.connection()), self._worker_id, jobs)
-            self._session.commit()
-        except DATABASE_ERRORS as error:
-            self._session.rollback()
-            log.warning("could not mark %d jobs as done; they will be handled again: %s", len(jobs), error)
-            self._give_back(jobs)
-            return
-        self._counters.done += done
-        self._count_fenced(len(jobs) - done)
+        done = self._write(lambda conn: self._queue.finish(OwnStatements(conn), self._worker_id, jobs))
+        if done is not None:
+            self._counters.done += done
+            self._count_fenced(len(jobs) - done)
+            self._take_at = 0.0
 
-    def _add_handled(self, job: LeasedJob) -> None:
-        now = self._now()
-        if self._handled_count == 0:
-            self._group_began = now
-        self._handled_count += 1
-        self._jobs.add_handled(job)
-        if now - self._group_began > GROUP_SECONDS:
-            self._flush_handled()
-
-    def _record_failure(self, job: LeasedJob, route: Route, error: Exception) -> None:
+    def _record_failure(self, attempt: JobAttempt, error: Exception) -> None:
         """Schedule a retry of a failed job, or mark it as dead.
 
         This is also safe when the outcome of a COMMIT is unknown. If the transaction did commit, the job is
         already done and the update matches no row.
         """
-        kind = classify_attempt(error).kind
-        policy = FailurePolicy("dead_letter", route.max_attempts, self._settings.retry)
+        job = attempt.job
+        if is_lost_job(error):
+            self._count_fenced(1)
+            return
+        # What would stop a consumer is a failure of this job alone.
+        kind = (
+            FailureKind.EVENT if isinstance(error, InboxUnusable | Stopped) else classify_attempt(error).kind
+        )
+        policy = FailurePolicy("dead_letter", attempt.route.max_attempts, self._settings.retry)
         decision = decide(kind, FailureHistory(job.attempts), policy, datetime.now(UTC), random.random())
         attempts, delay = decision.history.attempts, decision.delay
         if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
@@ -263,6 +348,11 @@ class JobWorker(RegisteredWorker):
         self._counters.unknown += 1
         self._give_back([job], UNKNOWN_SECONDS)
 
+    def _release_waiting(self, but: LeasedJob | None = None) -> None:
+        self._unsubmitted.clear()
+        self._ahead = 0
+        self._give_back(self._jobs.take_waiting(but))
+
     def _give_back(self, jobs: Sequence[LeasedJob], delay: float = 0) -> None:
         """Release jobs so that any worker can take them after `delay` seconds, and commit."""
         if jobs and self._worker_id:
@@ -274,13 +364,12 @@ class JobWorker(RegisteredWorker):
             log.warning("this worker lost its lease on %d jobs; their effects were rolled back", jobs)
             self._counters.fenced += jobs
 
-    def _adapt_take_size(self, jobs: int, seconds: float) -> None:
-        """Adjust how many jobs the worker leases at a time, based on how long the last batch took.
 
-        A slow batch holds jobs that idle workers could run, so the size shrinks if the batch took longer than
-        TAKE_SECONDS. If a full batch was faster than that, the size doubles, up to MAX_TAKE.
-        """
-        if seconds > TAKE_SECONDS:
-            self._take_size = max(1, int(jobs * TAKE_SECONDS / (2 * seconds)))
-        elif jobs >= self._take_size:
-            self._take_size = min(MAX_TAKE, self._take_size * 2)
+def _connect_labelled(database: Database) -> psycopg.Connection[Any]:
+    conn = connect(database, "outbox worker")
+    try:
+        conn.execute(sql.get("durable_label_session"), {"label": database.label})
+    except BaseException:
+        conn.close()
+        raise
+    return conn

@@ -275,6 +275,11 @@ class PlainTransaction(HandlerTransaction):
         await self.begin()
         require_commit(await self._send([*first, "COMMIT"]))
 
+    def cancel_statement(self) -> None:
+        if self._borrowed and (pooled := self._pooled) is not None:
+            with suppress(psycopg.Error):
+                pooled.cancel_safe(timeout=CANCEL_SECONDS)
+
     async def close(self) -> None:
         try:
             if self._borrowed and not self.pooled().closed:

@@ -134,6 +134,10 @@ class HandlerTransaction(ABC):
         return self.refusal is None and self.begun and self._status() == Status.INERROR
 
     @abstractmethod
+    def cancel_statement(self) -> None:
+        """Cancel the statement that a synchronous handler may be running. For another thread."""
+
+    @abstractmethod
     async def close(self) -> None:
         """Roll back unless committed, and give the connection back. It may be called twice."""
 

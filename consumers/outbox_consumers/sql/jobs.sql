@@ -19,22 +19,17 @@ WHERE position = ANY(ARRAY(
 ))
 
 -- name: durable_advance_one
--- As durable_advance, for one queue. Without an array, PostgreSQL keeps the plan of a prepared statement.
+-- As durable_advance, for one queue, whose name is given in hexadecimal.
 UPDATE {job}
 SET state = CASE WHEN due_at > now() THEN 'later' ELSE 'ready' END
 WHERE position = (
     SELECT behind.position
     FROM {job} AS behind
-    WHERE behind.consumer = %(consumer)s AND behind.queue BETWEEN %(queue)b::bytea AND %(queue)b::bytea
+    WHERE behind.consumer = %(consumer)s AND behind.queue BETWEEN decode(%(queue)s, 'hex') AND decode(%(queue)s, 'hex')
       AND behind.state IN ('new', 'waiting')
     ORDER BY behind.queue, behind.position
     LIMIT 1
 )
-
--- name: durable_cancel_handler
--- Cancel the statement that a worker's handler runs on a connection of an ORM.
-SELECT pg_cancel_backend(pid) FROM pg_stat_activity
-WHERE application_name = %(label)s AND usename = session_user AND datname = current_database()
 
 -- name: durable_count_workers
 -- Count the workers of each consumer whose lease has not expired.
@@ -43,10 +38,6 @@ SELECT consumer, count(*) FROM {worker} WHERE alive_until > now() GROUP BY consu
 -- name: durable_discard
 -- Delete dead jobs. Their inbox rows stay, so a job with the same id is not added again.
 DELETE FROM {job} WHERE state = 'dead' AND position = ANY(%(positions)b::bigint[])
-
--- name: durable_discard_plans
--- Let this session plan its prepared statements again, for the present size of the tables.
-DISCARD PLANS
 
 -- name: durable_enqueue
 -- Queue jobs in the given order. A job without a key is ready at once; one with a key is sorted into its queue first.
@@ -112,15 +103,21 @@ WHERE job.position = mine.position AND job.taken = mine.taken
 RETURNING job.queue
 
 -- name: durable_finish_one
--- As durable_finish, for one job.
-DELETE FROM {job} WHERE position = %(position)s::bigint AND taken = %(token)s AND worker = %(worker)s RETURNING queue
+-- As durable_finish, for one job. Without a row it fails, by reading a setting that does not exist, so that no COMMIT follows.
+WITH ended AS (
+    DELETE FROM {job} WHERE position = %(position)s::bigint AND taken = %(token)s AND worker = %(worker)s RETURNING 1
+)
+SELECT current_setting(CASE count(*) WHEN 1 THEN 'role' ELSE 'outbox_job_is_lost' END) FROM ended
 
 -- name: durable_finish_one_keeping
--- As durable_finish_keeping, for one job.
-UPDATE {job}
-SET state = 'done', ended_at = now(), worker = NULL, error = NULL
-WHERE position = %(position)s::bigint AND taken = %(token)s AND worker = %(worker)s
-RETURNING queue
+-- As durable_finish_one, but keep the row.
+WITH ended AS (
+    UPDATE {job}
+    SET state = 'done', ended_at = now(), worker = NULL, error = NULL
+    WHERE position = %(position)s::bigint AND taken = %(token)s AND worker = %(worker)s
+    RETURNING 1
+)
+SELECT current_setting(CASE count(*) WHEN 1 THEN 'role' ELSE 'outbox_job_is_lost' END) FROM ended
 
 -- name: durable_give_back
 -- Make jobs that this worker holds ready for other workers, at once or after a delay.
@@ -137,6 +134,10 @@ WHERE job.position = mine.position AND job.taken = mine.taken
 -- name: durable_heartbeat
 -- Extend a worker's lease. Matches no row when the worker was removed because its lease had expired.
 UPDATE {worker} SET alive_until = now() + make_interval(secs => %(lease)s) WHERE id = %(worker)s
+
+-- name: durable_label_session
+-- Name a session of a worker's handlers, for durable_remove_expired_workers.
+SELECT set_config('application_name', %(label)s, false)
 
 -- name: durable_lock_heads
 -- Lock these queue heads, so that no worker can finish them during this transaction.
@@ -201,6 +202,13 @@ ORDER BY position
 LIMIT %(limit)s
 FOR UPDATE SKIP LOCKED
 
+-- name: durable_read_due
+-- Read, for a test, the unfinished jobs of a consumer that are due, in the order in which they were added.
+SELECT position, uuid_send(event_id), event_type, topic, partition, "offset", key, payload, headers::text
+FROM {job}
+WHERE consumer = %(consumer)s AND state NOT IN ('done', 'dead') AND due_at <= clock_timestamp()
+ORDER BY position
+
 -- name: durable_redrive
 -- Requeue dead jobs in their original order, and reset their attempt counts.
 -- They become due one after another, `interval` seconds apart.
@@ -217,8 +225,8 @@ FROM again
 WHERE position = place AND state = 'dead'
 
 -- name: durable_register
--- Register a worker with a lease that starts now, and the database session of its handlers.
--- Handlers with an ORM use other sessions, whose transactions have the returned label as application_name.
+-- Register a worker with a lease that starts now, and its own database session.
+-- Its handlers use other sessions, whose transactions have the returned label as application_name.
 INSERT INTO {worker} (consumer, name, alive_until, backend, backend_start)
 SELECT %(consumer)s, %(name)s, now() + make_interval(secs => %(lease)s), pg_backend_pid(),
        (SELECT backend_start FROM pg_stat_activity WHERE pid = pg_backend_pid())
@@ -302,7 +310,7 @@ WHERE position = ANY(ARRAY(
     LIMIT %(limit)s
     FOR UPDATE SKIP LOCKED
 ))
-RETURNING position, taken, attempts, suspect, priority, uuid_send(event_id) AS event_id, event_type, topic,
+RETURNING position, taken, attempts, suspect, priority, queue, uuid_send(event_id) AS event_id, event_type, topic,
           partition, "offset", key, payload, headers
 
 -- name: durable_touch_heads

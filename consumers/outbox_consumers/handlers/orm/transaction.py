@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any, Protocol, TypeVar
 
 import psycopg
@@ -78,6 +78,10 @@ class OrmTransaction(HandlerTransaction):
     @property
     def begun(self) -> bool:
         return self._raw is not None
+
+    def cancel_statement(self) -> None:
+        with suppress(Exception):  # of any driver: the transaction has ended, or has not begun
+            self._raw.cancel()
 
     async def _send(self, statements: Sequence[str]) -> None:
         await self._io(lambda: self._script(statements))
