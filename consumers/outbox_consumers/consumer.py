@@ -46,7 +46,7 @@ from outbox_consumers.handlers.transaction import NewTransaction
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
 from outbox_consumers.loop.dispatcher import Dispatcher
-from outbox_consumers.loop.embedded import Embedded, Host, StopRequest
+from outbox_consumers.loop.embedded import Embedded, Host, Part, StopRequest
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.inbox_tables import InboxTables
@@ -319,7 +319,10 @@ class Consumer:
 
         Asynchronous handlers run in the caller's event loop. Kafka's client and synchronous handlers run on
         threads. After `stop`, running handlers have 20 seconds to finish. A cancellation cancels them at
-        once: their writes are rolled back and their events are delivered again. Raises the errors of `run`.
+        once: their writes are rolled back and their events are delivered again.
+
+        While a server or a topic is away it keeps trying, and `health` says why. Otherwise it raises the
+        errors of `run`.
         """
         await self._embedded().run()
 
@@ -327,9 +330,10 @@ class Consumer:
     async def running(self) -> AsyncIterator[None]:
         """Consume events during an `async with` block, such as a web application's lifespan.
 
-        Entering raises if the consumer cannot start. Leaving stops it as `stop` does. If it fails in between,
-        the error is logged, the block is cancelled as in an asyncio.TaskGroup, and `async with` raises the
-        error. See `run_async`.
+        Entering takes at most three seconds and needs neither Kafka nor the database. It raises only for a
+        wrong configuration. Leaving stops the consumer as `stop` does. If it fails in between, the error is
+        logged, the block is cancelled as in an asyncio.TaskGroup, and `async with` raises the error. See
+        `run_async`.
         """
         async with self._embedded().running():
             yield
@@ -345,10 +349,10 @@ class Consumer:
 
     def _embedded(self) -> Embedded:
         self._check()
-        return Embedded(self.name, [self._consume], self._stop, FINISH_SECONDS)
+        return Embedded(self.name, [Part(self._consume, self._state)], self._stop, FINISH_SECONDS)
 
     def _consume_alone(self, stop: StopRequest) -> None:
-        with Stopping(stop.set), rare_collections(20 * self._batch_size):
+        with Stopping(stop.set), rare_collections(20 * self._batch_size), self._state.run():
             self._consume(Host(stop.is_set))
 
     def _consume(self, host: Host) -> None:
@@ -367,6 +371,9 @@ class Consumer:
             try:
                 transactions = stack.enter_context(handler_transactions(self._orm, session, pool, executor))
                 loop = self._loop(source, session, crashes, executor, transactions)
+                if host.waiting is not None:
+                    source.check_settings()
+                    TopicListing(self._settings, OPEN_SECONDS).wait_for_broker(host.stopping, host.waiting)
                 if topic := self._dead_letter_topic:
                     TopicListing(self._settings, OPEN_SECONDS).require_dead_letter_topic(topic)
                 source.open()
@@ -423,7 +430,7 @@ class Consumer:
         return await Trial(self._routes, self.name, self.table, self._orm).run_async(session, events)
 
     def health(self) -> Health:
-        """Report whether `run` is polling Kafka and can reach the database. Safe to call from any thread."""
+        """Report whether the consumer is alive, and whether it can handle events. Any thread may call it."""
         return self.watched.health()
 
     @property

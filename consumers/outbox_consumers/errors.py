@@ -13,6 +13,7 @@ OutboxError                            exit code
     ├── HandlerInterrupted             1  a handler ended with CancelledError or SystemExit; a failed attempt
     ├── InboxUnusable                  1  no inbox table, or one with the wrong definition
     │   └── InboxDenied                6  the database role lacks rights on the inbox
+    ├── MissingTopic                   1  a topic does not exist; `running` waits for it
     ├── NoConnection                   1  a handler has no database connection; the event is retried
     ├── NotDelivered                   1  a dead letter was not copied to its topic; the event is retried
     ├── Stopped                        1  an event failed and its handler has on_failure="stop"
@@ -45,6 +46,7 @@ __all__ = [
     "HandlerInterrupted",
     "InboxDenied",
     "InboxUnusable",
+    "MissingTopic",
     "NoConnection",
     "NotDelivered",
     "ReadOnlyDatabase",
@@ -121,6 +123,10 @@ class UntypedRecords(Stopped):
     The consumer is probably looking for the type in the wrong header. It stops instead of skipping the
     records, because with a wrong header name it would skip every event.
     """
+
+
+class MissingTopic(Failed):
+    """A topic that the consumer reads, or its dead letter topic, does not exist."""
 
 
 class NoConnection(Failed):

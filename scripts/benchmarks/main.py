@@ -28,8 +28,9 @@ from benchmarks.rounds import Bench
 from benchmarks.servers import started
 from local_stack.java import FLAGS_VARIABLE
 
-DEFAULT = ("audit", "connector", "relay", "effect", "durable", "writer")
-OTHERS = ("consumers", "orm", "concurrency", "orm-writes", "webhooks", "faststream", "exactly-once")
+HANDLERS = ("consumers", "orm", "concurrency", "jobs")
+DEFAULT = ("audit", "connector", "relay", "effect", "durable", "writer", *HANDLERS)
+OTHERS = ("orm-writes", "webhooks", "faststream", "exactly-once")
 # The arguments of `scripts/stack up` and its environment, for parts that cannot share the usual stack.
 OWN_STACKS = {
     "rabbitmq": (("postgres", "rabbitmq"), {}),

@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.postgres,
     pytest.mark.kafka,
     pytest.mark.connect,
-    pytest.mark.timeout(600),
+    pytest.mark.timeout(900),
 ]
 
 

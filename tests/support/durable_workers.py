@@ -312,7 +312,7 @@ def install(self_kill: SelfKill) -> None:
             self_kill.after("take")
 
     call_after(JobQueue, "finish", finished)
-    call_after(JobQueue, "finish_one", finished)
+    call_after(JobQueue, "finish_statement", finished)
     call_after(HandlerTransaction, "commit", committed)
     call_after(JobQueue, "fail", lambda self, result: self_kill.after("fail"))
     call_after(WorkerSession, "commit", committed)

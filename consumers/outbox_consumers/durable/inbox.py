@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, TypeVar
@@ -10,6 +10,7 @@ from uuid import UUID
 
 import psycopg
 
+from outbox_connectors.record import OutboxEvent
 from outbox_connectors.shared.clients.drivers import (
     Joined,
     Steps,
@@ -22,6 +23,7 @@ from outbox_connectors.shared.clients.drivers import (
 from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.job_application import JobApplication
+from outbox_consumers.durable.job_trial import QueuedJobsTrial
 from outbox_consumers.durable.jobs import Count, Job, JobWriter, missing, states
 from outbox_consumers.durable.lease import Lease
 from outbox_consumers.durable.registered_worker import WorkerSettings
@@ -51,6 +53,7 @@ from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claiming, cursor_of, giving_back
 from outbox_consumers.loop.maintenance import KeepIds
 from outbox_consumers.loop.offsets import Expired, Start
+from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
@@ -319,6 +322,26 @@ class DurableInbox(JobApplication):
         trace_handlers(self._routes, self.name)
         return JobWorker(name, settings, self._routes, self.counters, self._now)
 
+    def test(self, jobs: Iterable[Job | Event | OutboxEvent] | None = None, conn: object = None) -> Result:
+        """Run jobs through the handlers in a test's transaction, without workers, commits or retries.
+
+        Without `jobs`, it runs those that `put` has queued and that are due, in the order in which they were
+        added, and removes them from the queue. Jobs that their handlers add are left for the next call. See
+        `Consumer.test` for `conn` and the result.
+        """
+        return self._trial(queued=jobs is None).run(conn, _events_of(jobs or ()))
+
+    async def test_async(
+        self, jobs: Iterable[Job | Event | OutboxEvent] | None = None, session: Any = None
+    ) -> Result:
+        """Do what `test` does, with the test's AsyncSession and in its event loop."""
+        return await self._trial(queued=jobs is None).run_async(session, _events_of(jobs or ()))
+
+    def _trial(self, *, queued: bool) -> Trial:
+        if queued:
+            return QueuedJobsTrial(self._routes, self.name, self.table, self._orm, self._layout)
+        return Trial(self._routes, self.name, self.table, self._orm)
+
     # -- Administration --------------------------------------------------------------------------------
 
     def status(self, conn: psycopg.Connection[Any]) -> dict[str, Count]:
@@ -360,6 +383,10 @@ class DurableInbox(JobApplication):
         )
         self._writer.notify(conn)
         return count.rowcount
+
+
+def _events_of(jobs: Iterable[Job | Event | OutboxEvent]) -> list[Event | OutboxEvent]:
+    return [job.event() if isinstance(job, Job) else job for job in jobs]
 
 
 def _key_text(key: str | int | UUID) -> str:

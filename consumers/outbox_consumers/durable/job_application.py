@@ -8,7 +8,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -32,17 +32,23 @@ from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Embedded, Host, Part, StopRequest
 from outbox_consumers.loop.maintenance import InboxMaintenance, KeepIds
 from outbox_consumers.processes.fleet import Address, Fleet, Role, require_real_threads
+from outbox_consumers.processes.health import ProcessState
 from outbox_consumers.records.subscription import Subscription
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerHealth:
-    """The health of a worker: it is healthy while it holds its lease, which requires a working database."""
+    """The health of a worker: it is healthy while it holds its lease, which requires a working database.
+
+    `alive` and `problem` are as for a consumer.
+    """
 
     consumer: str
     healthy: bool
     lease_seconds_left: float
-    seconds_at_work: float  # since the current handler call began; 0 between calls
+    seconds_at_work: float  # since the oldest running handler was called; 0 if none runs
+    alive: bool
+    problem: str | None
 
 
 class MonitoredWorker:
@@ -51,8 +57,15 @@ class MonitoredWorker:
     `renewal` is a function that returns the worker's LeaseRenewal. It returns None until the worker starts.
     """
 
-    def __init__(self, name: str, counters: WorkCounters, renewal: Callable[[], LeaseRenewal | None]) -> None:
+    def __init__(
+        self,
+        name: str,
+        counters: WorkCounters,
+        renewal: Callable[[], LeaseRenewal | None],
+        state: ProcessState | None = None,
+    ) -> None:
         self.name = name
+        self._state = state or ProcessState()
         self._counters = counters
         self._renewal = renewal
 
@@ -60,7 +73,9 @@ class MonitoredWorker:
         """Report the worker as healthy while it holds a lease, which it needs in order to commit."""
         renewal = self._renewal()
         left, busy = (renewal.seconds_left(), renewal.job_seconds()) if renewal is not None else (0.0, 0.0)
-        return WorkerHealth(self.name, left > 0, round(left, 3), round(busy, 3))
+        return WorkerHealth(
+            self.name, left > 0, round(left, 3), round(busy, 3), self._state.running, self._state.problem
+        )
 
     def collect(self) -> Iterator[Metric]:
         label, health = ["consumer"], self.health()
@@ -71,7 +86,11 @@ class MonitoredWorker:
         for name, number, text in (
             ("healthy", float(health.healthy), "1 while the worker holds its lease"),
             ("lease_seconds_left", health.lease_seconds_left, "Seconds until the lease expires"),
-            ("seconds_at_work", health.seconds_at_work, "Seconds since the current handler call began"),
+            (
+                "seconds_at_work",
+                health.seconds_at_work,
+                "Seconds since the oldest running handler was called",
+            ),
         ):
             gauge = GaugeMetricFamily(f"outbox_durable_worker_{name}", text, labels=label)
             gauge.add_metric([self.name], number)
@@ -89,6 +108,7 @@ class JobApplication(ABC):
         self._now: Callable[[], float] = time.monotonic
         self._stop = StopRequest()
         self._renewal: LeaseRenewal | None = None  # of the worker that runs in this process
+        self._state = ProcessState()
         self._receiver: Consumer | None = None
         self._orm: Orm | None = None
         self._maintenance_without_topics = InboxMaintenance(name, {}, (), keep_ids)
@@ -99,7 +119,7 @@ class JobApplication(ABC):
         If the application has topics, one more process runs: the receiver, which stores Kafka events as jobs.
         A process that dies is restarted, and its jobs become available to other workers immediately.
 
-        On shutdown, each worker has the application's `grace` seconds to finish its current job. It returns
+        On shutdown, each worker has the application's `grace` seconds to finish its running jobs. It returns
         its other jobs to the queue.
 
         With `listen` (host and port), each process serves its health and metrics. The first worker uses that
@@ -125,25 +145,24 @@ class JobApplication(ABC):
         with self._stop.run():
             Fleet(roles, self._expire, self._grace, listen).run(self._stop)
 
-    async def run_async(self, workers: int = 4) -> None:
-        """Run `workers` workers and the receiver on threads, until `stop` or a cancellation.
+    async def run_async(self) -> None:
+        """Run one worker and the receiver on threads, until `stop` or a cancellation.
 
-        As in `Consumer.run_async`, asynchronous handlers run in the caller's event loop. After `stop`, they
-        have `grace` seconds to finish. Each worker has two connections. Raises the errors of `run`.
+        This is as `Consumer.run_async`, but after `stop` handlers have `grace` seconds to finish.
         """
-        await self._embedded(workers).run()
+        await self._embedded().run()
 
     @asynccontextmanager
-    async def running(self, workers: int = 4) -> AsyncIterator[None]:
+    async def running(self) -> AsyncIterator[None]:
         """Do what `run_async` does during an `async with` block. See `Consumer.running`."""
-        async with self._embedded(workers).running():
+        async with self._embedded().running():
             yield
 
     def work(self) -> None:
         """Run one worker in this thread until SIGTERM, SIGINT or `stop`. Raises the same errors as `run`."""
         require_real_threads()
-        with self._stop.run(), Stopping(self._stop.set):
-            self._work("", Host(self._stop.is_set))
+        with self._stop.run(), Stopping(self._stop.set), self._state.run():
+            self._work(Host(self._stop.is_set))
 
     def receive(self) -> None:
         """Store Kafka events as jobs, in this thread, until SIGTERM, SIGINT or `stop`.
@@ -159,6 +178,19 @@ class JobApplication(ABC):
     def stop(self) -> None:
         """Ask `run`, `work` and `receive` to stop, as `Consumer.stop` does. Safe to call from any thread."""
         self._stop.set()
+
+    def health(self) -> WorkerHealth:
+        """Report on the worker and the receiver that run in this process, as `Consumer.health` does."""
+        health = self._monitored().health()
+        if self._receiver is None or not self._receiver._state.running:
+            return health
+        receiver = self._receiver.health()
+        return replace(
+            health,
+            healthy=receiver.healthy and (health.healthy or not health.alive),
+            alive=receiver.alive,
+            problem=health.problem or receiver.problem,
+        )
 
     def window(self, keep: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
@@ -202,7 +234,7 @@ class JobApplication(ABC):
         return self._maintenance_without_topics if self._receiver is None else self._receiver._maintenance
 
     def _monitored(self) -> MonitoredWorker:
-        return MonitoredWorker(self.name, self.counters, lambda: self._renewal)
+        return MonitoredWorker(self.name, self.counters, lambda: self._renewal, self._state)
 
     @contextmanager
     def _connected(self) -> Iterator[psycopg.Connection[Any]]:
@@ -210,23 +242,25 @@ class JobApplication(ABC):
             session.open()
             yield session.connection()
 
-    def _embedded(self, workers: int) -> Embedded:
-        _check_process(workers)
-        parts: list[Part] = [partial(self._work, f"/{number}") for number in range(1, workers + 1)]
+    def _embedded(self) -> Embedded:
+        require_real_threads()
+        parts = [Part(self._work, self._state)]
         if self._receiver is not None:
-            parts.append(self._receiver._consume)
+            parts.append(Part(self._receiver._consume, self._receiver._state))
         return Embedded(self.name, parts, self._stop, self._grace)
 
-    def _work(self, suffix: str, host: Host) -> None:
+    def _work(self, host: Host) -> None:
         self._check()
-        with self._maintenance.running(self._database):
-            self._new_worker(f"{socket.gethostname()}/{os.getpid()}{suffix}", kill=False).run_in(host)
+        self._run_in(host, self._new_worker(f"{socket.gethostname()}/{os.getpid()}", kill=False))
 
     def _run_worker(self, name: str) -> None:
-        worker = self._new_worker(name, kill=True)
+        with self._state.run():
+            self._run_in(Host(self._stop.is_set), self._new_worker(name, kill=True))
+
+    def _run_in(self, host: Host, worker: RegisteredWorker) -> None:
         self._renewal = worker.renewal
         with self._maintenance.running(self._database):
-            worker.run(self._stop.is_set)
+            worker.run_in(host)
 
     def _expire(self, name: str) -> None:
         """Expire the lease of a dead process, so that other workers can take its jobs immediately."""

@@ -9,8 +9,8 @@
 The statement that marks a job as done runs in the handler's transaction, and fails unless this worker still
 holds the job. A worker that has lost its lease therefore commits nothing, however late it resumes.
 
-The worker's thread takes jobs and records failures on a connection of its own. An executor makes the attempts,
-`concurrency` at once. Only the head of a key's queue can be taken, so any jobs may run side by side.
+The worker's thread takes jobs and records failures on a connection of its own. An executor makes the
+attempts, `concurrency` at once. Only the head of a key's queue can be taken, so any jobs may run together.
 """
 
 from __future__ import annotations

@@ -1,23 +1,34 @@
-"""Run a consumer or job workers inside an asyncio application: on threads, with handlers in its loop."""
+"""Run a consumer or job workers inside an asyncio application: on threads, with handlers in its loop.
+
+The application must start and stop whether or not Kafka and PostgreSQL answer. So a thread that finds a
+server away tries again in the background, and only a wrong configuration ends it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
 import logging
+import random
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
+from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError
 from outbox_connectors.shared.service import background_thread
+from outbox_consumers.errors import MissingTopic, ReadOnlyDatabase, Unreachable
 from outbox_consumers.handlers.executor import CANCEL_SECONDS, Executor, HandlerCancelled
+from outbox_consumers.processes.health import ProcessState
 
 log = logging.getLogger("outbox_consumers")
 
 STOP_CHECK_SECONDS: Final = 0.1
+START_SECONDS: Final = 3.0  # for the servers to report a wrong configuration before `running` is entered
+RETRY_SECONDS: Final = 2.0  # on average, between two tries to start
 
 
 class StopRequest(threading.Event):
@@ -47,12 +58,27 @@ class Host:
     started: Callable[[], object] = bool
     loop: asyncio.AbstractEventLoop | None = None  # None: the program has no event loop
     cancelling: Callable[[], bool] | None = None  # whether handlers are to be cancelled
+    waiting: Callable[[OutboxError], None] | None = (
+        None  # is told why a start is delayed; None: it fails then
+    )
 
     def executor(self, concurrency: int) -> Executor:
         return Executor(concurrency, self.loop, self.cancelling)
 
 
-Part: TypeAlias = Callable[[Host], None]  # runs in a thread until `stopping()` is true
+@dataclass(frozen=True, slots=True)
+class Part:
+    """A function that runs in a thread until `stopping()` is true, and the state that its health shows."""
+
+    run: Callable[[Host], None]
+    state: ProcessState
+
+
+def may_pass(error: OutboxError) -> bool:
+    """Return whether a failed start is an outage, as opposed to a wrong configuration."""
+    if isinstance(error, LoginFailed | AccessDenied):
+        return False
+    return isinstance(error, Unreachable | ReadOnlyDatabase | MissingTopic)
 
 
 class Embedded:
@@ -77,9 +103,7 @@ class Embedded:
         """
         with self._stop.run():
             threads = [
-                _in_thread(
-                    part, Host(self._stopping, partial(self._set, started), self._loop, self._must_cancel)
-                )
+                _in_thread(partial(self._keep_trying, part, started))
                 for part, started in zip(self._parts, self._started, strict=True)
             ]
             try:
@@ -125,6 +149,33 @@ class Embedded:
                 block.uncancel()
             await _end_of(run)
 
+    def _keep_trying(self, part: Part, settled: asyncio.Event) -> None:
+        """Run a part, and start it again for as long as a server or a topic is away."""
+
+        def started() -> None:
+            part.state.problem = None
+            self._set(settled)
+
+        def waiting(error: OutboxError) -> None:
+            if part.state.problem != str(error) and not self._stopping():
+                log.warning("%s cannot start yet and keeps trying: %s", self._name, error)
+            part.state.problem = str(error)
+            self._set(settled)
+
+        host = Host(self._stopping, started, self._loop, self._must_cancel, waiting)
+        with part.state.run():
+            while not self._stopping():
+                try:
+                    part.run(host)
+                    return
+                except OutboxError as error:
+                    if not may_pass(error):
+                        raise
+                    waiting(error)
+                retry_at = time.monotonic() + RETRY_SECONDS * random.uniform(0.5, 1.5)
+                while time.monotonic() < retry_at and not self._stopping():
+                    time.sleep(STOP_CHECK_SECONDS)
+
     def _set(self, event: asyncio.Event) -> None:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(event.set)
@@ -142,7 +193,7 @@ class Embedded:
 
         starting = asyncio.create_task(all_started())
         try:
-            await asyncio.wait([run, starting], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([run, starting], timeout=START_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         finally:
             starting.cancel()
 
@@ -159,13 +210,13 @@ async def _end_of(run: asyncio.Task[None]) -> None:
         run.result()
 
 
-def _in_thread(part: Part, host: Host) -> asyncio.Future[BaseException | None]:
+def _in_thread(work: Callable[[], None]) -> asyncio.Future[BaseException | None]:
     """Start a thread. The result is its error, so that an error which nobody asks for is no warning."""
 
     def run() -> BaseException | None:
         try:
             with suppress(HandlerCancelled):
-                part(host)
+                work()
         except BaseException as error:
             return error
         return None

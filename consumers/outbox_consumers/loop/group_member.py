@@ -24,7 +24,7 @@ import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
-from outbox_consumers.errors import Failed, FencedConsumer, ReadOnlyDatabase, Unreachable
+from outbox_consumers.errors import Failed, FencedConsumer, MissingTopic, ReadOnlyDatabase, Unreachable
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.loop.offsets import Offsets
 from outbox_consumers.loop.topic_listing import TopicListing, refused_client
@@ -122,22 +122,38 @@ class GroupMember:
         self._fetching = False  # stays true after an exception, which may have lost records
         self._fatal: Failed | None = None  # met in a callback, raised by the next fetch
         self._check_at = 0.0
+        self._failed_checks = 0  # in a row
+        self._first_topics: list[str] = []  # checked while no partition is assigned
         self._rejoin_at = math.inf
         self._next: dict[Partition, int] = {}  # the stored offset, or -1, of each partition that may be read
         self._unstored: dict[Partition, Message] = {}  # the last record returned, until it is stored
         self._suspects: dict[Partition, int | None] = {}  # maybe out of range; the offset that Kafka refused
+
+    def check_settings(self) -> None:
+        """Raise Failed if the client rejects a property. Needs no broker."""
+        without_brokers = {key: value for key, value in self._settings.items() if key != "bootstrap.servers"}
+        try:
+            Consumer(without_brokers | {"log_level": 0}).close()
+        except (KafkaException, ValueError, TypeError, SystemError) as error:
+            raise refused_client(error, self._where) from None
 
     def open(self) -> None:
         """Join the group. Raises Unreachable when no broker answers, Failed for a missing topic."""
         self._listing = TopicListing(self._settings, OPEN_SECONDS)
         known = self._listing.names(self._topics)
         if missing := [t for t in self._topics if not t.startswith("^") and t not in known]:
-            raise Failed(
+            raise MissingTopic(
                 f"no such topic: {', '.join(missing)}",
                 where=self._where,
                 remedy="create it (outboxctl apply), or correct topics=[...]",
             )
-        self._join([topic for topic in known if includes_topic(self._topics, topic)])
+        self._first_topics = [topic for topic in known if includes_topic(self._topics, topic)]
+        self._join(self._first_topics)
+
+    @property
+    def reachable(self) -> bool:
+        """Whether a broker has answered one of the last two checks."""
+        return self._failed_checks < 2
 
     def _join(self, topics: Sequence[str] | None = None) -> None:
         try:
@@ -204,8 +220,12 @@ class GroupMember:
         self._check_at = time.monotonic() + CHECK_SECONDS
         try:
             self._store_positions(client)
-            topics = self._listing.described({topic for topic, _ in self._next}, CHECK_SECONDS * 2)
-            changed = {name for name, (found, _) in topics.items() if found != self._offsets.topic_ids[name]}
+            assigned = {topic for topic, _ in self._next}
+            topics = self._listing.described(assigned or self._first_topics[:1], CHECK_SECONDS * 2)
+            self._failed_checks = 0
+            changed = {
+                name for name in assigned & topics.keys() if topics[name][0] != self._offsets.topic_ids[name]
+            }
             self._give_up([p for p in self._next if p[0] in changed])
             for partition in [p for p in self._suspects if p[0] in topics and p not in self._unstored]:
                 refused = self._suspects[partition]
@@ -215,6 +235,7 @@ class GroupMember:
                 self._suspects.pop(partition, None)
         except KafkaException as error:
             log.info("cannot check topics and offsets now: %s", error.args[0].str())
+            self._failed_checks += 1
             self._check_at = time.monotonic() + RETRY_SECONDS
 
     def _store_positions(self, client: Consumer) -> None:
@@ -312,7 +333,7 @@ class GroupMember:
         client, self._client = self._client, None
         leaving = Thread(target=client.close, name="leave the group", daemon=True)
         leaving.start()
-        leaving.join(LEAVE_SECONDS)
+        leaving.join(LEAVE_SECONDS if self.reachable else CHECK_SECONDS)
         if leaving.is_alive():
             log.warning("Kafka does not answer; this member leaves the group when its session times out")
 

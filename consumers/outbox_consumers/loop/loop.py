@@ -95,6 +95,7 @@ class Loop:
         self._store()
         messages = self._source.fetch(limit, wait)
         now = self._state.polled_at = time.monotonic()
+        self._state.kafka = self._source.reachable
         if changed := self._source.changed_partitions():
             self._backlog.drop(changed)
             self._dispatcher.drop(changed)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from concurrent.futures import wait
 from datetime import timedelta
 from typing import Any, Final
 
@@ -11,11 +12,13 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.clients.kafka_refusals import failed_connection, missing_acl
-from outbox_consumers.errors import Failed, Unreachable
+from outbox_connectors.shared.service import background_thread
+from outbox_consumers.errors import Failed, MissingTopic, Unreachable
 from outbox_consumers.loop.kafka_settings import connection_settings
 
 FIRST_SECONDS: Final = 1.5  # a short first time-out, so that TLS and login errors are reported early
 _REJECTED: Final = (KafkaError._AUTHENTICATION, KafkaError._SSL)
+_LOOK_SECONDS: Final = 0.05
 _SETTING: Final = "kafka={...}"
 RETENTION_SECONDS: Final = 10.0
 _CENTURY_MS: Final = 100 * 365 * 86_400_000
@@ -39,6 +42,21 @@ class TopicListing:
             )
         except (KafkaException, ValueError, TypeError, SystemError) as error:
             raise refused_client(error, self.where) from None
+
+    def wait_for_broker(self, stopping: Callable[[], bool], on_delay: Callable[[OutboxError], None]) -> None:
+        """Return once a broker has answered. `on_delay` is told as soon as a connection has failed.
+
+        Raises the errors of `names`, and Unreachable as soon as `stopping()` is true.
+        """
+        answer, told = background_thread.start(self._listed), False
+        while not wait([answer], _LOOK_SECONDS).done:
+            if stopping():
+                raise Unreachable("stopped before a broker had answered", where=self.where)
+            self.admin.poll(0)
+            if self._reasons and not told and not any(reason.code() in _REJECTED for reason in self._reasons):
+                on_delay(self.unreachable(self._reasons[0]))
+                told = True
+        answer.result()
 
     def names(self, wanted: Iterable[str]) -> set[str]:
         """Return the names of all topics that the consumer's Kafka user can see.
@@ -79,7 +97,7 @@ class TopicListing:
         """
         if name not in self._listed() and not self._is_forbidden(name):
             remedy = 'create it, or correct dead_letter="..."'
-            raise Failed(f"no such dead letter topic: {name}", where=self.where, remedy=remedy)
+            raise MissingTopic(f"no such dead letter topic: {name}", where=self.where, remedy=remedy)
 
     def unreachable(self, reason: KafkaError) -> Unreachable:
         return failed_connection(reason.name(), reason.str(), self.where, setting=_SETTING)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -47,11 +48,28 @@ class ProcessState:
     held: int = 0  # records held behind a failing one
     database: bool = True
     lag: dict[tuple[str, int], int] = field(default_factory=dict)
+    kafka: bool = False  # whether it answers
+    running: bool = False  # also while the start is delayed
+    problem: str | None = None  # that delays the start
+
+    @contextmanager
+    def run(self) -> Iterator[None]:
+        self.running = True
+        try:
+            yield
+        finally:
+            self.running = self.kafka = False
+            self.problem = None
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """A consumer's health status and the measurements behind it."""
+    """A consumer's health, and the measurements behind it.
+
+    `alive` is for a liveness probe: it is false only if the consumer has ended or hangs, never because of a
+    server. `healthy` is for a readiness probe or an alert: the consumer can handle events now. `problem` says
+    why it has not been able to start yet.
+    """
 
     consumer: str
     healthy: bool
@@ -60,6 +78,9 @@ class Health:
     database: bool
     lag: int
     expired: int  # offsets that Kafka deleted before they were read
+    alive: bool
+    kafka: bool
+    problem: str | None
 
 
 class MonitoredConsumer:
@@ -72,7 +93,7 @@ class MonitoredConsumer:
         self._limit = limit
 
     def health(self) -> Health:
-        """Report the consumer as healthy if it has polled Kafka recently and can reach the database.
+        """Report the consumer as healthy if it has polled recently, and Kafka and the database answer.
 
         "Recently" means within max.poll.interval.ms. After that time, Kafka reassigns the consumer's
         partitions.
@@ -82,7 +103,7 @@ class MonitoredConsumer:
         """
         state = self.state
         silent = time.monotonic() - state.polled_at if state.polled_at else 0.0
-        healthy = bool(state.polled_at) and silent <= self._limit and state.database
+        healthy = bool(state.polled_at) and silent <= self._limit and state.database and state.kafka
         return Health(
             self.name,
             healthy,
@@ -91,6 +112,9 @@ class MonitoredConsumer:
             state.database,
             sum(state.lag.values()),
             self.counters.expired,
+            alive=state.running and silent <= self._limit,
+            kafka=state.kafka,
+            problem=state.problem,
         )
 
     def collect(self) -> Iterator[Metric]:
@@ -118,7 +142,7 @@ class MonitoredConsumer:
         for name, number, text in (
             ("seconds_since_poll", health.seconds_since_poll, "Seconds since the last poll"),
             ("held_records", health.held, "Records held behind a failing one"),
-            ("healthy", float(health.healthy), "1 while the loop polls and the database is reachable"),
+            ("healthy", float(health.healthy), "1 while the loop polls, and Kafka and the database answer"),
         ):
             gauge = GaugeMetricFamily(f"outbox_consumer_{name}", text, labels=label)
             gauge.add_metric([self.name], number)

@@ -202,13 +202,6 @@ ORDER BY position
 LIMIT %(limit)s
 FOR UPDATE SKIP LOCKED
 
--- name: durable_read_due
--- Read, for a test, the unfinished jobs of a consumer that are due, in the order in which they were added.
-SELECT position, uuid_send(event_id), event_type, topic, partition, "offset", key, payload, headers::text
-FROM {job}
-WHERE consumer = %(consumer)s AND state NOT IN ('done', 'dead') AND due_at <= clock_timestamp()
-ORDER BY position
-
 -- name: durable_redrive
 -- Requeue dead jobs in their original order, and reset their attempt counts.
 -- They become due one after another, `interval` seconds apart.
@@ -312,6 +305,19 @@ WHERE position = ANY(ARRAY(
 ))
 RETURNING position, taken, attempts, suspect, priority, queue, uuid_send(event_id) AS event_id, event_type, topic,
           partition, "offset", key, payload, headers
+
+-- name: durable_take_due
+-- For a test: remove the unfinished jobs that are due, with their claims, and return them in the order in which they were added.
+WITH taken AS (
+    DELETE FROM {job}
+    WHERE consumer = %(consumer)s AND state NOT IN ('done', 'dead') AND due_at <= clock_timestamp()
+    RETURNING *
+), unclaimed AS (
+    DELETE FROM {inbox} WHERE consumer = %(consumer)s AND event_id IN (SELECT event_id FROM taken)
+)
+SELECT uuid_send(event_id), event_type, topic, partition, "offset", key, payload, CAST(headers AS text)
+FROM taken
+ORDER BY position
 
 -- name: durable_touch_heads
 -- Write a new row version of each of these heads that has no waiting job behind it yet.

@@ -40,6 +40,7 @@ from outbox_consumers.inbox.key_order import SORT_AT_ONCE
 from outbox_consumers.loop.embedded import Host
 from outbox_consumers.processes.counters import LatencyHistogram
 from outbox_consumers.processes.fleet import rare_collections
+from outbox_consumers.processes.health import ProcessState
 from outbox_consumers.webhooks.delivery_policy import (
     FIRST_LIMIT,
     START_AT_ONCE,
@@ -142,8 +143,9 @@ class MonitoredDeliveries(MonitoredWorker):
         counts: DeliveryCounts,
         renewal: Callable[[], LeaseRenewal | None],
         status: Callable[[], list[dict[str, Any]]],
+        state: ProcessState | None = None,
     ) -> None:
-        super().__init__(name, counts.jobs, renewal)
+        super().__init__(name, counts.jobs, renewal, state)
         self._counts = counts
         self._status = status
 

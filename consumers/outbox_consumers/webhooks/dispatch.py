@@ -173,7 +173,7 @@ class Webhooks(JobApplication):
         return DeliveryWorker(name, settings, policy, self._client(), self._counts, self._now, self._clock)
 
     def _monitored(self) -> MonitoredDeliveries:
-        return MonitoredDeliveries(self.name, self._counts, lambda: self._renewal, self._status)
+        return MonitoredDeliveries(self.name, self._counts, lambda: self._renewal, self._status, self._state)
 
     def _status(self) -> list[dict[str, Any]]:
         with self._connected() as conn:

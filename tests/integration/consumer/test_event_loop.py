@@ -14,7 +14,7 @@ import pytest
 
 from fixtures.consumer import QUICK, Bench
 from outbox_consumers import Consumer, DurableInbox, Event, RetryStrategy, Skip
-from outbox_consumers.errors import Failed, Stopped, UsageError
+from outbox_consumers.errors import Stopped, UsageError
 from outbox_consumers.inbox import job_tables, schema
 from support import pages
 from support.waiting import until
@@ -30,7 +30,9 @@ def application(bench: Bench, kind: str, retry: RetryStrategy = ONCE) -> Consume
     with bench.database.connect() as conn:
         schema.apply(conn, job_tables.steps())
     kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
-    return DurableInbox("billing", kafka=kafka, dsn=bench.dsn, topics=[bench.topic], retry=retry)
+    return DurableInbox(
+        "billing", kafka=kafka, dsn=bench.dsn, topics=[bench.topic], retry=retry, concurrency=4
+    )
 
 
 async def write(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
@@ -197,18 +199,6 @@ def test_a_stop_before_the_start_is_not_lost(bench: Bench, kind: str) -> None:
         for thread in threading.enumerate()
         if thread.name.startswith(("outbox handler", "outbox tasks"))
     ]
-
-
-def test_a_consumer_that_cannot_start_does_not_enter_the_block(bench: Bench) -> None:
-    app = bench.app(topics=[f"{bench.topic}.missing"])
-    app.handler("Placed")(write)
-
-    async def main() -> None:
-        async with app.running():
-            pytest.fail("entered")
-
-    with pytest.raises(Failed, match="no such topic"):
-        asyncio.run(main())
 
 
 def test_a_consumer_that_dies_ends_the_block_with_its_error(

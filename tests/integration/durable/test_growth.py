@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import psycopg
 import pytest
 
 from outbox_consumers import sql
-from outbox_consumers.durable.queue import PLAN_SECONDS, JobQueue
-from outbox_consumers.handlers.executor import run_blocking
-from outbox_consumers.handlers.plain import savepoints_in
+from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.inbox.claims import OwnStatements
 from support.durable_workers import JobDatabase
 from support.run_length import sized
@@ -89,15 +86,12 @@ def test_ending_one_job_does_not_keep_the_plan_for_an_empty_table(jobs_db: JobDa
             jobs = queue.take(conn, worker, TAKES)
             with conn.transaction():
                 [(before,)] = conn.execute("SELECT pg_stat_get_xact_numscans('inbox_job'::regclass)")
-                transaction = savepoints_in(conn)(False)
-                assert all(run_blocking(queue.finish_one(transaction, worker, job)) for job in jobs)
-                run_blocking(transaction.commit())
-                run_blocking(transaction.close())
+                for job in jobs:
+                    conn.execute(queue.finish_statement(worker, job).encode(), prepare=False)
                 [(after,)] = conn.execute("SELECT pg_stat_get_xact_numscans('inbox_job'::regclass)")
             return int(after - before)
 
         assert scans_to_end(TAKES) >= TAKES
-        time.sleep(PLAN_SECONDS)
         assert scans_to_end(5000) == 0
 
 

@@ -64,7 +64,11 @@ def test_a_job_that_kills_its_workers_becomes_dead(jobs_db: JobDatabase) -> None
     assert survivor.stop() == 0, survivor.log_text()
     with psycopg.connect(jobs_db.dsn) as conn:
         [job] = new_inbox(jobs_db.dsn).dead(conn)
-    assert (job.event.data["n"], job.attempts, job.error) == (5, 2, "its worker died each time")
+    assert (job.event.data["n"], job.attempts, job.error) == (
+        5,
+        2,
+        "CrashedTooOften: its worker died each time",
+    )
     assert sorted(jobs_db.effects()) == [n for n in range(20) if n != 5]
 
 

@@ -13,7 +13,7 @@ from uuid_utils.compat import uuid7
 from outbox_consumers import Event
 from outbox_consumers.durable import DurableInbox, Job
 from outbox_consumers.durable.jobs import LeasedJob, columns
-from outbox_consumers.durable.lease import JobsInProgress, RunningJob
+from outbox_consumers.durable.lease import JobAttempt, JobsInProgress
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.inbox import job_tables, schema
@@ -129,13 +129,15 @@ def test_topics_need_kafka() -> None:
 
 def test_jobs_given_back_are_not_run() -> None:
     jobs = JobsInProgress()
-    jobs.add([leased(n) for n in range(3)])
-    job = jobs.take_next()
-    assert job is not None
-    jobs.begin(RunningJob(job, 10.0, 5.0, 3))
-    assert (jobs.running_seconds(10.5), jobs.running_seconds(11.0)) == (0.5, 1.0)
+    attempts = [JobAttempt(leased(n), Route("Work", print), worker=1) for n in range(3)]
+    jobs.add([attempt.job for attempt in attempts], 9.0)
+    assert jobs.stalled_seconds(10.0) == 0
+    assert jobs.begin(attempts[0], 10.0)
+    assert (jobs.stalled_seconds(10.5), jobs.stalled_seconds(11.0)) == (0.5, 1.0)
     assert [j.position for j in jobs.take_waiting()] == [1, 2]
-    assert jobs.take_next() is None
+    assert not jobs.begin(attempts[1], 11.0)
+    jobs.end(attempts[0], 12.0)
+    assert (jobs.running(), attempts[0].seconds) == ([], 2.0)
 
 
 def test_handled_jobs_are_ended_once() -> None:
@@ -161,15 +163,9 @@ def test_the_estimated_duration_falls_slowly_after_a_slow_call() -> None:
 
 
 def test_a_job_is_overdue_at_its_time_limit() -> None:
-    jobs = JobsInProgress()
-    jobs.begin(RunningJob(leased(1), 10.0, 5.0, 3))
-    assert jobs.overdue(14.9) is None
-    assert jobs.overdue(15.0) is not None
-    jobs.end()
-    assert jobs.overdue(99.0) is None
-    jobs.begin(RunningJob(leased(1), 10.0, None, 3))
-    assert jobs.overdue(1e9) is None
-    assert jobs.take_waiting() == []
+    limited = JobAttempt(leased(1), Route("Work", print, timeout=5.0), worker=1, began_at=10.0)
+    assert limited.seconds_overdue(14.9) < 0 == limited.seconds_overdue(15.0)
+    assert JobAttempt(leased(1), Route("Work", print), worker=1, began_at=10.0).seconds_overdue(1e9) < 0
 
 
 # -- Names ---------------------------------------------------------------------------------------------

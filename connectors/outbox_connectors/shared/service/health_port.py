@@ -1,4 +1,4 @@
-"""Health and metrics of one process on an HTTP port: `/health` (also as `/healthz`) and `/metrics`."""
+"""Health and metrics of one process on an HTTP port: `/health` (also as `/healthz`), `/livez`, `/metrics`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Monitored(Protocol):
     """The interface of a process that reports health and metrics. HTTP server threads call its methods."""
 
     def health(self) -> Any:
-        """Return a dataclass with the attribute `healthy`."""
+        """Return a dataclass with the attribute `healthy`, and `alive` if it can hang and still answer."""
         ...
 
     def collect(self) -> Iterator[Metric]:
@@ -38,10 +38,11 @@ def serving(shown: Monitored, host: str, port: int) -> Iterator[int]:
     def reply(path: str) -> Reply:
         if path == "/metrics":
             return Reply(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(shown))
-        if path not in ("/", "/health", "/healthz"):
+        if path not in ("/", "/health", "/healthz", "/livez"):
             return Reply(HTTPStatus.NOT_FOUND, PLAIN, b"try /health or /metrics\n")
         health = shown.health()
-        status = HTTPStatus.OK if health.healthy else HTTPStatus.SERVICE_UNAVAILABLE
+        passes = getattr(health, "alive", True) if path == "/livez" else health.healthy
+        status = HTTPStatus.OK if passes else HTTPStatus.SERVICE_UNAVAILABLE
         return Reply(status, JSON, json.dumps(asdict(health)).encode())
 
     try:

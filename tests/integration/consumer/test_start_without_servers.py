@@ -1,0 +1,148 @@
+"""An application starts and stops whether or not the servers of its consumer answer."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from fixtures.consumer import Bench, create_topic, write_effect
+from outbox_connectors.errors import LoginFailed, UsageError
+from outbox_connectors.shared.service.health_port import serving
+from outbox_consumers import Consumer, DurableInbox
+from outbox_consumers.errors import Failed, InboxUnusable
+from outbox_consumers.inbox import job_tables, schema
+from outbox_consumers.loop import embedded
+from support.waiting import PATIENCE_SECONDS, until
+
+PROMPT_SECONDS = 5.0  # on a busy machine; Kafka's time-outs add up to more than twice as much
+
+
+@pytest.fixture
+def silent_port() -> Iterator[int]:
+    """A port that accepts connections and never answers."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener.getsockname()[1]
+
+
+async def reached(condition: Callable[[], object]) -> None:
+    await asyncio.to_thread(until, condition)
+
+
+def status_of(port: int, path: str) -> int:
+    with socket.create_connection(("127.0.0.1", port), PATIENCE_SECONDS) as client:
+        client.sendall(f"GET {path} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode())
+        return int(client.recv(100).split()[1])
+
+
+@pytest.mark.parametrize("broker_is", ["refusing", "silent"])
+def test_without_kafka_it_is_alive_but_not_ready_and_stops_at_once(
+    bench: Bench, silent_port: int, broker_is: str
+) -> None:
+    address = f"127.0.0.1:{silent_port if broker_is == 'silent' else 9}"
+    app = bench.applying(kafka={"bootstrap.servers": address})
+
+    async def main() -> None:
+        began = time.monotonic()
+        async with app.running():
+            assert time.monotonic() - began < PROMPT_SECONDS
+            health = app.health()
+            assert (health.alive, health.healthy, health.kafka) == (True, False, False)
+            if broker_is == "refusing":
+                await reached(lambda: address in (app.health().problem or ""))
+            with serving(app.watched, "127.0.0.1", 0) as port:
+                assert (status_of(port, "/livez"), status_of(port, "/health")) == (200, 503)
+            began = time.monotonic()
+        assert time.monotonic() - began < PROMPT_SECONDS
+
+    asyncio.run(main())
+    assert not app.health().alive
+    assert bench.query("SELECT FROM inbox_member") == []  # or the next start would suspect a crash
+
+
+def test_it_begins_once_its_database_and_then_its_topic_are_there(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(embedded, "RETRY_SECONDS", 0.2)
+    bench.topic += ".later"
+    app = bench.applying()
+
+    async def main(admin: psycopg.Connection[Any]) -> None:
+        admin.execute(f'ALTER DATABASE "{bench.database.name}" ALLOW_CONNECTIONS false'.encode())
+        async with app.running():
+            await reached(lambda: "PostgreSQL" in (app.health().problem or ""))
+            admin.execute(f'ALTER DATABASE "{bench.database.name}" ALLOW_CONNECTIONS true'.encode())
+            await reached(lambda: "no such topic" in (app.health().problem or ""))
+            assert app.health().alive
+            create_topic(bench.server, bench.topic)
+            bench.send_many(3)
+            await reached(lambda: app.counters.processed == 3 and app.health().healthy)
+            assert app.health().problem is None
+
+    with psycopg.connect(bench.server.conninfo(), autocommit=True) as admin:
+        asyncio.run(main(admin))
+    bench.applied_once()
+
+
+def test_jobs_are_handled_while_the_receiver_waits_for_kafka(bench: Bench) -> None:
+    queue = DurableInbox(
+        "billing", dsn=bench.dsn, kafka={"bootstrap.servers": "127.0.0.1:9"}, topics=["orders"]
+    )
+    queue.handler("Placed")(write_effect)
+    with psycopg.connect(bench.dsn) as conn:
+        schema.apply(conn, job_tables.steps())
+        queue.put(conn, "Placed", {"n": 1})
+
+    async def main() -> None:
+        async with queue.running():
+            await reached(lambda: queue.counters.done and "Kafka" in (queue.health().problem or ""))
+            assert (queue.health().alive, queue.health().healthy) == (True, False)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("wrong", ["inbox", "password", "property"])
+def test_a_wrong_configuration_fails_the_start_even_without_kafka(
+    bench: Bench, wrong: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(embedded, "START_SECONDS", PATIENCE_SECONDS)
+    kafka = {"bootstrap.servers": "127.0.0.1:9"}
+    cases: dict[str, tuple[dict[str, Any], Any]] = {
+        "inbox": ({"table": "missing"}, InboxUnusable),
+        "password": ({"dsn": make_conninfo(bench.dsn, password="wrong")}, LoginFailed),
+        "property": ({"kafka": kafka | {"fetch.min.bytes": "many"}}, (Failed, UsageError)),
+    }
+    settings, error = cases[wrong]
+
+    async def main() -> None:
+        app: Consumer = bench.applying(**{"kafka": kafka} | settings)
+        async with app.running():
+            pytest.fail("entered")
+
+    with pytest.raises(error):
+        asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_an_outage_of_kafka_shows_in_the_health_of_a_running_consumer(bench: Bench) -> None:
+    app = bench.applying()
+
+    async def main() -> None:
+        try:
+            async with app.running():
+                await reached(lambda: app.health().healthy)
+                bench.server.kill("kafka")
+                await reached(lambda: not app.health().kafka)
+                assert (app.health().alive, app.health().healthy) == (True, False)
+                began = time.monotonic()
+            assert time.monotonic() - began < PROMPT_SECONDS
+        finally:
+            bench.server.start("kafka")
+
+    asyncio.run(main())
