@@ -8,6 +8,7 @@ begins the transaction, and where it refuses a task that has outlived the handle
 from __future__ import annotations
 
 import asyncio
+import select
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Final, NoReturn, Protocol
@@ -230,6 +231,8 @@ async def send(pgconn: pq.abc.PGconn, statements: str, *, asynchronous: bool) ->
     while True:
         if asynchronous:
             await _until_readable(pgconn, cancellations)
+        else:
+            _block_until_readable(pgconn)
         if (result := pgconn.get_result()) is None:
             break
         results.append(result)
@@ -240,6 +243,15 @@ async def send(pgconn: pq.abc.PGconn, statements: str, *, asynchronous: bool) ->
             error = psycopg.errors.error_from_result(result)
             raise error if error.sqlstate else psycopg.OperationalError(str(error))
     return (results[-1].command_status or b"").decode()
+
+
+def _block_until_readable(pgconn: pq.abc.PGconn) -> None:
+    """Wait here, because psycopg's `get_result` would wait with the GIL and so stop every other thread."""
+    while pgconn.is_busy():
+        socket = select.poll()
+        socket.register(pgconn.socket, select.POLLIN | select.POLLOUT if pgconn.flush() else select.POLLIN)
+        socket.poll()
+        pgconn.consume_input()
 
 
 async def _until_readable(pgconn: pq.abc.PGconn, cancellations: list[asyncio.CancelledError]) -> None:

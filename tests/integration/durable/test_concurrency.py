@@ -93,6 +93,25 @@ def test_a_time_limit_ends_only_its_own_job(jobs_db: JobDatabase, asynchronous: 
     assert (durable.counters.timeouts, durable.counters.done, durable.counters.taken) == (1, 3, 4)
 
 
+def test_a_commit_that_waits_for_a_lock_stops_no_other_thread(jobs_db: JobDatabase) -> None:
+    durable = new_inbox(jobs_db.dsn, lock_timeout=5)
+    with psycopg.connect(jobs_db.dsn) as other:
+
+        @durable.handler("Work")
+        def work(conn: psycopg.Connection[Any], event: Event) -> None:
+            other.execute("SELECT FROM inbox_job FOR UPDATE")
+            write_effect(conn, event)
+
+        jobs_db.add_jobs(1)
+        with running_workers(durable):
+            until(
+                lambda: jobs_db.query("SELECT FROM pg_locks WHERE NOT granted AND locktype = 'transactionid'")
+            )
+            other.rollback()
+            until(lambda: durable.counters.done)
+    assert durable.counters.transient == 0
+
+
 def test_a_stop_finishes_the_running_jobs_and_releases_the_others(jobs_db: JobDatabase) -> None:
     durable, begun = new_inbox(jobs_db.dsn, concurrency=5), list[Event]()
 
