@@ -123,6 +123,7 @@ VERDICT_KEYS = {
     "slot_taken",
     "slots_nearly_full",
     "switch_unfinished",
+    "other_database",
     "shards_differ",
     "reshard_unfinished",
     "table_missing",

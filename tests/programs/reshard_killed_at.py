@@ -17,7 +17,8 @@ from programs.switch_killed_at import after_call
 POINTS: Final[dict[str, tuple[Any, str]]] = {
     "publication not committed": (reshard, "_store_phase"),
     "a slot created": (pipeline, "_make_slot"),
-    "writers blocked": (cutover, "block_writers"),
+    "table in both publications": (cutover, "advance_slots"),
+    "writers blocked": (reshard, "_hold_writers"),
     "cut over": (reshard, "cut_over"),
     "a connector stopped": (ConnectClient, "stop"),
     "a shard drained": (reshard, "_drain"),

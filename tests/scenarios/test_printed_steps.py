@@ -20,7 +20,15 @@ from support.printed_step_cases import ALL, CAPTURED, RELAYED, StepCase
 from support.run_length import LONG
 from support.waiting import until
 
-WITHOUT_A_STEP = {"snapshot_running", "catching_up", "unverified", "verifying", "healthy", "idle"}
+WITHOUT_A_STEP = {
+    "other_database",
+    "snapshot_running",
+    "catching_up",
+    "unverified",
+    "verifying",
+    "healthy",
+    "idle",
+}
 # These need other servers or programs, and their steps are the same in every mode.
 FOLLOWED_ELSEWHERE = {
     "rabbitmq_unreachable": "test_messages_without_a_confirm_are_sent_again",

@@ -108,7 +108,7 @@ def test_the_slot_is_dropped(shop: Deployment, old_server: Stack) -> None:
         assert follow(shop) == {"message_rights", "events_in_slot", "connector_not_stopped"}
         assert upgrade(old_server) == ""
         shop.write(100)  # too early; recover publishes these rows
-        assert follow(shop) == {"slot_missing"}
+        assert follow(shop) == {"other_database"}
         finish(shop)
 
 
@@ -126,7 +126,7 @@ def test_the_slot_is_kept(shop: Deployment, old_server: Stack) -> None:
         assert "events_in_slot" in follow(shop), "a step that is taken late skips no event"
         upgrade_prepared(shop, old_server)
         shop.write(100, transient=True)  # too early; the slot holds these events
-        assert follow(shop) == {"connector_not_running"}
+        assert follow(shop) == {"other_database"}
         finish(shop)
 
 
@@ -142,7 +142,7 @@ def test_a_relay_continues_with_its_backlog(shop: Deployment, old_server: Stack)
     shop.shell("dropdb billing")
     assert follow(shop) == set()
     assert upgrade(old_server) == ""
-    assert follow(shop) == set()
+    assert follow(shop) == {"other_database"}
     shop.write(500)
     shop.shell("outboxctl relay --mode archive --until-empty")
     with shop.consuming():

@@ -60,6 +60,13 @@ class ConnectTarget:
         with self.client() as client:
             yield Target(client, chosen, partial(self._admin, definition, chosen), definition)
 
+    @contextmanager
+    def to_change(self, name: str | None) -> Iterator[Target]:
+        """Yield the target of a command that changes it. Raises Refused on a copy of its database."""
+        with self.target(name) as target:
+            target.refuse_copy()
+            yield target
+
     def _admin(self, definition: Definition | None, name: str) -> Secret:
         if definition is not None:
             return definition.postgres.admin

@@ -185,6 +185,7 @@ def register(
     Use --force to update the connector anyway.
     """
     with _wanted(connect, name, json_file) as (target, config, major):
+        target.refuse_copy()
         plan = connector_update.prepare(target, config, major, connect.definition())
         changes = [{"field": one.field, "have": one.have, "want": one.want} for one in plan.changes]
         document = {"connector": plan.name, "action": plan.action, "dry_run": dry_run, "changes": changes}
@@ -270,7 +271,7 @@ def pause(connect: ConnectTarget, name: str | None, dry_run: bool) -> CommandRes
 
     Pausing cannot lose rows, because the task keeps its position in memory.
     """
-    with connect.target(name) as target:
+    with connect.to_change(name) as target:
         before = target.status()
         if not dry_run:
             target.client.pause(target.name)
@@ -293,7 +294,7 @@ def resume(
     7) if the connector would fail or could lose events when it starts from that offset. Use --force to resume
     anyway.
     """
-    with connect.target(name) as target:
+    with connect.to_change(name) as target:
         before = target.status()
         control.resume(target, before, dry_run=dry_run, force=force)
         return _changed(target, "resume", before, dry_run, wait_seconds)
@@ -313,7 +314,7 @@ def stop(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool) -
     The command is refused (exit code 7) if the connector could lose rows when it is started again. Use
     --force to stop it anyway.
     """
-    with connect.target(name) as target:
+    with connect.to_change(name) as target:
         before = target.status()
         control.check_end(target, before, "stop", force=force)
         if not dry_run:
@@ -338,7 +339,7 @@ def restart(
     does not match the slot. An open transaction that has written to the outbox can also make a restart
     unsafe. Use --force to restart anyway.
     """
-    with connect.target(name) as target:
+    with connect.to_change(name) as target:
         before = target.status()
         if control.restart(target, before, only_failed=failed, dry_run=dry_run, force=force):
             return _changed(target, "restart", before, dry_run, wait_seconds)
@@ -362,7 +363,7 @@ def delete(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool,
     To delete the stored offset as well, run `connectors stop` and `connectors offsets reset` first: both need
     the connector to exist.
     """
-    with connect.target(name) as target:
+    with connect.to_change(name) as target:
         before = target.status()
         slot = target.config().get("slot.name", "debezium")
         output.progress(

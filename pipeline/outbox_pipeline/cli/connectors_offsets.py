@@ -76,7 +76,7 @@ def set_(
     change the offset anyway.
     """
     wanted = lsn.parse(position)
-    with connect.target(name) as target:
+    with connect.to_change(name) as target:
         positions = target.positions(target.config())
         with target.database(positions.database) as conn:
             change = plan_set(conn, target.client.status(target.name), positions, wanted, accept_loss)
@@ -101,7 +101,7 @@ def reset(
     If the slot is missing or lost, the connector would skip the rows written in the meantime. In that case
     the reset is refused (exit code 7) unless --accept-loss is given.
     """
-    with connect.target(name) as target:
+    with connect.to_change(name) as target:
         positions = target.positions(target.config())
         change = plan_reset(target.client.status(target.name), positions, accept_loss)
         if _confirmed(connect, target, change, dry_run, yes):

@@ -9,7 +9,7 @@ from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, moment
 from outbox_pipeline.cli.output import CommandResult
-from outbox_pipeline.operations import reshard, switch, take_over
+from outbox_pipeline.operations import identity, reshard, switch, take_over
 from outbox_pipeline.servers import slots
 
 _START_RELAY = "the relay is the publisher now: start outboxctl relay"
@@ -65,6 +65,7 @@ def switch_(
             raise UsageError("--published requires --to relay, and excludes --delivered-until")
         return _from_poller(invocation, published, dry_run)
     with invocation.pipeline() as pipeline:
+        identity.refuse_copy(pipeline)
         if dry_run:
             (switch.check_to_relay if publisher == "relay" else switch.check_to_cdc)(pipeline)
             has_slot = slots.find_any(pipeline.conn, pipeline.definition) is not None
@@ -86,6 +87,7 @@ def switch_(
 def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> CommandResult:
     definition = invocation.definition()
     with invocation.pipeline() as pipeline:
+        identity.refuse_copy(pipeline, ask_connect=False)
         found = (take_over.plan if dry_run else take_over.take_over)(pipeline, condition)
     if found and found.inverted:
         output.warning(
@@ -124,6 +126,7 @@ def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bo
     """
     definition, begin = invocation.definition(), moment(since)
     with invocation.pipeline() as pipeline, reshard.locked(pipeline):
+        identity.refuse_copy(pipeline)
         planned = reshard.plan(pipeline, shards)
         show = invocation.tell if dry_run else output.progress
         for number, step in enumerate(planned.steps(), 1):

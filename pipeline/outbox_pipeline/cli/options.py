@@ -50,6 +50,12 @@ def dry_run_option(
 since_option = click.option(
     "--since", metavar="TIME", help="Only events that occurred at or after this time (ISO 8601)."
 )
+moved_option = click.option(
+    "--moved",
+    is_flag=True,
+    help="This database replaces the one that the pipeline was set up on, after a move, restore or major "
+    "upgrade. Never use it on a copy: it takes the pipeline from the original.",
+)
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 all_findings_option = click.option(
     "--all",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -25,11 +25,12 @@ from outbox_pipeline.cli.options import yes_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.handle import Pipeline, open_pipeline
+from outbox_pipeline.operations import identity
 from outbox_pipeline.provision import auxiliary, delivery_check, event_topics, external_connector
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits
-from outbox_pipeline.servers.plan import Plan, State, text_of
+from outbox_pipeline.servers.plan import Plan, Removal, State, text_of
 
 _COLOURS = {State.PRESENT: "green", State.MISSING: "yellow", State.DIFFERENT: "yellow", State.BLOCKED: "red"}
 
@@ -126,6 +127,7 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     """
     definition = invocation.definition()
     with systems(definition) as pipeline:
+        identity.refuse_copy(pipeline)
         if not definition.has_kafka:
             found = set_up_relay(pipeline, dry_run=dry_run)
             return (
@@ -240,14 +242,35 @@ def destroy(
     definition = invocation.definition()
     with systems(definition) as pipeline:
         removals = destruction.plan(pipeline, data=data, skip=skip)
+        if _leaves_postgres(definition, skip):
+            identity.refuse_copy(pipeline, ask_connect=destruction.CONNECT not in skip)
         rows = [(removal.action, removal.kind, removal.name, removal.why) for removal in removals]
         invocation.show(CommandResult(None, output.table(rows, ("ACTION", "KIND", "NAME", "WHY"))))
         destruction.check(pipeline, removals)
+        lines: list[str] = []
         if not dry_run and any(removal.removes for removal in removals):
             if not yes and not invocation.agrees("Remove them?", "destroy"):
                 return CommandResult(None, [output.hint("nothing was removed")])
-            removals = destruction.destroy(pipeline, data=data, skip=skip)
-    return CommandResult({"objects": [removal.document() for removal in removals], "done": not dry_run}, ())
+            planned, removals = removals, destruction.destroy(pipeline, data=data, skip=skip)
+            lines = list(_destroyed_lines(planned, removals))
+    return CommandResult(
+        {"objects": [removal.document() for removal in removals], "done": not dry_run}, lines
+    )
+
+
+def _leaves_postgres(definition: Definition, skip: tuple[str, ...]) -> bool:
+    """Return whether `destroy` may remove something that a copy of the database shares with its original."""
+    skips_connect = destruction.CONNECT in skip or not definition.has_kafka
+    return not (skips_connect and definition.destination.name in skip)
+
+
+def _destroyed_lines(planned: Sequence[Removal], done: Sequence[Removal]) -> Iterator[str]:
+    """Yield what has turned out differently from the plan, which was shown, and the number removed."""
+    wanted = {(removal.kind, removal.name) for removal in planned if removal.removes}
+    for removal in done:
+        if removal.action == "keep" and (removal.kind, removal.name) in wanted:
+            yield f"{removal.kind} {removal.name}: keep, {removal.why}"
+    yield f"removed: {sum(removal.action == 'removed' for removal in done)} of {len(wanted)} objects"
 
 
 @click.command()

@@ -12,7 +12,7 @@ from outbox_connectors.errors import Failed, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import audit_lines, id_lines
 from outbox_pipeline.cli.cutover import delivered_until_option
-from outbox_pipeline.cli.options import FiniteRange, dry_run_option, moment, since_option
+from outbox_pipeline.cli.options import FiniteRange, dry_run_option, moment, moved_option, since_option
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.operations import missing_rows, recover
 from outbox_pipeline.operations.audit import MAX_LISTED
@@ -44,6 +44,7 @@ from outbox_pipeline.watch.rules.formatting import count
     "that it has seen.",
 )
 @delivered_until_option
+@moved_option
 @dry_run_option()
 @pass_invocation
 def recover_(
@@ -53,6 +54,7 @@ def recover_(
     settle: float,
     include_unknown: bool,
     delivered_until: int | None,
+    moved: bool,
     dry_run: bool,
 ) -> CommandResult:
     """Publish the missing events, and repair a lost slot or a restore.
@@ -64,7 +66,8 @@ def recover_(
     """
     begin = moment(since)
     with invocation.pipeline() as pipeline:
-        found = recover.plan(pipeline)
+        recover.check_identity(pipeline, moved=moved)
+        found = recover.plan(pipeline, moved=moved)
         output.progress(f"{found.title}: {found.cause}")
         for number, step in enumerate(found.steps, 1):
             output.progress(f"  {number}. {step}")
@@ -83,6 +86,7 @@ def recover_(
             rate=rate,
             settle_seconds=settle,
             include_unknown=include_unknown,
+            moved=moved,
         )
     lines = list(audit_lines(done.report, f"{done.published:,} events published; "))
     if done.report.unexpected:

@@ -13,12 +13,14 @@ from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.options import moved_option
 from outbox_pipeline.cli.output import CommandResult, Lines
+from outbox_pipeline.connect import identity
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.health import RelayCounters
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, DEFAULT_STRIPES, MAX_BATCH, MAX_STRIPES
 from outbox_pipeline.relay.wakeup import Waiter
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import origin, postgres
 from outbox_pipeline.servers.plan import Plan, State
 from outbox_pipeline.servers.relay_names import relay_names
 
@@ -77,6 +79,7 @@ from outbox_pipeline.servers.relay_names import relay_names
 @click.option(
     "--archive", is_flag=True, help="With --init: create the history table, so that the relay archives."
 )
+@moved_option
 @click.option("--dry-run", is_flag=True, help="With --init: show the plan and change nothing.")
 @pass_invocation
 def relay_(
@@ -90,6 +93,7 @@ def relay_(
     stripes: int | None,
     no_notify: bool,
     archive: bool,
+    moved: bool,
     dry_run: bool,
     **given: Any,
 ) -> CommandResult:
@@ -101,10 +105,10 @@ def relay_(
     After SIGTERM or Ctrl-C, the relay finishes the batches in flight and exits.
     """
     if set_up:
-        return _init(invocation, stripes, notify=not no_notify, archive=archive, dry_run=dry_run)
+        return _init(invocation, stripes, notify=not no_notify, archive=archive, moved=moved, dry_run=dry_run)
     address = listen_address(listen) if listen else None
-    if stripes or no_notify or archive or dry_run:
-        raise UsageError("--stripes, --no-notify, --archive and --dry-run require --init")
+    if stripes or no_notify or archive or moved or dry_run:
+        raise UsageError("--stripes, --no-notify, --archive, --moved and --dry-run require --init")
     settings = relay.RelaySettings(
         mode=relay.Mode(mode) if mode else _stored_mode(invocation),
         transactions=transactions == "on",
@@ -159,16 +163,20 @@ def _stored_mode(invocation: Invocation) -> relay.Mode:
 
 
 def _init(
-    invocation: Invocation, stripes: int | None, *, notify: bool, archive: bool, dry_run: bool
+    invocation: Invocation, stripes: int | None, *, notify: bool, archive: bool, moved: bool, dry_run: bool
 ) -> CommandResult:
     definition = invocation.definition()
     with postgres.as_admin(definition, "outboxctl relay") as conn:
+        if not moved:
+            identity.refuse_other_database(conn, definition, None)
         number = stripes or relay_objects.current_options(conn, definition).stripes
         options = relay_objects.SetUpOptions(number, notify=notify, archive=archive)
         if dry_run:
             found = relay_objects.plan(conn, definition, options)
         else:
             found = relay_objects.init(conn, definition, options, say=output.progress)
+            if moved:
+                origin.record(conn, definition)
     return CommandResult(
         found.document(), _set_up_lines(found, dry_run), found.exit_code if dry_run else ExitCode.OK
     )

@@ -10,9 +10,10 @@ from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.operations import prune, replay
-from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.operations import identity, prune, replay
+from outbox_pipeline.servers import outbox_shape, publisher
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
+from outbox_pipeline.servers.publisher import Publisher
 
 
 @click.command("replay")
@@ -54,6 +55,8 @@ def replay_(
     """
     with invocation.pipeline() as pipeline:
         selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
+        relayed = publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
+        identity.refuse_copy(pipeline, ask_connect=not relayed)
         count = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run)
     document = {"events": count, "published": not dry_run, "selection": str(selection)}
     events = "1 event" if count == 1 else f"{count:,} events"

@@ -11,7 +11,7 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.connect import offsets, registration, restart_guard
+from outbox_pipeline.connect import identity, offsets, registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import OffsetChange, Positions
 from outbox_pipeline.servers import Say, gap_table, postgres
@@ -54,6 +54,23 @@ class Target:
         if config is None:
             raise self.client.absent(self.name)
         return config
+
+    def refuse_copy(self) -> None:
+        """Raise Refused if this is the definition's connector, and its database is not the pipeline's.
+
+        A connector can be controlled while PostgreSQL does not answer, and then nothing is checked.
+        """
+        definition = self.definition
+        if definition is None or not definition.ownership.has_outbox:
+            return
+        if self.name not in (shard.connect.connector for shard in definition.shards):
+            return
+        try:
+            conn = self.database(definition.postgres.database)
+        except Unreachable:
+            return
+        with conn:
+            identity.refuse_other_database(conn, definition, self.client)
 
     def protect(self, action: str) -> None:
         """Raise Refused if ending the connector's task now could lose rows."""
@@ -100,6 +117,7 @@ def restart_failed(target: Target, *, dry_run: bool = False) -> bool:
     status = target.client.status(target.name)
     if status is None or not status.failed or status.state == "STOPPED":
         return False
+    target.refuse_copy()
     _check_start(target, "restart")
     if not dry_run:
         target.client.restart(target.name, only_failed=True)

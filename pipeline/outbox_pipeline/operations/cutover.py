@@ -1,7 +1,7 @@
 """The steps that recovery, switch and reshard share: stop the connector, establish the cutover, start it.
 
-The cutover divides the outbox rows by their `position` column. The relay or `recover` publishes the rows up
-to the cutover, and the connector publishes all later rows. No transaction has rows on both sides.
+The cutover is a position in the WAL. The connector publishes the transactions that commit after it, and the
+relay or `recover` those before it. Finding it blocks no writer, and needs no moment without one.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition, ManagedBy
 from outbox_connectors.errors import Failed, Refused
-from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.answers import SourceOffset
@@ -30,6 +29,7 @@ from outbox_pipeline.servers import (
     Connection,
     Say,
     catalog,
+    open_writers,
     outbox_shape,
     postgres,
     record_sample,
@@ -37,87 +37,62 @@ from outbox_pipeline.servers import (
     slots,
     time_limits,
 )
-from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.topic_reader import topic_pattern
 
 POLL_SECONDS = 0.1
 
 
-def establish(
-    pipeline: Pipeline,
-    note: Callable[[int], None] = lambda _: None,
-    *,
-    check: Callable[[], None] | None = None,
-) -> int:
-    """Make the connector skip all existing outbox rows, and return the last `position` given out.
+def await_writers(pipeline: Pipeline, *, new_slot: bool) -> None:
+    """Wait for the open transactions that a cutover would wait for. Call it before changing anything.
 
-    The function blocks writes to the outbox and advances the slots to the end of the WAL. Writes stay
-    blocked while it waits for open outbox transactions (see `table_locks`), plus a few tens of milliseconds.
+    A `new_slot` waits for the whole server. Raises TransactionStaysOpen.
+    """
+    open_writers.wait(pipeline.conn, pipeline.definition.outbox.table, pipeline.say, whole_server=new_slot)
 
-    The callback `note` is called with that position before writes are unblocked, in the same transaction.
 
-    If `check` is given, it is called once the position is fixed and writes are unblocked. The slots still
-    hold what would be skipped, and are advanced only if it returns.
+def establish(pipeline: Pipeline, *, check: Callable[[], None] | None = None) -> int:
+    """Make the idle slots skip what has been committed, and return a `position` that no skipped row exceeds.
 
-    Raises TableBusy if an outbox transaction stays open, Refused if a slot is in use, and
-    Unreachable if PostgreSQL does not respond.
+    Every skipped row is visible then. Rows up to that position may also commit later, and those the slots
+    keep: see `slot_events.held_ids`. `check` is called while the slots still hold what would be skipped, and
+    they are advanced only if it returns.
+
+    Raises TransactionStaysOpen before a slot is advanced, Refused if a slot is in use, and Unreachable.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("the cutover", "position")
-    highest = highest_position(conn, shape)
-
-    def advance(end: str) -> None:
-        for shard in definition.shards:
-            conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
-
-    def fix(other: Connection) -> tuple[int, str]:
-        block_writers(pipeline)
-        # The sequence spares the writers a scan of the table. It is not used if it was set back.
-        until = _last_assigned(conn, shape)
-        if until == 0 or until < highest:
-            until = highest_position(conn, shape)
-        ((end,),) = conn.execute(statements.get("cutover_read_log_end"))
-        # A separate commit flushes the WAL up to here; a slot cannot be advanced beyond the flushed WAL.
-        other.execute(statements.get("cutover_flush_log"))
-        if check is None:
-            advance(end)
-        note(until)
-        return until, end
-
-    try:
-        with postgres.as_admin(definition, "outboxctl fence") as other:
-            table = tables.identifier(definition.outbox.table)
-            until, end = table_locks.run(conn, [table], lambda: fix(other), say=pipeline.say)
-        if check is not None:
-            check()
-            advance(end)
-    except psycopg.errors.ObjectInUse as error:
-        raise Refused(
-            "another client reads the slot",
-            where=f"slot {definition.postgres.slot}",
-            remedy="stop that client (outboxctl connectors stop), then run this command again",
-        ) from error
+    # A transaction that wrote before the table was published must not commit after the cutover.
+    await_writers(pipeline, new_slot=False)
+    end = read_log_end(conn)
+    # A commit is in the WAL before its rows are visible, for long if it waits for a standby.
+    await_writers(pipeline, new_slot=False)
+    until = highest_position(conn, shape)
+    if check is not None:
+        check()
+    advance_slots(conn, definition, end)
     return until
 
 
-def _last_assigned(conn: Connection, shape: OutboxShape) -> int:
-    """Return the last value of the position's identity sequence, or 0 if it cannot be relied on or read."""
-    column = {"table": tables.identifier(shape.table).as_string(None), "column": shape.columns["position"]}
-    with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
-        row = conn.execute(statements.get("relay_last_position"), column).fetchone()
-        return int(row[0]) if row else 0
-    return 0
+def read_log_end(conn: Connection) -> str:
+    """Return the end of the WAL, and flush it: a slot cannot be advanced further. Needs autocommit mode."""
+    ((end,),) = conn.execute(statements.get("cutover_read_log_end"))
+    conn.execute(statements.get("cutover_flush_log"))
+    return str(end)
 
 
-def block_writers(pipeline: Pipeline) -> None:
-    """Wait for open outbox transactions to finish, then block writers for the rest of this transaction.
-
-    Call it inside `table_locks.run`.
-    """
-    table = tables.identifier(pipeline.definition.outbox.table)
-    pipeline.conn.execute(statements.compose("cutover_lock_outbox", table=table))
+def advance_slots(conn: Connection, definition: Definition, end: str) -> None:
+    """Make the slots skip the transactions that committed before `end`. Raises Refused if one is in use."""
+    for shard in definition.shards:
+        try:
+            conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
+        except psycopg.errors.ObjectInUse as error:
+            raise Refused(
+                "another client reads the slot",
+                where=f"slot {shard.postgres.slot}",
+                remedy="stop that client (outboxctl connectors stop), then run this command again",
+            ) from error
 
 
 def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | None], bool]) -> None:

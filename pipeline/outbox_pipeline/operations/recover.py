@@ -3,10 +3,10 @@
 Typical causes are a lost or dropped slot, a failover and a database restore. The steps are always the same:
 
 1. Stop the connector.
-2. Advance its slot past all existing outbox rows, at a moment when no outbox transaction is open.
+2. Advance its slot past all committed outbox rows. No writer waits for that.
 3. Publish those rows that the reconciliation finds missing, in order. A row that can never be published
    becomes a dead letter.
-4. Start the connector, which publishes the rows written since step 2.
+4. Start the connector, which publishes the rows committed since step 2.
 
 In a sharded pipeline, only the broken shards are stopped. The others keep delivering, and so does a
 publisher that has merely skipped rows: those are published beside it.
@@ -28,12 +28,13 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import provision
-from outbox_pipeline.connect import offsets, registration, restart_guard
+from outbox_pipeline.connect import identity, offsets, registration, restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit, cutover, missing_rows, switch
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.cutover import detach
+from outbox_pipeline.operations.identity import refuse_copy
 from outbox_pipeline.provision import auxiliary, debezium_connector, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import compare
@@ -42,13 +43,16 @@ from outbox_pipeline.servers import (
     Connection,
     Say,
     gap_table,
+    origin,
     outbox_shape,
     publisher,
     row_format,
     shard_layout,
+    slot_events,
     slots,
 )
 from outbox_pipeline.servers.gap_table import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
+from outbox_pipeline.servers.open_writers import TransactionStaysOpen
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.positions import RECOVER, RECOVERABLE
@@ -92,6 +96,12 @@ class RecoveryPlan:
 
 
 @dataclass(frozen=True, slots=True)
+class _ConnectorState:
+    state: str
+    position: int | None  # of the stored offset
+
+
+@dataclass(frozen=True, slots=True)
 class RecoveryResult:
     """The result of a recovery: how many events were published, and the audit afterwards.
 
@@ -116,7 +126,19 @@ class RecoveryResult:
         }
 
 
-def plan(pipeline: Pipeline) -> RecoveryPlan:
+def check_identity(pipeline: Pipeline, *, moved: bool) -> None:
+    """Raise Refused on a copy of the pipeline's database, unless it has `moved` here. Changes nothing."""
+    if moved:
+        identity.refuse_other_address(pipeline.conn, pipeline.definition, pipeline.client)
+    else:
+        refuse_copy(pipeline, ask_connect=not _is_relayed(pipeline))
+
+
+def _is_relayed(pipeline: Pipeline) -> bool:
+    return publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
+
+
+def plan(pipeline: Pipeline, *, moved: bool = False) -> RecoveryPlan:
     """Diagnose every shard and return the recovery plan for the pipeline. Changes nothing.
 
     Raises Refused if a relay keeps no published rows, another client is reading the slot, the record format
@@ -131,7 +153,7 @@ def plan(pipeline: Pipeline) -> RecoveryPlan:
     switch.refuse_unfinished(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
     plans = [diagnose(shard) for shard in pipeline.shards]
-    _preflight(pipeline, broken=any(one.broken for one in plans))
+    _preflight(pipeline, broken=any(one.broken for one in plans), moved=moved)
     plans.sort(key=lambda one: not one.broken)
     alike = [one for one in plans if one.broken == plans[0].broken]
     whole = replace(
@@ -211,24 +233,28 @@ def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> b
     """Return whether the recovery must update the connector's configuration before starting it again.
 
     An update is needed if the connector is adopted. It is also needed if `slot.drop.on.stop` is true, because
-    the connector would drop the repaired slot the next time its task stops, and if the connector could not
-    take the canary that ends the recovery.
+    the connector would drop the repaired slot the next time its task stops, if the connector could not take
+    the canary that ends the recovery, and if the database has a new address.
     """
     if config is None:
         return False
+    if identity.is_readdressed(definition, config):
+        return True
     no_canary = bool(why_no_heartbeat(definition, config, topic_exists=True))
     return not definition.ownership.our_connector or restart_guard.drops_slot(config) or no_canary
 
 
-def _preflight(pipeline: Pipeline, *, broken: bool) -> None:
+def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
     conn, definition = pipeline.conn, pipeline.definition
     outbox = definition.outbox.table
     wanted = {
-        outbox.name: ("SELECT", preflight.LOCK),
+        outbox.name: ("SELECT",),
         f"{outbox.name}_replay": ("SELECT", "INSERT", "UPDATE"),
     }
 
     def repaired(planned: ObjectPlan) -> bool:
+        if planned.kind == debezium_connector.KIND:
+            return moved and broken and debezium_connector.differs_in_database(planned)
         return planned.kind == slots.KIND and broken and slots.is_lost(conn, planned.name)
 
     # Without the table nothing else can be checked.
@@ -252,7 +278,7 @@ def _steps(
         f"stop connector {name} and remove its offset" if registered else f"connector {name} does not exist",
         f"drop slot {slot}, which is lost" if lost else f"keep slot {slot}" if positions.slot else "",
         "create what is missing in PostgreSQL: publication, slot",
-        f"lock {definition.outbox.table} for a moment and advance the slot to the end of the WAL",
+        "wait for the transactions that are open, and advance the slot to the end of the WAL",
         "publish, in order, the rows before that position that are in no topic",
         f"start connector {name} and wait for a canary",
     )
@@ -267,20 +293,25 @@ def recover(
     rate: float = missing_rows.RATE,
     settle_seconds: float = SETTLE_SECONDS,
     include_unknown: bool = False,
+    moved: bool = False,
 ) -> RecoveryResult:
     """Repair the pipeline and publish the outbox events that are missing from Kafka.
 
     It is safe to call this function again after an interruption. Events of the same aggregate are
     published in order. Each missing event takes about 400 bytes of memory.
 
-    `since` leaves out the events before that time, and `delivered_until` the rows up to that position. Raises
-    Failed, Refused or Unreachable.
+    `since` leaves out the events before that time, and `delivered_until` the rows up to that position. With
+    `moved`, this database becomes the pipeline's. Raises Failed, Refused or Unreachable. After
+    TransactionStaysOpen, the connector and its offset are as they were.
     """
     conn, definition, say = pipeline.conn, pipeline.definition, _without_repetitions(pipeline.say)
     pipeline = replace(pipeline, say=say)
     with pipeline.locked():
-        found = plan(pipeline)
-        say(found.cause)
+        found = plan(pipeline, moved=moved)
+        if found.repaired:
+            cutover.await_writers(pipeline, new_slot=bool(found.lost))
+        if moved:
+            origin.record(conn, definition)
         published, dead = 0, dict[str, str]()
         relayed = publisher.read_current(conn, definition) is Publisher.RELAY
         publish = partial(missing_rows.publish, rate=rate, dead=None if relayed else dead)
@@ -291,11 +322,10 @@ def recover(
             publisher.store_connector(conn, definition, "recover")
         for shard in map(pipeline.of, found.lost):  # the slot may have held events that have no row
             _record(shard, Gap(found.code, f"slot {shard.slot} was lost or missing"))
-        for shard in map(pipeline.of, found.repaired):
-            _stop(shard)
-        for shard in map(pipeline.of, found.repaired):
-            until = _skip_slot(shard, found)
-            published += publish(shard, found.cause, missing(shard, until=until))
+        for shard, until in _skip_slots(pipeline, found):
+            rows = missing(shard, until=until)
+            held = slot_events.held_ids(conn, shard.definition)  # they committed after the cutover
+            published += publish(shard, found.cause, [row for row in rows if row.id not in held])
             _create_stopped(shard)
         if not relayed:
             _start(pipeline, found)
@@ -338,6 +368,38 @@ def preview(
     return ids
 
 
+def _skip_slots(pipeline: Pipeline, found: RecoveryPlan) -> list[tuple[Pipeline, int]]:
+    """Stop the broken shards and advance their slots. Return each with what `cutover.establish` does."""
+    shards = [pipeline.of(shard) for shard in found.repaired]
+    before = [_stop(shard) for shard in shards]
+    skipped: list[tuple[Pipeline, int]] = []
+    for shard in shards:
+        try:
+            skipped.append((shard, _skip_slot(shard, found)))
+        except TransactionStaysOpen:
+            for unchanged, state in list(zip(shards, before, strict=True))[len(skipped) :]:
+                _restore(unchanged, state, drop_slot=unchanged.definition in found.lost)
+            raise
+    return skipped
+
+
+def _restore(shard: Pipeline, before: _ConnectorState | None, *, drop_slot: bool) -> None:
+    """Undo `_stop`, and drop the slot if this recovery has made it."""
+    if drop_slot:
+        slots.drop(shard.conn, shard.slot)
+    if before is None:
+        return
+    client, name = shard.client, shard.connector
+    if before.position is None:
+        client.reset_offsets(name)
+    else:
+        client.set_offset(name, before.position)
+    if before.state == "PAUSED":
+        client.pause(name)
+    elif before.state != "STOPPED":
+        client.resume(name)
+
+
 def _skip_slot(shard: Pipeline, found: RecoveryPlan) -> int:
 
     def check() -> None:
@@ -359,7 +421,12 @@ def _start(pipeline: Pipeline, found: RecoveryPlan) -> None:
                 cutover.stop_for_failover(shard)
         # Resuming the connector would not recreate a missing object, such as the heartbeat table.
         provision.apply_postgres(pipeline)
+    for shard in pipeline.shards:
+        config = shard.client.config(shard.connector)
+        if config is not None and identity.is_readdressed(shard.definition, config):
+            debezium_connector.register(shard)  # its slot has survived a failover
     cutover.start_connectors(pipeline, outdated=_is_unfinished)
+    origin.record_if_missing(pipeline.conn, pipeline.definition, pipeline.say)
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.mark_repaired(pipeline.conn, pipeline.definition)
 
@@ -374,8 +441,8 @@ def _record(shard: Pipeline, gap: Gap) -> None:
         gap_table.record(shard.conn, shard.definition, gap)
 
 
-def _stop(shard: Pipeline) -> None:
-    """Stop the connector, and record that a recovery is in progress.
+def _stop(shard: Pipeline) -> _ConnectorState | None:
+    """Stop the connector, record that a recovery is in progress, and return how the connector was.
 
     Normally this function sets the connector's offset to UNFINISHED_OFFSET, which is never a real WAL
     position. If the connector does not exist, it records a gap instead.
@@ -383,10 +450,11 @@ def _stop(shard: Pipeline) -> None:
     client, name = shard.client, shard.connector
     if client.config(name) is None:
         _record(shard, _UNFINISHED)
-        return
-    stored = client.offsets(name)
+        return None
+    stored, status = client.offsets(name), client.status(name)
     detach(shard, lambda known: client.set_offset(known, UNFINISHED_OFFSET), again="recover")
     shard.say(f"connector {name} is stopped; its offset was {dict(stored.raw) if stored else 'none'}")
+    return _ConnectorState(status.state if status else "STOPPED", stored.resume_at if stored else None)
 
 
 def _create_stopped(pipeline: Pipeline) -> None:

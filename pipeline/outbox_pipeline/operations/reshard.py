@@ -1,9 +1,9 @@
 """Change the number of shards of a live outbox without losing events or reordering an aggregate's events.
 
-1. Prepare: create a publication without the outbox, and a slot for each new shard.
-2. Cut over: block writers, and move the table from the old publications to the new ones in one transaction.
-   Rows written before that commit go to the old slots, and later rows go to the new slots. This holds because
-   PostgreSQL decodes each row with the publications as they were when the row was written.
+1. Prepare: create a publication and a slot for each new shard.
+2. Cut over: add the table to the new publications, and wait for the transactions that were open then. In one
+   transaction, advance the new slots to the end of the WAL and take the table out of the old publications.
+   The old slots have every transaction that committed before, and the new slots every later one.
 3. Drain: wait until the old connectors have delivered all their rows, then remove them.
 4. Start the new connectors. Starting them sooner could deliver an aggregate's events out of order.
 
@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, LiteralString
 
+import psycopg
 from psycopg import sql
 
 from outbox_connectors.definition import Definition
@@ -50,10 +51,12 @@ from outbox_pipeline.servers import (
     catalog,
     gap_table,
     lsn,
+    postgres,
     publisher,
     shard_layout,
     slots,
 )
+from outbox_pipeline.servers.open_writers import TransactionStaysOpen
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.positions import APPLY, RECOVER
 from outbox_pipeline.servers.publisher import Publisher
@@ -87,9 +90,9 @@ class ReshardPlan:
             f"the oldest is {self.open_transactions[0]}" if self.open_transactions else "none is open now"
         )
         return (
-            "writers wait for about a second at a time: the outbox is locked while new rows are redirected "
-            "to the new shards. To get the lock, reshard waits for open transactions that have written to "
-            f"the outbox ({oldest}), and tries again for {table_locks.PATIENCE_SECONDS:.0f} s"
+            "writers wait for about a second, once: if their transactions end in that time, no event is "
+            "delivered twice. Before that, reshard waits for open transactions without blocking any "
+            f"({oldest})"
         )
 
     def steps(self) -> Iterator[str]:
@@ -97,7 +100,7 @@ class ReshardPlan:
             yield f"remove the objects that an earlier reshard prepared for {_connectors(self.abandoned)}"
         if self.cuts_over:
             yield f"create publication, slot and heartbeat topic for {_connectors(self.wanted.shards)}"
-            yield f"lock {self.live.outbox.table} for a moment and move it to the new publications"
+            yield f"move {self.live.outbox.table} to the new publications"
         if old := self.live.shards if self.cuts_over else self.retired:
             yield f"let {_connectors(old)} deliver the remaining rows; new rows are delivered afterwards"
             yield "remove the old connectors, slots, publications and heartbeat topics"
@@ -219,10 +222,16 @@ def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None 
     for shard in map(pipeline.of, planned.abandoned):
         destroy.remove_shard(shard)
     if planned.cuts_over:
-        prepare(wanted)
-        # After the cutover, new events wait for the old connectors, so let those clear their backlog first.
-        cutover.wait_for_canary(live)
-        waited = cut_over(live, planned.wanted)
+        cutover.await_writers(pipeline, new_slot=True)
+        try:
+            prepare(wanted)
+            # After the cutover, new events wait for the old connectors, so let those clear their backlog.
+            cutover.wait_for_canary(live)
+            waited = cut_over(live, planned.wanted)
+        except (TransactionStaysOpen, table_locks.TableBusy):
+            for shard in wanted.shards:
+                destroy.remove_shard(shard)
+            raise
         pipeline.say(f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms")
     for shard in _shards_in(wanted, ShardPhase.DRAINING):
         _drain(shard, since)
@@ -253,26 +262,49 @@ def prepare(wanted: Pipeline) -> None:
 
 
 def cut_over(live: Pipeline, wanted: Definition) -> float:
-    """Move the outbox table from the old shards' publications to the new ones, in one transaction.
+    """Move the outbox table from the old shards' publications to the new ones.
 
-    Returns the longest time for which writers were blocked, in seconds.
+    A transaction that is open at that moment is whole in the new slots, and its first rows may be in the old
+    ones too. To spare consumers these repetitions, writers are held back once, for about a second. Returns
+    for how many seconds. Raises TransactionStaysOpen or TableBusy, and then the old shards are still live.
     """
-    conn = live.conn
-    attempts: list[float] = []  # when each began to block writers
+    conn, table = live.conn, tables.identifier(live.definition.outbox.table)
 
-    def move() -> None:
+    def add() -> None:
+        for shard in wanted.shards:
+            with suppress(psycopg.errors.DuplicateObject), conn.transaction():  # by an interrupted run
+                _run(conn, shard, "add_table_to_publication", table=publications.member(shard))
+
+    def move(other: Connection) -> tuple[float, bool]:
         for shard in live.definition.shards:
-            _run(conn, shard, "reshard_drop_table", table=tables.identifier(live.definition.outbox.table))
+            _run(conn, shard, "reshard_drop_table", table=table)
             _store_phase(conn, shard, ShardPhase.DRAINING)
         for shard in wanted.shards:
-            _run(conn, shard, "add_table_to_publication", table=publications.member(shard))
             _store_phase(conn, shard, ShardPhase.ACTIVE)
-        attempts.append(time.monotonic())
-        cutover.block_writers(live)  # last, because the changes take effect only at the commit
+        began = time.monotonic()
+        alone = _hold_writers(conn, table)
+        # Before the commit, so that no interruption leaves the new slots with what the old ones deliver.
+        cutover.advance_slots(other, wanted, cutover.read_log_end(other))
+        return began, alone
 
-    table_locks.run(conn, [tables.identifier(live.definition.outbox.table)], move, say=live.say)
-    earlier = table_locks.WAIT_FOR_VACUUM_SECONDS if len(attempts) > 1 else 0.0
-    return max(time.monotonic() - attempts[-1], earlier)
+    table_locks.run(conn, [table], add, say=live.say)
+    cutover.await_writers(live, new_slot=False)  # their rows so far are in no new publication
+    with postgres.as_admin(wanted, "outboxctl reshard") as other:
+        cutover.advance_slots(other, wanted, cutover.read_log_end(other))  # writers need not wait for this
+        began, alone = table_locks.run(conn, [table], lambda: move(other), say=live.say)
+    if not alone:
+        live.say("events of the transactions that are open now may be delivered twice, which an inbox skips")
+    return time.monotonic() - began
+
+
+def _hold_writers(conn: Connection, table: sql.Identifier) -> bool:
+    """Block writers until this transaction ends, unless an open one outlasts its lock time-out."""
+    try:
+        with conn.transaction():
+            conn.execute(statements.compose("cutover_lock_outbox", table=table))
+    except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
+        return False
+    return True
 
 
 def _drain(shard: Pipeline, since: datetime | None) -> None:
@@ -305,7 +337,9 @@ def _await_offset(client: ConnectClient, name: str, position: int) -> None:
     OFFSET_SECONDS.
     """
     for _ in backoff.attempts(OFFSET_SECONDS, POLL_SECONDS):
-        if (stored := client.offsets(name)) is not None and (stored.resume_at or 0) >= position:
+        stored = client.offsets(name)
+        # The last record may be an early row of a transaction that has committed after the canary.
+        if stored is not None and max(stored.resume_at or 0, stored.lsn_commit or 0) >= position:
             return
     raise Failed(
         "stopped before Kafka acknowledged all its records",

@@ -10,9 +10,9 @@ To switch to the relay:
 To switch to the connector:
 
 1. Lock out the relay's workers and create a replication slot.
-2. Block writers briefly, and advance the slot past all existing rows. This moment is the cutover.
-3. Use the relay to publish the rows written before the cutover.
-4. Start the connector, which publishes the rows written after the cutover.
+2. Advance the slot past all committed rows. This moment is the cutover.
+3. Use the relay to publish the rows committed before the cutover.
+4. Start the connector, which publishes the rows committed after the cutover.
 
 To resume an interrupted switch, run it again. It inspects the servers to see which steps are done.
 """
@@ -49,8 +49,10 @@ from outbox_pipeline.servers import (
     publisher,
     row_format,
     shard_layout,
+    slot_events,
     slots,
 )
+from outbox_pipeline.servers.open_writers import TransactionStaysOpen
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.relay_names import RelayNames, relay_names
@@ -146,7 +148,7 @@ def check_to_cdc(pipeline: Pipeline) -> None:
 def _preflight(pipeline: Pipeline) -> None:
     names = relay_names(pipeline.definition)
     wanted = {
-        names.outbox: ("SELECT", "DELETE", preflight.LOCK),
+        names.outbox: ("SELECT", "DELETE"),
         names.history: ("SELECT", "INSERT"),
         names.settings: ("SELECT", "UPDATE"),
     }
@@ -250,8 +252,10 @@ def to_cdc(pipeline: Pipeline) -> int:
     """Switch publishing from the relay to the Debezium connector, and verify that delivery works.
 
     Terminates the database sessions of the relay's workers. The relay then refuses to run for as long
-    as the connector's slot exists. Writes to the outbox are blocked for a few tens of milliseconds.
-    Returns the number of remaining rows that the relay published.
+    as the connector's slot exists. No writer is blocked. Returns the number of remaining rows that the relay
+    published.
+
+    Raises TransactionStaysOpen, after which the relay is the publisher as before.
 
     Raises Refused in these cases, among others:
 
@@ -260,6 +264,8 @@ def to_cdc(pipeline: Pipeline) -> int:
     """
     conn, definition, say = pipeline.conn, pipeline.definition, pipeline.say
     check_to_cdc(pipeline)
+    if slots.find_any(conn, definition) is None:
+        cutover.await_writers(pipeline, new_slot=True)  # the relay goes on meanwhile
     with pipeline.locked(), workers_kept_out(conn, relay_names(definition)):
         until = _read_cutover(pipeline)
         slot = slots.find_any(conn, definition)
@@ -271,8 +277,12 @@ def to_cdc(pipeline: Pipeline) -> int:
         if until is None or until == NO_CUTOVER_YET:
             # Record that the switch has begun, so that a rerun does not take the new slot for a live one.
             _write_cutover(pipeline, NO_CUTOVER_YET)
-            provision.apply_postgres(pipeline)
-            until = _set_cutover(pipeline)
+            try:
+                provision.apply_postgres(pipeline)
+                until = _set_cutover(pipeline)
+            except TransactionStaysOpen:
+                _back_to_relay(pipeline)
+                raise
             say(f"the relay publishes the rows up to position {until}")
         elif lost := _lost_slots(pipeline):
             raise Refused(
@@ -333,14 +343,26 @@ def workers_kept_out(conn: Connection, names: RelayNames) -> Iterator[None]:
 def _set_cutover(pipeline: Pipeline) -> int:
     """Choose and return the outbox position at which the connector takes over from the relay.
 
-    In a single transaction, this stores the position and marks the connector as the outbox's publisher.
+    In a single transaction, this stores the position and marks the connector as the outbox's publisher. Rows
+    below the position that committed after the cutover are the connector's, so they move to the history.
     """
-
-    def note(until: int) -> None:
+    conn, definition = pipeline.conn, pipeline.definition
+    until = cutover.establish(pipeline)
+    cutover.await_writers(pipeline, new_slot=False)  # they may hold rows below the position
+    held, shape = list(slot_events.held_ids(conn, definition)), outbox_shape.read(conn, definition.outbox)
+    with conn.transaction():
+        below = conn.execute(shape.statement("switch_read_ids_among"), {"ids": held, "until": until})
+        _archive(pipeline, shape, [event_id for (event_id,) in below])
         _write_cutover(pipeline, until)
-        publisher.write(pipeline.conn, pipeline.definition, Publisher.CDC, "switch to cdc")
+        publisher.write(conn, definition, Publisher.CDC, "switch to cdc")
+    return until
 
-    return cutover.establish(pipeline, note)
+
+def _back_to_relay(pipeline: Pipeline) -> None:
+    """Call off a switch that has no cutover yet. No connector has read its slots."""
+    _drop_slot(pipeline)
+    publisher.write(pipeline.conn, pipeline.definition, Publisher.RELAY, "a switch to cdc gave up")
+    _write_cutover(pipeline, None)
 
 
 def _relay_remaining(pipeline: Pipeline, until: int) -> int:

@@ -15,7 +15,7 @@ Sources: the PostgreSQL manual's page on pg_upgrade, and tests/upgrades/test_pos
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -27,11 +27,11 @@ from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import offsets, registration
+from outbox_pipeline.connect import identity, offsets, registration
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, recover
 from outbox_pipeline.provision import captured_table, message_rights
-from outbox_pipeline.servers import Connection, lsn, publisher, shard_layout, slots
+from outbox_pipeline.servers import Connection, lsn, origin, publisher, shard_layout, slots
 from outbox_pipeline.servers.plan import on_one_line
 from outbox_pipeline.servers.positions import APPLY, SlotAndOffset, judge
 from outbox_pipeline.servers.postgres import read_rows
@@ -251,11 +251,28 @@ def check(pipeline: Pipeline, target: int) -> UpgradeReport:
     if before and not relayed:
         _refuse_unsupported(pipeline, server)
     findings = list(server_before(server, target)) if before else []
+    if difference := origin.read(pipeline.conn, definition).difference:
+        if before:
+            raise identity.refusal(pipeline.conn, definition, difference)
+        return UpgradeReport(server.major, target, (_new_server(pipeline, shards, difference),), relayed)
     for shard in shards:
         connector = _read_connector(pipeline.of(shard), count=before)
         found = connector_before(connector, server) if before else connector_after(connector)
         findings += [found] if found else []
     return UpgradeReport(server.major, target, tuple(findings), relayed)
+
+
+def _new_server(pipeline: Pipeline, shards: Sequence[Definition], difference: str) -> Finding:
+    """Return the step that moves the pipeline to the upgraded server. Raises Refused on a copy."""
+    for shard in shards:
+        if reason := identity.why_connector_is_elsewhere(pipeline.conn, shard, pipeline.client):
+            raise identity.refusal(pipeline.conn, pipeline.definition, reason)
+    step = NextStep(
+        "pg_upgrade gives a server a new identity. Take this step only on the server that replaces the old "
+        "one, never on a copy that was upgraded as a rehearsal",
+        ("outboxctl recover --moved" if shards else "outboxctl relay --init --moved",),
+    )
+    return Finding("other_database", Severity.CRITICAL, difference, step)
 
 
 def _read_server(conn: Connection, definition: Definition, own_slots: list[str]) -> UpgradeServer:

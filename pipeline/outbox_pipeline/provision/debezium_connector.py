@@ -105,6 +105,11 @@ def halted(planned: ObjectPlan) -> bool:
     return planned.kind == KIND and any(c.field == "state" and c.have in HALTED for c in planned.changes)
 
 
+def differs_in_database(planned: ObjectPlan) -> bool:
+    """Return whether the database's name is all that makes the connector's source another one."""
+    return {change.field for change in planned.changes if change.field in _IDENTITY} == {"database.dbname"}
+
+
 def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
     """Return whether somebody else creates the objects of type `kind`: an operator or an external service."""
     return kind == KIND and definition.connect.managed_by is not ManagedBy.OUTBOXCTL

@@ -20,7 +20,7 @@ from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.handle import Pipeline, silent
 from outbox_pipeline.provision import (
     auxiliary,
     debezium_connector,
@@ -36,6 +36,7 @@ from outbox_pipeline.servers import (
     Connection,
     Say,
     catalog,
+    origin,
     publisher,
     shard_layout,
     slots,
@@ -126,7 +127,10 @@ def destroy(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tu
     """
     with pipeline.locked():
         check(pipeline, plan(pipeline, data=data, skip=skip))
-        return tuple(_remove_step(step, pipeline.say) for step in _steps(pipeline, data, skip))
+        removed = tuple(_remove_step(step, silent) for step in _steps(pipeline, data, skip))
+        if not skip and not publisher.read_relay_settings(pipeline.conn, relay_names(pipeline.definition)):
+            origin.forget(pipeline.conn, pipeline.definition)  # nothing is left that a copy could disturb
+        return removed
 
 
 def remove_shard(shard: Pipeline) -> None:

@@ -17,6 +17,7 @@ from outbox_connectors.errors import AccessDenied, Failed, OutboxError, Refused,
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline import sql as statements
+from outbox_pipeline.connect import identity
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     auxiliary,
@@ -35,6 +36,8 @@ from outbox_pipeline.servers import (
     Connection,
     Say,
     catalog,
+    open_writers,
+    origin,
     publisher,
     shard_layout,
     slots,
@@ -47,8 +50,6 @@ from outbox_pipeline.servers.topics import TopicState
 
 # The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)
-# How long a new slot, or an index that is built CONCURRENTLY, waits for open transactions. No writer waits.
-OPEN_TRANSACTIONS_SECONDS = 120.0
 
 
 def steps(pipeline: Pipeline, *, add_partitions: bool = False) -> Iterator[ProvisioningStep]:
@@ -165,6 +166,9 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     The first slot has those about missing events and ticks, the first connector that about its version.
     Raises Unsupported if `apply` would.
     """
+    if difference := origin.read(pipeline.conn, pipeline.definition).difference:
+        error = identity.refusal(pipeline.conn, pipeline.definition, difference)
+        return Plan((blocked("database", pipeline.definition.postgres.database, difference, error.remedy),))
     objects = compare(pipeline, add_partitions=add_partitions).objects
     if connector := _seen_connector(objects):
         debezium_connector.refuse_old_versions(pipeline)
@@ -259,6 +263,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         # external one is adopted only if it does not.
         if not (definition.connect.has_api and awaits_operator(definition, done)):
             auxiliary.add_checkpoint(pipeline)
+            origin.record_if_missing(pipeline.conn, definition, say)
             auxiliary.add_gaps(pipeline)
             for text in auxiliary.loss_warnings(pipeline):
                 pipeline.say(f"warning: {text}")
@@ -416,7 +421,7 @@ def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
 def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Execute the statements of `indexes.plan` for an index of the outbox table, one at a time.
 
-    Raises Failed if a transaction stays open for OPEN_TRANSACTIONS_SECONDS. A second run continues.
+    Raises TransactionStaysOpen. A second run continues.
     """
     if any(map(indexes.is_concurrent, planned.sql)):
         pipeline.say(f"index {planned.name}: building it concurrently, which waits for open transactions")
@@ -432,16 +437,12 @@ def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
 def _after_open_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[None]:
     """Limit how long the block's statements wait for open transactions, and name the oldest if they fail."""
     limit = statements.get("set_lock_timeout")
-    conn.execute(limit, {"milliseconds": f"{OPEN_TRANSACTIONS_SECONDS * 1000:.0f}"})
+    conn.execute(limit, {"milliseconds": f"{open_writers.PATIENCE_SECONDS * 1000:.0f}"})
     try:
         yield
     except psycopg.errors.LockNotAvailable as error:
         oldest = next(iter(catalog.read_writers(conn)), "an older transaction")
-        raise Failed(
-            f"cannot be created while {oldest} is open",
-            where=f"{planned.kind} {planned.name}",
-            remedy="end that transaction, then run this command again",
-        ) from error
+        raise open_writers.TransactionStaysOpen(oldest, f"{planned.kind} {planned.name}") from error
     finally:
         if conn.info.transaction_status is TransactionStatus.IDLE:
             conn.execute(limit, {"milliseconds": None})  # NULL restores the session's default
@@ -450,8 +451,7 @@ def _after_open_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[
 def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Create the slot, or enable failover on an existing slot.
 
-    PostgreSQL creates a slot only after all open write transactions have ended. If one of them keeps it
-    waiting for more than OPEN_TRANSACTIONS_SECONDS, Failed is raised and names the oldest transaction.
+    PostgreSQL creates a slot only after all open write transactions have ended. Raises TransactionStaysOpen.
     """
     conn = pipeline.conn
     if planned.state is State.DIFFERENT:

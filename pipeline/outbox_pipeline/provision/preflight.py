@@ -31,7 +31,6 @@ from outbox_pipeline.servers.topics import TopicNames
 ANSWER_SECONDS: Final = 15.0
 ID_BYTES: Final = 16
 SMALLEST_ROW_BYTES: Final = 100  # of an outbox table: tuple header, id, key, type, times
-LOCK: Final = "UPDATE, DELETE, TRUNCATE"  # a role with any one of them can lock a table against writers
 
 
 def before_cutover(

@@ -17,8 +17,10 @@ from threading import Event
 from typing import Final
 
 from outbox_connectors.definition import DESTINATIONS, Definition
-from outbox_connectors.errors import Failed, Refused
+from outbox_connectors.errors import Failed, OutboxError, Refused
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline import sql as statements
+from outbox_pipeline.connect import identity
 from outbox_pipeline.provision import tables
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
 from outbox_pipeline.relay import relay_objects
@@ -29,6 +31,7 @@ from outbox_pipeline.servers import (
     Connection,
     catalog,
     gap_table,
+    origin,
     outbox_shape,
     postgres,
     publisher,
@@ -42,6 +45,7 @@ from outbox_pipeline.servers.relay_names import RelayNames, relay_names
 SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a switch locks out the workers
 START_TIMEOUT_SECONDS: Final = 30.0  # Kafka timeout at relay startup
 SESSION_TIMEOUT_SECONDS: Final = 5.0  # Kafka timeout on reconnect, kept short so a worker can stop promptly
+OTHER_RELAY_SECONDS: Final = 5.0  # for how long another database's relay is given to publish a batch
 _SET_UP: Final = "run outboxctl relay --init"
 TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
 _FROM_POLLER = (
@@ -58,6 +62,7 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
     Raises Failed if something that the relay needs, such as a table, is missing. Raises Unreachable
     if a server does not respond. Raises Refused in these cases:
 
+    - The database is not the pipeline's, but for example a copy.
     - A Debezium connector reads the same outbox.
     - The relay of another pipeline reads the same outbox.
     - A foreign key refers to the outbox.
@@ -83,6 +88,7 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
         what = ", ".join(missing)
         archive = " --archive" if settings.mode is Mode.ARCHIVE else ""
         raise Failed(f"{what} is missing", where=planned.name, remedy=_SET_UP + archive)
+    identity.refuse_other_database(conn, definition, None)
     publisher.refuse_relay_while_connected(conn, definition)
     destination.admit(stripes, transactions=settings.transactions)
     published = destination.last_published(stripes, START_TIMEOUT_SECONDS, transactions=settings.transactions)
@@ -111,6 +117,9 @@ def open_session(
                 session.close()
                 return None
             waiter.wait(SWITCH_POLL_SECONDS)
+        # The address may lead to another database than at the start.
+        if difference := origin.read(session.conn, definition).difference:
+            raise identity.refusal(session.conn, definition, difference)
         publisher.check_still_relay(session.conn, definition)
         tables.refuse_referenced(session.conn, definition.outbox.table)  # it may have been added since
         _refuse_other_destination(session.conn, definition, names)
@@ -155,10 +164,43 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
     Raises Refused if rows could be published twice, and Unreachable if a server does not respond.
     """
     found = stripes_ahead(conn, names, published)
+    if found:
+        refuse_relay_elsewhere(conn, definition)
     admit_relay(conn, definition, restored=bool(found))
     catch_up = statements.compose("relay_adopt_batch_number", batch=names.qualified(names.batch))
     for stripe, n in found.items():
         conn.execute(catch_up, {"stripe": stripe, "n": n})
+
+
+def refuse_relay_elsewhere(conn: Connection, definition: Definition) -> None:
+    """Raise Refused if the pipeline's relay is publishing from the original of this physical copy.
+
+    Kafka's batch numbers are then ahead of this database's, and go on rising. After a restore or a failover
+    they stand still. Waits only if they are ahead.
+    """
+    names = relay_names(definition)
+    if (
+        publisher.is_outdated(conn, definition)
+        or publisher.read_stored(conn, definition) is not Publisher.RELAY
+    ):
+        return
+    settings = publisher.read_relay_settings(conn, names)
+    if settings is None:
+        return
+    first: dict[int, int] | None = None
+    for _ in backoff.attempts(OTHER_RELAY_SECONDS, 1.0):
+        try:
+            published = destination_of(definition).last_published(
+                settings[1], SESSION_TIMEOUT_SECONDS, transactions=True
+            )
+        except OutboxError:
+            return  # a relay without transactions stores no numbers
+        ahead = stripes_ahead(conn, names, published)
+        if not ahead:
+            return
+        first = first or ahead
+        if any(number > first.get(stripe, 0) for stripe, number in ahead.items()):
+            raise identity.refusal(conn, definition, "its relay is publishing from another database")
 
 
 def stripes_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:

@@ -34,6 +34,7 @@ from outbox_pipeline.relay.worker_session import identifiers, index_key
 from outbox_pipeline.servers import (
     Connection,
     Say,
+    origin,
     outbox_shape,
     publisher,
     row_format,
@@ -115,7 +116,9 @@ def init(conn: Connection, definition: Definition, options: SetUpOptions, *, say
     pipeline = Pipeline(conn, definition, say)
     if read(conn, relay_names(definition)).settings:  # an earlier version made no such table for a relay
         _add_gaps(pipeline)
-    return apply_steps(pipeline, tuple(_steps(pipeline, options)))
+    done = apply_steps(pipeline, tuple(_steps(pipeline, options)))
+    origin.record_if_missing(conn, definition, say)
+    return done
 
 
 def _add_gaps(pipeline: Pipeline) -> None:

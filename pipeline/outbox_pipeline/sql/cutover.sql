@@ -1,7 +1,7 @@
 -- Who publishes the outbox, and changing that.
 
 -- name: cutover_advance_slot
--- Advance an idle slot past rows that the relay or recover publishes.
+-- Advance an idle slot past the transactions whose rows others publish.
 SELECT pg_replication_slot_advance(%(slot)s, %(lsn)s::pg_lsn)
 
 -- name: cutover_flush_log
@@ -12,6 +12,26 @@ SELECT set_config('synchronous_commit', 'local', true), lo_unlink(lo_create(0))
 -- Wait until all transactions that have written into the outbox have ended, and block new writers.
 LOCK TABLE {table} IN SHARE MODE
 
+-- name: cutover_peek_messages
+-- Read the Relation and Insert messages that an idle slot holds for a table and its partitions, without consuming them. Needs REPLICATION.
+WITH outbox AS (
+    SELECT c.oid
+    FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = %(schema)s AND c.relname = %(table)s
+),
+tree AS (
+    SELECT oid FROM outbox
+    UNION
+    SELECT CAST(p.relid AS oid) FROM outbox, pg_partition_tree(outbox.oid) AS p
+)
+SELECT m.data
+FROM pg_logical_slot_peek_binary_changes(
+    %(slot)s, NULL, NULL, 'proto_version', '1', 'publication_names', %(publication)s
+) AS m
+WHERE get_byte(m.data, 0) IN (ascii('R'), ascii('I'))
+    AND substring(m.data FROM 2 FOR 4) = ANY (ARRAY(SELECT oidsend(oid) FROM tree))
+
 -- name: cutover_read_highest_position
 -- Read the highest position in the outbox. Reads the whole table unless the position is its key.
 SELECT coalesce(max({position}), 0) FROM {table}
@@ -19,6 +39,41 @@ SELECT coalesce(max({position}), 0) FROM {table}
 -- name: cutover_read_log_end
 -- Read the end of the write-ahead log.
 SELECT pg_current_wal_insert_lsn()::text
+
+-- name: cutover_read_writers
+-- Read the open and the prepared transactions that write to a table or its partitions, or have written anywhere on the server, oldest first. Takes no lock.
+WITH RECURSIVE tree AS (
+    SELECT CAST(to_regclass(%(table)s) AS oid) AS oid
+    UNION
+    SELECT i.inhrelid FROM pg_inherits AS i JOIN tree AS t ON i.inhparent = t.oid
+),
+writer AS (
+    SELECT
+        l.virtualtransaction, l.pid,
+        array_agg(CAST(l.transactionid AS text)) FILTER (WHERE l.locktype = 'transactionid') AS xids
+    FROM pg_locks AS l
+    WHERE l.granted AND l.pid IS DISTINCT FROM pg_backend_pid() AND (
+        (l.locktype = 'transactionid' AND l.mode = 'ExclusiveLock')
+        OR (
+            l.locktype = 'relation' AND l.mode = 'RowExclusiveLock' AND l.relation IN (SELECT oid FROM tree)
+            AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+        )
+    )
+    GROUP BY l.virtualtransaction, l.pid
+    HAVING %(whole_server)s OR bool_or(l.locktype = 'relation')
+)
+SELECT
+    array_append(w.xids, w.virtualtransaction) AS keys,
+    w.pid,
+    p.gid,
+    CAST(coalesce(a.usename, p.owner) AS text) AS "user",
+    a.application_name AS application,
+    CAST(extract(epoch FROM clock_timestamp() - coalesce(a.xact_start, p.prepared)) AS float8) AS seconds
+FROM writer AS w
+LEFT JOIN pg_stat_activity AS a ON a.pid = w.pid
+LEFT JOIN pg_prepared_xacts AS p ON w.pid IS NULL AND CAST(p.transaction AS text) = ANY (w.xids)
+WHERE a.backend_type IS DISTINCT FROM 'autovacuum worker'
+ORDER BY seconds DESC NULLS LAST
 
 -- name: publisher_create_table
 -- Create the one-row table that stores the last publisher of the outbox. Needs CREATE on the schema the first time.
@@ -84,6 +139,10 @@ SELECT until_position FROM {settings}
 -- name: switch_read_first_position
 -- Read the lowest position in the outbox; NULL if it is empty.
 SELECT min({position}) FROM {table}
+
+-- name: switch_read_ids_among
+-- Read those of some ids whose rows are up to a position.
+SELECT {id} FROM {table} WHERE {id} = ANY (%(ids)s::{id_type}[]) AND {position} <= %(until)s::bigint
 
 -- name: switch_read_ids_until
 -- Read some ids of the rows up to a position.

@@ -177,6 +177,7 @@ SELECT jsonb_build_object(
     ),
     'slots', (SELECT coalesce(jsonb_agg(s), '[]') FROM ({read_slots}) AS s),
     'publications', ({read_publication_comments}),
+    'identity', ({identity_read}),
     'transactions', (
         SELECT coalesce(jsonb_agg(t ORDER BY greatest(t.xid_age, t.xmin_age) DESC), '[]')
         FROM (SELECT * FROM ({read_transactions}) AS every ORDER BY greatest(xid_age, xmin_age) DESC LIMIT 20) AS t

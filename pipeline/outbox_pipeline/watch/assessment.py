@@ -83,6 +83,8 @@ class Assessor:
 def _setup_of(facts: Facts) -> Setup:
     if facts.names.capture is not Capture.OUTBOX:
         return Setup.TABLES if facts.names.capture is Capture.TABLES else Setup.UNKNOWN
+    if facts.sample.other_database is not None:
+        return Setup.OTHER_DATABASE
     if relay.relayed(facts):
         return Setup.RELAY
     return Setup.OTHER_SHARDS if slot.others_are_live(facts) else Setup.OUTBOX

@@ -26,6 +26,7 @@ from outbox_pipeline.operations import cutover, maintenance
 from outbox_pipeline.provision import indexes, pipeline
 from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.relay import RelaySettings, admission, relay_objects
+from outbox_pipeline.servers import open_writers
 from outbox_pipeline.servers.plan import State
 from support.waiting import until
 
@@ -99,7 +100,7 @@ def test_writers_pass_while_partitions_are_created(new_relayed: NewRelayed) -> N
     assert len(made) == 3
 
 
-def test_writers_pass_during_apply_and_a_cutover(relayed: Relayed) -> None:
+def test_writers_pass_during_apply(relayed: Relayed) -> None:
     definition = relayed.definition
     with relayed.site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, definition))
@@ -107,18 +108,13 @@ def test_writers_pass_during_apply_and_a_cutover(relayed: Relayed) -> None:
     beside_an_open_transaction(
         relayed.site, lambda conn: provision.apply_postgres(Pipeline(conn, definition))
     )
-    noted: list[int] = []
-    beside_an_open_transaction(
-        relayed.site, lambda conn: cutover.establish(Pipeline(conn, definition), noted.append)
-    )
-    assert noted == [4]
 
 
 def test_a_cutover_lies_behind_every_row_whatever_the_sequence_says(relayed: Relayed) -> None:
     relayed.write(5)
     with relayed.site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, relayed.definition))
-        for last, expected in ((9, 9), (2, 5)):
+        for last, expected in ((9, 5), (2, 5)):
             conn.execute("SELECT setval('outbox_position_seq', %s)", (last,))
             assert cutover.establish(Pipeline(conn, relayed.definition)) == expected
 
@@ -126,12 +122,12 @@ def test_a_cutover_lies_behind_every_row_whatever_the_sequence_says(relayed: Rel
 def test_a_relay_refuses_an_interrupted_index_until_it_is_rebuilt(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "OPEN_TRANSACTIONS_SECONDS", 0.2)
+    monkeypatch.setattr(open_writers, "PATIENCE_SECONDS", 0.2)
     with relayed.site.admin() as conn, relayed.connect() as slow:
         conn.execute("DROP INDEX outbox_relay_order")
         with slow.transaction():
             outbox.add_many(slow, relayed.events(["1"]))
-            with pytest.raises(Failed, match=f"cannot be created while pid {slow.info.backend_pid} "):
+            with pytest.raises(Failed, match=f"gave up waiting for pid {slow.info.backend_pid} "):
                 set_up_relay(relayed, conn)
         assert conn.execute(INVALID).fetchone() == (1,)
         with pytest.raises(Failed, match="index is missing"):

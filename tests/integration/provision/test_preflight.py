@@ -79,7 +79,7 @@ def test_a_switch_to_the_connector_leaves_all_with_the_relay_where_the_table_is_
 def test_rights_that_are_missing_are_named_before_anything_is_done(pipeline: Pipeline) -> None:
     admin = pipeline.site.writer
     with pipeline.site.connect(admin) as conn:
-        table = {"outbox": ("SELECT", "INSERT", preflight.LOCK), "outbox_replay": ("INSERT",)}
+        table = {"outbox": ("SELECT", "INSERT", "UPDATE, DELETE, TRUNCATE"), "outbox_replay": ("INSERT",)}
         with pytest.raises(
             Refused, match=r"lacks UPDATE or DELETE or TRUNCATE on public.outbox|CREATE on schema"
         ):

@@ -21,6 +21,7 @@ from outbox_connectors.errors import Failed
 from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import server
+from outbox_pipeline.servers import open_writers
 from outbox_pipeline.servers.plan import State
 
 
@@ -175,7 +176,7 @@ def place(new_site: NewSite, postgres: Stack) -> Site:
 
 
 def test_a_transaction_that_holds_the_slot_up_is_named(place: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(provision.pipeline, "OPEN_TRANSACTIONS_SECONDS", 0.5)
+    monkeypatch.setattr(open_writers, "PATIENCE_SECONDS", 0.5)
     with place.database.connect() as other, other.transaction(force_rollback=True):
         other.execute("SET application_name = 'nightly report'")
         other.execute("CREATE TABLE unfinished (id int)")
@@ -183,7 +184,7 @@ def test_a_transaction_that_holds_the_slot_up_is_named(place: Site, monkeypatch:
         with place.admin() as conn, pytest.raises(Failed) as refused:
             provision.apply_postgres(Pipeline(conn, place.definition, said.append))
     assert any("open transactions, the oldest is pid" in text for text in said)
-    assert "cannot be created while pid" in refused.value.problem
+    assert "gave up waiting for pid" in refused.value.problem
     with place.admin() as conn:
         provision.apply_postgres(Pipeline(conn, place.definition))
 
@@ -224,7 +225,7 @@ def test_the_lock_goes_with_its_session(place: Site) -> None:
 def test_a_prepared_transaction_that_holds_the_slot_up_is_named_and_no_bystander(
     new_site: NewSite, small_server: Callable[[int], Stack], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(provision.pipeline, "OPEN_TRANSACTIONS_SECONDS", 0.5)
+    monkeypatch.setattr(open_writers, "PATIENCE_SECONDS", 0.5)
     place = new_site(small_server(18))
     with place.database.connect() as other, place.admin() as conn:
         other.execute("BEGIN; CREATE TABLE unfinished (id int); PREPARE TRANSACTION 'order 17'")
@@ -235,5 +236,5 @@ def test_a_prepared_transaction_that_holds_the_slot_up_is_named_and_no_bystander
                     provision.apply_postgres(Pipeline(conn, place.definition))
         finally:
             other.execute("ROLLBACK PREPARED 'order 17'")
-        assert "cannot be created while prepared transaction 'order 17'" in refused.value.problem
+        assert "gave up waiting for prepared transaction 'order 17'" in refused.value.problem
         provision.apply_postgres(Pipeline(conn, place.definition))

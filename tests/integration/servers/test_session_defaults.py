@@ -54,13 +54,6 @@ def spoil(conn: psycopg.Connection[Any]) -> None:
         conn.execute(statement.format(name, sql.Identifier(setting), sql.Literal(value)))
 
 
-def holder(conn: psycopg.Connection[Any], pid: int) -> bool:
-    """Tell whether a session waits for a lock."""
-    query = "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = %s"
-    row = conn.execute(query, (pid,)).fetchone()
-    return bool(row and row[0])
-
-
 def test_a_fence_sees_what_was_committed_while_it_waited(relayed: Relayed) -> None:
     """With a snapshot from before, rows would be behind the fence and before the slot: nobody's."""
     definition = relayed.definition
@@ -70,8 +63,9 @@ def test_a_fence_sees_what_was_committed_while_it_waited(relayed: Relayed) -> No
         with postgres.as_admin(definition, "test") as conn, ThreadPoolExecutor(1) as aside:
             with writer.transaction():
                 writer.execute("LOCK TABLE outbox IN ROW EXCLUSIVE MODE")
-                placed = aside.submit(cutover.establish, Pipeline(conn, definition))
-                until(lambda: holder(eye, conn.info.backend_pid), "the fence waits for the writer")
+                said: list[str] = []
+                placed = aside.submit(cutover.establish, Pipeline(conn, definition, said.append))
+                until(lambda: said, "the cutover waits for the writer")
                 outbox.add_many(writer, relayed.events([f"k{n}" for n in range(5)]))
             last = placed.result()
         row = eye.execute("SELECT max(position), count(*) FROM outbox").fetchone()

@@ -36,6 +36,7 @@ class Setup(Flag):
     OUTBOX = auto()  # published by a connector
     RELAY = auto()  # there is no slot, and the connector is stopped on purpose
     OTHER_SHARDS = auto()  # the definition names slots that are not the live ones
+    OTHER_DATABASE = auto()  # the pipeline runs on another database, of which this may be a copy
     TABLES = auto()  # a connector without an outbox
     UNKNOWN = auto()  # a slot whose reader is not known
     CONNECTOR = OUTBOX | TABLES

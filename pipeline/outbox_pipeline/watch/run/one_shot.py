@@ -43,7 +43,8 @@ def look(
     file if possible.
 
     If rows are then still undecided and no fault explains that, the reconciliation gets another
-    `wait_seconds`, and a last sample is taken. A reader that may be frozen gets as long to answer.
+    `wait_seconds`, and a last sample is taken. A reader that may be frozen gets as long to answer, and so
+    does the check whether this is the pipeline's database, before a command is advised.
     """
     assessor = Assessor(thresholds, history.load(history_file) if history_file else History(), note_gaps)
     began = clock()
@@ -57,6 +58,8 @@ def look(
         sleep(interval_seconds)
         sample = sampler.take(longest_seconds=left)
     answer = assessor.step(sample)
+    if answer.verdict.next_step.commands and sampler.identity and sampler.identity.settle(wait_seconds):
+        answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
     deadline = clock() + wait_seconds + interval_seconds
     while wait_seconds and connector.may_be_frozen(answer.facts) and clock() < deadline:
         sleep(REPLY_POLL_SECONDS)

@@ -22,6 +22,7 @@ from outbox_pipeline.servers import (
     captured_tables,
     catalog,
     gap_table,
+    origin,
     outbox_shape,
     postgres,
     shard_layout,
@@ -261,7 +262,7 @@ class PostgresSource(_Session):
 @cache
 def sample_statement() -> bytes:
     """Return the statement `watch_sample`, with those of the catalog in it."""
-    names = ("read_slots", "read_transactions", "read_publication_comments")
+    names = ("read_slots", "read_transactions", "read_publication_comments", "identity_read")
     parts = {name: composed.SQL(sql.get(name)) for name in names}
     return composed.SQL(sql.get("watch_sample")).format(**parts).as_bytes(None)
 
@@ -282,6 +283,7 @@ def read(
         outbox=OutboxSample(**outbox, oldest_seconds=age(oldest)) if outbox else None,
         publication=Publication(**publication) if publication else None,
         tickers=document["tickers"],
+        other_origin=origin.parse(document["identity"]).difference,
     )
 
 

@@ -198,6 +198,7 @@ class PostgresSample:
     gap_table: GapTable | None = None  # None: no such table
     relay: RelaySample | None = None  # None: not looked for
     layout: ShardLayout = field(default_factory=ShardLayout)
+    other_origin: str | None = None  # says that the pipeline was set up on another database
 
     @property
     def needed_wal_bytes(self) -> int:
@@ -359,6 +360,7 @@ class Sample:
     standing: Standing | None = None  # of the whole pipeline's reconciliation; None: it was not asked
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's
     webhooks: WebhooksSample | Unseen | None = None  # not in `unseen`: the pipeline does not depend on it
+    other_database: str | None = None  # the evidence that this is not the pipeline's database
     gaps: tuple[Gap, ...] | None = None  # the gaps that are known; None: those in the table
 
     @property

@@ -28,6 +28,7 @@ from outbox_pipeline.servers.destination import DestinationSample, destination_o
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.servers.trust import TrustPolicy
 from outbox_pipeline.watch.sources.disk import SizedDisk, of_path
+from outbox_pipeline.watch.sources.identity import IdentitySource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource, WebhooksSource
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
@@ -181,6 +182,7 @@ class Sampler:
         self._sources = {name: source for name, source in sources.items() if source is not None}
         self._disk = disk  # a string is a path on it
         self._definition = definition  # what the live connector is compared with
+        self.identity = IdentitySource(definition) if definition and kafka_source else None
         self.reconciliation = reconciliation
         self._running: dict[str, Future[object]] = {}
         self._postgres_seen = False
@@ -270,6 +272,7 @@ class Sampler:
             destination=answer("destination", DestinationSample),
             disk=self._look_at_disk(seen, deadline),
             canary_seconds=canary_seconds,
+            other_database=self._other_database(seen, deadline),
         )
         if self._definition is not None and isinstance(connect, ConnectSample):
             sample = _compared(sample, connect.config, self._definition)
@@ -287,6 +290,13 @@ class Sampler:
         if self._disk is None or server is None:
             return DiskSample()
         return self._disk.result(server, max(0.0, deadline - time.monotonic()))
+
+    def _other_database(self, seen: PostgresSample | Unseen | None, deadline: float) -> str | None:
+        if not isinstance(seen, PostgresSample):
+            return None
+        if seen.other_origin is not None or self.identity is None:
+            return seen.other_origin
+        return self.identity.look(seen, deadline - time.monotonic())
 
     def _offset_seems_behind(
         self, connect: ConnectSample | Unseen | None, seen: PostgresSample | Unseen | None

@@ -1,0 +1,224 @@
+"""Find out whether a pipeline's live connector reads this database, or the one that this is a copy of.
+
+A copy has the names of the original, and often its Kafka and Connect too. Its slot is missing, which looks
+like a fault, and the repair would stop the original's connector and publish into its topics.
+
+Neither an address nor a state proves anything: one server has many addresses, and a task stays RUNNING while
+its server is gone. So these are asked, in this order:
+
+1. Whether the connector holds our slot, at the address of the definition. That is the normal case.
+2. Kafka Connect, which logs in with the connector's configuration to validate it.
+3. The heartbeat topic, if that gives no answer: it grows only while the connector streams.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Mapping
+from concurrent.futures import wait
+from datetime import UTC, datetime, timedelta
+from enum import Enum, auto
+from functools import partial
+from typing import Final
+
+from outbox_connectors.connector.profile import render_for_oldest
+from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import OutboxError, Refused
+from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.text.masking import shown
+from outbox_pipeline import sql as statements
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.servers import Connection, catalog, origin, publisher, time_limits
+from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.topic_reader import Reader
+
+ADDRESS: Final = ("database.hostname", "database.port", "database.dbname")
+GUIDE: Final = "docs/how-to/copy-a-database.md"
+_LOGIN_DELAY: Final = 1  # seconds
+_POLL_SECONDS: Final = 0.05
+_DEFAULT_TICK: Final = timedelta(seconds=10)
+_TICK_DELAY: Final = timedelta(seconds=2)  # from the commit of a tick to its record
+_CLOCK_SKEW: Final = timedelta(seconds=30)  # between Kafka Connect and this machine
+
+
+class LoginPlace(Enum):
+    """Where a connector's configuration logs in."""
+
+    HERE = auto()
+    ELSEWHERE = auto()
+    UNKNOWN = auto()
+
+
+def advice(*, relayed: bool) -> str:
+    """Say what to do about a database that is not the pipeline's. It is no command to paste."""
+    command = "relay --init" if relayed else "recover"
+    return (
+        f"give a copy a pipeline of its own ({GUIDE}). Only if this database replaces the original, after a "
+        f"move, restore or major upgrade, run {command} --moved"
+    )
+
+
+def refusal(conn: Connection, definition: Definition, reason: str) -> Refused:
+    """Build the error of a command that was run on another database than the pipeline's."""
+    return Refused(
+        f"is not the database of pipeline {definition.pipeline}, so nothing was changed: {reason}",
+        where=f"database {definition.postgres.database}",
+        remedy=advice(relayed=_is_relayed(conn, definition)),
+    )
+
+
+def _is_relayed(conn: Connection, definition: Definition) -> bool:
+    stored = None if publisher.is_outdated(conn, definition) else publisher.read_stored(conn, definition)
+    if stored is None:  # a relay stores it at its first start
+        return catalog.read_publication(conn, definition.shards[0].postgres.publication) is None
+    return stored is Publisher.RELAY
+
+
+def refuse_other_database(conn: Connection, definition: Definition, client: ConnectClient | None) -> None:
+    """Raise Refused unless the pipeline was set up on this database, and its connectors read no other.
+
+    Changes nothing. Without `client`, Kafka Connect is not contacted. Raises Unreachable.
+    """
+    if difference := origin.read(conn, definition).difference:
+        raise refusal(conn, definition, difference)
+    if not definition.has_kafka or publisher.is_outdated(conn, definition):
+        return
+    for shard in definition.shards:
+        if reason := why_connector_is_elsewhere(conn, shard, client):
+            raise refusal(conn, definition, reason)
+    refuse_other_address(conn, definition, client)
+
+
+def refuse_other_address(conn: Connection, definition: Definition, client: ConnectClient | None) -> None:
+    """Raise Refused if the definition would point a live connector at another database than this one."""
+    for shard in definition.shards:
+        live = _live_config(client, shard)
+        if client is None or live is None or not is_readdressed(shard, live):
+            continue
+        wanted = {key: render_for_oldest(shard)[key] for key in ADDRESS}
+        if probe(conn, client, shard.connect.connector, wanted) is LoginPlace.ELSEWHERE:
+            raise Refused(
+                f"{_address(wanted)} is not the database of postgres.admin, so nothing was changed",
+                where="postgres.connector",
+                remedy="let both name the same database",
+            )
+
+
+def is_readdressed(shard: Definition, live: Mapping[str, str]) -> bool:
+    """Return whether the definition names another address than the live configuration. Pure."""
+    wanted = {"database.port": "5432", **render_for_oldest(shard)}
+    have = {"database.port": "5432", **live}
+    return any(have.get(key) != wanted.get(key) for key in ADDRESS)
+
+
+def is_streamed(slot: Slot | None, database: str) -> bool:
+    """Return whether a client reads the slot, and the slot belongs to this database. Pure."""
+    return slot is not None and slot.active and slot.database == database
+
+
+def why_connector_is_elsewhere(
+    conn: Connection, shard: Definition, client: ConnectClient | None
+) -> str | None:
+    """Return the evidence that a shard's connector reads another database; None if there is none.
+
+    Takes up to one pause of the ticker if only the heartbeat topic can tell.
+    """
+    name, live = shard.connect.connector, _live_config(client, shard)
+    readdressed = live is not None and is_readdressed(shard, live)
+    if _reads_our_slot(conn, shard) and not readdressed:
+        return None
+    if client is not None and live is not None:
+        login = probe(conn, client, name, {})
+        if login is LoginPlace.HERE:
+            return None
+        if login is LoginPlace.ELSEWHERE:
+            return f"connector {name} reads another database, at {_address(live)}"
+        if readdressed and origin.read(conn, shard).recorded is None and not _reads_our_slot(conn, shard):
+            return f"connector {name} is set up for {_address(live)}, and nothing shows that this is the same"
+    if _may_stream(client, shard) and _heartbeat_arrives(shard) and not _reads_our_slot(conn, shard):
+        return f"connector {name} is streaming, and not from slot {shard.postgres.slot} of this database"
+    return None
+
+
+def probe(conn: Connection, client: ConnectClient, name: str, changes: Mapping[str, str]) -> LoginPlace:
+    """Find out where the stored configuration of a connector, with `changes`, logs in. Changes nothing.
+
+    Debezium logs in when Connect validates a configuration, and passes `database.*` on to its driver. The
+    option `post_auth_delay` makes that login last a second, during which it holds a lock on its database
+    that `conn` can see (PostgreSQL, postinit.c). Neither server logs an error.
+    """
+    try:
+        stored = client.stored_config(name) or {}
+        options = stored.get("driver.options") or stored.get("database.options", "")
+        driver = {
+            "options": f"{options} -c post_auth_delay={_LOGIN_DELAY}",
+            "targetServerType": "primary",  # a former primary that is a standby now takes no events
+            "loginTimeout": str(time_limits.POSTGRES_CONNECT + _LOGIN_DELAY),
+        }
+        config = {key: value for key, value in stored.items() if key.removeprefix("driver.") not in driver}
+        config |= {**changes, **{f"database.{key}": value for key, value in driver.items()}}
+        login = _observe_login(conn, client, config)
+        # On a busy machine, the first look may have come too late.
+        return _observe_login(conn, client, config) if login is LoginPlace.ELSEWHERE else login
+    except OutboxError:
+        return LoginPlace.UNKNOWN
+
+
+def _observe_login(conn: Connection, client: ConnectClient, config: Mapping[str, str]) -> LoginPlace:
+    began = time.monotonic()
+    validation = background_thread.start(partial(client.validate, config))
+    first_seen: dict[int, float] = {}
+    is_here = False
+    while not wait([validation], _POLL_SECONDS).done:
+        now = time.monotonic()
+        for (pid,) in conn.execute(statements.get("identity_read_logins")):
+            is_here = is_here or now - first_seen.setdefault(pid, now) >= _LOGIN_DELAY / 2
+    if validation.result() or time.monotonic() - began < _LOGIN_DELAY:
+        return LoginPlace.UNKNOWN  # it has not logged in, or without the delay
+    return LoginPlace.HERE if is_here else LoginPlace.ELSEWHERE
+
+
+def _live_config(client: ConnectClient | None, shard: Definition) -> Mapping[str, str] | None:
+    if client is None or not shard.connect.has_api:
+        return None
+    live = client.config(shard.connect.connector)
+    return live if live is not None and live.get("connector.class") == DEBEZIUM_POSTGRES else None
+
+
+def _reads_our_slot(conn: Connection, shard: Definition) -> bool:
+    return is_streamed(catalog.read_slot(conn, shard.postgres.slot), shard.postgres.database)
+
+
+def _may_stream(client: ConnectClient | None, shard: Definition) -> bool:
+    if client is None or not shard.connect.has_api:
+        return True
+    status = client.status(shard.connect.connector)
+    return status is not None and any(task.state == "RUNNING" for task in status.tasks)
+
+
+def _heartbeat_arrives(shard: Definition) -> bool:
+    """Return whether a heartbeat reaches Kafka within one tick. Waits only if the last one is recent."""
+    pause = (shard.watch.ticker or _DEFAULT_TICK) + _TICK_DELAY
+    topic = re.compile(re.escape(shard.heartbeat_topic))
+    try:
+        with Reader(shard.kafka) as reader:
+            if not reader.topics(topic):
+                return False
+            reader.follow_last(topic, 2)  # the last offset may be the marker of a transaction
+            times = []
+            deadline = time.monotonic() + time_limits.KAFKA_OFFSETS
+            while reader.behind() and time.monotonic() < deadline:
+                times += [record.written_at for record in reader.read(0.2) if record.written_at]
+            if not times or datetime.now(UTC) - max(times) > pause + _CLOCK_SKEW:
+                return False
+            return bool(reader.read(pause.total_seconds()))
+    except OutboxError:
+        return False
+
+
+def _address(config: Mapping[str, str]) -> str:
+    host, port, database = (shown(key, config.get(key, "")) for key in ADDRESS)
+    return f"{host}:{port or 5432}/{database}"

@@ -1,0 +1,18 @@
+"""The check that precedes every command that changes a connector, an offset or a topic, or publishes."""
+
+from __future__ import annotations
+
+from outbox_pipeline.connect import identity
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.relay import admission
+
+
+def refuse_copy(pipeline: Pipeline, *, ask_connect: bool = True) -> None:
+    """Raise Refused if this database is not the pipeline's, but for example a copy. Changes nothing.
+
+    Raises Unreachable if Kafka Connect is to be asked and does not answer.
+    """
+    conn, definition = pipeline.conn, pipeline.definition
+    client = pipeline.client if ask_connect and definition.has_kafka else None
+    identity.refuse_other_database(conn, definition, client)
+    admission.refuse_relay_elsewhere(conn, definition)

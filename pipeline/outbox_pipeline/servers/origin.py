@@ -1,0 +1,103 @@
+"""Record which database a pipeline was set up on, so that a copy can be told from it.
+
+The record is a comment on the table `<outbox>_checkpoint`. A dump or TEMPLATE copies it unchanged into a
+database with another identity. Any role can read it without running anybody's code, and only the table's
+owner can change it.
+
+A standby, a promoted standby and a physical backup have the identity of their source, so a failover changes
+nothing. `initdb`, and with it `pg_upgrade`, gives a server a new one (PostgreSQL docs: pg_control_system).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+import psycopg
+
+from outbox_connectors.definition import Definition
+from outbox_pipeline import sql as statements
+from outbox_pipeline.servers import Connection, Say, auxiliary_tables
+
+_COMMENT: Final = re.compile(r"outboxctl: set up on database ([0-9]{1,10}) of server (-?[0-9]{1,20})")
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseIdentity:
+    """A server's system identifier, and the oid of a database in it. Renaming either changes nothing."""
+
+    system_identifier: str
+    oid: int
+
+    def __str__(self) -> str:
+        return f"database {self.oid} of server {self.system_identifier}"
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The database that a session is in, and the one that is recorded there; None if none is."""
+
+    current: DatabaseIdentity
+    recorded: DatabaseIdentity | None
+
+    @property
+    def difference(self) -> str | None:
+        """Say how the two differ; None if they do not, or if none is recorded."""
+        if self.recorded is None or self.recorded == self.current:
+            return None
+        same_server = self.recorded.system_identifier == self.current.system_identifier
+        place = "another database of this server" if same_server else "another server"
+        return f"the pipeline was set up on {place} ({self.recorded}; this is {self.current})"
+
+
+def parse(document: Mapping[str, Any]) -> Origin:
+    """Convert the result of the statement `identity_read`. A comment of somebody else is no record."""
+    current = DatabaseIdentity(document["system_identifier"], document["oid"])
+    match = _COMMENT.fullmatch(document["comment"] or "")
+    return Origin(current, DatabaseIdentity(match[2], int(match[1])) if match else None)
+
+
+def read(conn: Connection, definition: Definition) -> Origin:
+    """Read both identities, with one query and no lock."""
+    table = definition.outbox.table
+    [(document,)] = conn.execute(
+        statements.get("identity_read"), {"schema": table.schema, "table": table.name}
+    )
+    return parse(document)
+
+
+def record(conn: Connection, definition: Definition) -> None:
+    """Record this database as the pipeline's, replacing another. Needs to own the table, if that exists.
+
+    Raises psycopg.errors.InsufficientPrivilege.
+    """
+    origin = read(conn, definition)
+    if origin.recorded != origin.current:
+        _write(conn, definition, f"outboxctl: set up on {origin.current}")
+
+
+def record_if_missing(conn: Connection, definition: Definition, say: Say) -> None:
+    """Record this database unless one is recorded. Warns if this role may not."""
+    if read(conn, definition).recorded is not None:
+        return
+    try:
+        record(conn, definition)
+    except psycopg.errors.InsufficientPrivilege:
+        table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
+        say(f"warning: a dump of this database cannot be told from it until the owner of {table} runs this")
+
+
+def forget(conn: Connection, definition: Definition) -> None:
+    """Remove the record, if there is one and this role may."""
+    if read(conn, definition).recorded is not None:
+        with suppress(psycopg.errors.InsufficientPrivilege):
+            _write(conn, definition, None)
+
+
+def _write(conn: Connection, definition: Definition, comment: str | None) -> None:
+    table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
+    with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName):
+        conn.execute(statements.compose("identity_write", table=table, comment=comment))

@@ -1,0 +1,25 @@
+-- Which database a pipeline was set up on.
+
+-- name: identity_read
+-- Read the identity of this database, and the comment of the checkpoint's table, which records the pipeline's. Catalogs only; any role may run it.
+SELECT jsonb_build_object(
+    'system_identifier', CAST((SELECT system_identifier FROM pg_control_system()) AS text),
+    'oid', (SELECT CAST(oid AS bigint) FROM pg_database WHERE datname = current_database()),
+    'comment', (
+        SELECT obj_description(c.oid, 'pg_class')
+        FROM pg_class AS c
+        JOIN pg_namespace AS n ON n.oid = c.relnamespace
+        WHERE n.nspname = %(schema)s AND c.relname = CAST(CAST(%(table)s AS name) || '_checkpoint' AS name)
+    )
+) AS identity
+
+-- name: identity_read_logins
+-- Read the processes that are logging in to this database: until a session is ready, it holds this lock. Any role may run it.
+SELECT pid
+FROM pg_locks
+WHERE locktype = 'object' AND classid = CAST('pg_database' AS regclass) AND mode = 'RowExclusiveLock' AND granted
+    AND objid = (SELECT oid FROM pg_database WHERE datname = current_database())
+
+-- name: identity_write
+-- Record the pipeline's database in a comment, which a dump copies and only the table's owner can change.
+COMMENT ON TABLE {table} IS {comment}

@@ -1,0 +1,27 @@
+"""The verdict on a database that is not the pipeline's. No other rule applies: their steps would do harm."""
+
+from __future__ import annotations
+
+from outbox_connectors.findings import NextStep, Severity
+from outbox_pipeline.connect import identity
+from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.rules import Diagnosis, Effect, Setup, VerdictKind, time_left
+from outbox_pipeline.watch.rules.relay import relayed
+
+
+@VerdictKind(
+    "other_database",
+    "outbox",
+    "This is not the pipeline's database",
+    Severity.CRITICAL,
+    precedence=5,
+    setups=Setup.OTHER_DATABASE,
+    alerts=("OutboxEventsAtRisk",),
+    effect=Effect.NO_PROOF,
+)
+def other_database(facts: Facts) -> Diagnosis | None:
+    reason = facts.sample.other_database
+    if reason is None:
+        return None
+    cause = f"database {facts.names.database} is a copy, or was moved: {reason}{time_left(facts)}"
+    return Diagnosis(cause, NextStep(identity.advice(relayed=relayed(facts))))
