@@ -35,6 +35,7 @@ from outbox_consumers.failures import process_crashes
 from outbox_consumers.failures.dead_letter import DeadLetters
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.transaction import HandlerTransaction
+from outbox_consumers.loop.dispatcher import Dispatcher
 from outbox_consumers.loop.group_member import GroupMember
 from outbox_consumers.loop.unpark import Unparker
 
@@ -43,7 +44,7 @@ STEPS: Final[Mapping[str, tuple[type, str, str]]] = {
     "fetched": (GroupMember, "fetch", "after"),
     "begun": (HandlerTransaction, "call", "before"),
     "handled": (HandlerTransaction, "call", "after"),
-    "claimed": (HandlerTransaction, "send_with_commit", "after"),
+    "claimed": (Dispatcher, "_claim", "after"),
     "parked": (Parked, "park", "after"),
     "dead letter written": (DeadLetters, "add", "after"),
     "unparked": (Unparker, "take", "after"),

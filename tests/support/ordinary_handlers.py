@@ -275,6 +275,12 @@ def drops_a_table_on_commit(conn: Conn, event: Event) -> None:
     conn.execute(WRITE, row(event, conn.execute("SELECT count(*) FROM staged").fetchone()))
 
 
+@case(needs_commit=True)
+def chooses_the_isolation_level(conn: Conn, event: Event) -> None:
+    conn.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+    conn.execute(WRITE, row(event, conn.execute("SHOW transaction_isolation").fetchone()))
+
+
 @case()
 def takes_an_advisory_lock(conn: Conn, event: Event) -> None:
     conn.execute(WRITE, row(event, conn.execute("SELECT pg_try_advisory_xact_lock(7)").fetchone()))

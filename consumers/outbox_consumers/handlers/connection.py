@@ -110,7 +110,7 @@ class _GuardedConnection(SharingConnection):
     @isolation_level.setter
     def isolation_level(self, value: psycopg.IsolationLevel | None) -> None:
         if self.owner.begun:
-            raise psycopg.ProgrammingError("can't change 'isolation_level' now: the transaction has begun")
+            raise psycopg.errors.ActiveSqlTransaction("the isolation level must be set before any statement")
         self._level = None if value is None else psycopg.IsolationLevel(value)
 
     def add_notice_handler(self, callback: Callable[[psycopg.errors.Diagnostic], None]) -> None:

@@ -312,7 +312,9 @@ class Inbox:
 
     def handled(self, statements: Statements, events: Sequence[Event]) -> set[bytes]:
         """Return the ids of those events that are in the inbox. Takes no lock."""
-        return {row[0] for row in statements.execute(self._sql["seen_events"], self._values(events))}
+        ids = [event.packed_id for event in events]
+        values = self._values(events) | {"lowest": UUID(bytes=min(ids)), "highest": UUID(bytes=max(ids))}
+        return {row[0] for row in statements.execute(self._sql["seen_events"], values)}
 
     def stale(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
         """Return those of some new events that the inbox may have forgotten."""
@@ -330,13 +332,14 @@ class Inbox:
         rows = yield self._sql["claim"], self._values(events)
         return events if len(rows) == len(events) else first_occurrences(events, {row[0] for row in rows})
 
-    def claim_statement(self, events: Sequence[Event]) -> str:
-        """Return a statement without parameters that claims events, and fails if one is a duplicate."""
-        if len(events) == 1:
-            name, ids = "claim_one", events[0].packed_id.hex()
-        else:
-            name, ids = "claim_new", "{" + b"".join([event.packed_id for event in events]).hex(",", 16) + "}"
-        return self._sql[name].decode() % {"consumer": self._quoted_consumer, "ids": f"'{ids}'"}
+    def claim_one(self, event: Event) -> str:
+        """Return a statement without parameters that claims an event, and fails if it is a duplicate."""
+        values = {"consumer": self._quoted_consumer, "id": f"'{event.packed_id.hex()}'"}
+        return self._sql["claim_one"].decode() % values
+
+    def claim_all(self, events: Sequence[Event]) -> tuple[bytes, Values]:
+        """Return a statement that claims events and fails if one is a duplicate, and its values."""
+        return self._sql["claim_new"], self._values(events)
 
     def _values(self, events: Sequence[Event]) -> dict[str, object]:
         ids = PackedIds.of([event.packed_id for event in events])

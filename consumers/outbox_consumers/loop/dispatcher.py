@@ -321,7 +321,10 @@ class Dispatcher:
                 return
 
     async def _claim(self, events: Sequence[Event], transaction: HandlerTransaction) -> None:
-        transaction.send_with_commit(self._tables.inbox.claim_statement(events))
+        if len(events) == 1:
+            transaction.send_with_commit(self._tables.inbox.claim_one(events[0]))
+        else:
+            await transaction.execute(*self._tables.inbox.claim_all(events), prepare=True)
 
     # -- Ending
 

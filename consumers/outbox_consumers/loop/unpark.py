@@ -7,6 +7,8 @@ import random
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
+import psycopg
+
 from outbox_connectors.shared.clients.drivers import run, run_async
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event, about
@@ -79,9 +81,12 @@ class Unparker:
             if not await run_async(transaction, self._parked.removing(taken.parked)):
                 raise Superseded
             if taken.event.packed_id != taken.parked.event.packed_id:
-                transaction.send_with_commit(self._tables.inbox.claim_statement([taken.event]))
+                transaction.send_with_commit(self._tables.inbox.claim_one(taken.event))
 
-        await self._attempts.make(call, taken.route, [taken.event], None, before=remove)
+        try:
+            await self._attempts.make(call, taken.route, [taken.event], None, before=remove)
+        except psycopg.errors.ActiveSqlTransaction:  # to set an isolation level, the handler has to be first
+            await self._attempts.make(call, taken.route, [taken.event], remove)
         self._tables.counters.unparked += 1
         self._tables.count_handled([taken.event])
 

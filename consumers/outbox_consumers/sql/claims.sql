@@ -17,8 +17,8 @@ SELECT event_id, %(consumer)s FROM unnest(%(ids)s::uuid[]) AS event_id
 ORDER BY event_id
 
 -- name: claim_one
--- As claim_new, for one event. It is planned anew each time, which is quicker without the array.
-INSERT INTO {inbox} (event_id, consumer) VALUES (%(ids)s::uuid, %(consumer)s)
+-- As claim_new, for one event. It is sent with the COMMIT, as text.
+INSERT INTO {inbox} (event_id, consumer) VALUES (%(id)s::uuid, %(consumer)s)
 
 -- name: count_inbox
 -- Count the rows of each consumer. Reads the whole inbox.
@@ -29,7 +29,12 @@ ORDER BY consumer
 
 -- name: seen_events
 -- Return those of these events that this consumer has handled.
-SELECT uuid_send(event_id) FROM {inbox} WHERE consumer = %(consumer)s AND event_id = ANY(%(ids)s::uuid[])
+-- The subquery hides the ids from the planner, which takes five times as long over a thousand as the search does.
+-- It prunes partitions by the lowest and the highest instead.
+SELECT uuid_send(event_id)
+FROM {inbox}
+WHERE consumer = %(consumer)s AND event_id BETWEEN %(lowest)s::uuid AND %(highest)s::uuid
+  AND event_id = ANY((SELECT %(ids)s::uuid[])::uuid[])
 
 -- name: trace_event
 -- Read what became of an event at each consumer that has claimed it: its dead letter, its job, or neither.

@@ -68,7 +68,7 @@ def reference(dsn: str, cases: Cases) -> Rows:
             await cases[event.type].function(conn, event)
 
     def plain(conn: Conn, event: Event) -> None:
-        conn.execute("SELECT")
+        conn.execute("SET LOCAL lock_timeout = 0")  # begins the transaction, and takes no snapshot
         with suppress(Skip):
             if isinstance(result := cases[event.type].function(conn, event), Future):
                 result.result()
