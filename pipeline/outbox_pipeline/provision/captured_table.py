@@ -272,10 +272,10 @@ def _heartbeat(live: CapturedTables, view: View) -> Iterator[Finding]:
         else "it has no heartbeat query that runs"
     )
     user = sql.Identifier(view.get("database.user") or "debezium").as_string(None)
+    # The step writes no row: a table of this name may be another role's, with a trigger.
     statements = [
         f"CREATE TABLE IF NOT EXISTS {HEARTBEAT} (id int PRIMARY KEY, at timestamptz NOT NULL)",
-        "INSERT INTO public.debezium_heartbeat VALUES (1, now()) ON CONFLICT DO NOTHING",
-        f"GRANT SELECT, UPDATE ON {HEARTBEAT} TO {user}",
+        f"GRANT SELECT, INSERT, UPDATE ON {HEARTBEAT} TO {user}",
     ]
     if (
         live.publication_exists
@@ -288,8 +288,9 @@ def _heartbeat(live: CapturedTables, view: View) -> Iterator[Finding]:
         Severity.WARNING,
         f"the connector's slot does not advance while its tables are quiet and others are written: {why}",
         NextStep(
-            'afterwards set heartbeat.interval.ms="10000" and heartbeat.action.query="UPDATE '
-            'public.debezium_heartbeat SET at = now()". Add the table to the include list, if there is one. '
+            'afterwards set heartbeat.interval.ms="10000" and heartbeat.action.query="INSERT INTO '
+            'public.debezium_heartbeat VALUES (1, now()) ON CONFLICT (id) DO UPDATE SET at = now()". '
+            "Add the table to the include list, if there is one. "
             "Its topic and __debezium-heartbeat.<topic.prefix> must exist, or be created on demand",
             (psql(*statements),),
         ),

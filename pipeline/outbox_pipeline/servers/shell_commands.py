@@ -89,6 +89,8 @@ class CommandTarget:
             admin = {}
         server_named = not logins.is_connectors_own(admin)
         address = {key: admin[key] for key in _ADDRESS if key in admin and server_named}
+        if definition.observed:  # the database may be a stranger's, with functions named like PostgreSQL's
+            address["options"] = "-csearch_path=pg_catalog"
         return cls(
             definition.selected_by,
             make_conninfo("", **address, dbname=definition.postgres.database or None),

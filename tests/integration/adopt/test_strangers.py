@@ -61,7 +61,10 @@ def test_a_printed_step_sends_no_password_to_a_connectors_host(
         unnamed = subprocess.run(["bash", "-c", step], capture_output=True, text=True, check=False)
         assert "PG_SERVER: set it to host=" in unnamed.stderr
         server = {"PG_SERVER": f"host={environ['PGHOST']} port={environ['PGPORT']}"}
-        subprocess.run(["bash", "-c", step], env=os.environ | server, check=True)
+        shown = subprocess.check_output(
+            ["bash", "-c", f"{step} -c 'SHOW search_path'"], env=os.environ | server
+        )
+        assert b"public" not in shown
         assert existing.sql("SELECT relreplident FROM pg_class WHERE relname = 'keyless'") == [("f",)]
         assert host.passwords == []
 
