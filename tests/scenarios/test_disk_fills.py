@@ -19,6 +19,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg import sql
 
 from fixtures.existing_outbox import ExistingOutbox, tables_connector
 from fixtures.stack import TEST_STACK, Database, OlderStack, Stack, run, running_stack
@@ -60,6 +61,9 @@ def server_on_small_disk(small_disk: Path) -> Iterator[Stack]:
         cleanup.callback(run, name, "reset")
         with psycopg.connect(running_stack(name).conninfo(), autocommit=True) as conn:
             conn.execute("ALTER SYSTEM SET max_slot_wal_keep_size = -1")
+            conn.execute("SET scram_iterations = 4096")  # the driver of Debezium 2.7 accepts no fewer
+            password = running_stack(name).environ["PGPASSWORD"]
+            conn.execute(sql.SQL("ALTER ROLE CURRENT_USER PASSWORD {}").format(password))
         run(name, "stop", "postgres")
         data = load(Layout(), name).data("postgres")
         subprocess.run(["mv", str(data), str(small_disk / "data")], check=True)  # keeps the owner
@@ -91,11 +95,9 @@ def tutorial(
     access = server_access(stack.connect_url, stack.kafka, None)
     with ConnectClient(access.connect) as client, Reader(access.kafka) as reader:
         existing = ExistingOutbox(pipeline_name, database, client, reader)
-        try:
-            existing.start_tables(TABLES, tables_connector(**{"table.include.list": "public.customers"}))
-            yield existing
-        finally:
-            client.delete(pipeline_name)
+        existing.start_tables(TABLES, tables_connector(**{"table.include.list": "public.customers"}))
+        yield existing
+        client.delete(pipeline_name)
 
 
 def write_until_full(database: Database, stop: Event) -> float:

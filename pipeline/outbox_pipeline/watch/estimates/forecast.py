@@ -47,6 +47,7 @@ SIMILAR = 1.25  # the last half hour and the same time yesterday may differ by t
 # Safety factors for `earliest`, applied to the remaining bytes and to the predicted time.
 BYTES_MARGIN = 0.96
 TIME_MARGIN = 0.75
+DISK_MARGIN = 0.85  # for files that no query shows, and tables that grow unevenly
 MOST_DATA_PER_WAL_BYTE = 4.0  # more is a temporary file or a copy, which does not go on with the WAL
 HORIZON_DAYS = 400  # nothing that is further away is reported
 
@@ -246,7 +247,7 @@ def forecasts(
         ends.append(
             SecondsLeft(
                 end=End.DISK,
-                earliest=earliest_seconds(rates, server.clock, headroom),
+                earliest=earliest_seconds(rates, server.clock, headroom * DISK_MARGIN),
                 expected=expected_seconds(rates, server.clock, headroom),
                 history_seconds=rates.seconds,
             )

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import replace
 from math import inf
 from typing import Final
 
@@ -21,7 +22,8 @@ from outbox_pipeline.watch.sources.sample import DiskSample, PostgresSample
 # The server looks at every file to add up its data, which takes seconds if there are very many.
 MEASURING_SHARE: Final = 0.02  # of the time
 LONGEST_PAUSE_SECONDS: Final = 120.0
-REFRESH_SECONDS: Final = 0.5  # a sample waits no longer for a newer figure than the one it has
+UNPACED: Final = 2  # measurements at the start, so that one run of `status` sees the data grow
+REFRESH_SECONDS: Final = 1.0  # a sample waits no longer for a newer figure than the one it has
 
 
 def of_path(path: str, seen: PostgresSample | None) -> DiskSample:
@@ -65,11 +67,14 @@ class SizedDisk:
         self._conn: Connection | None = None
         self._measuring: Future[None] | None = None
         self._due_at = -inf
+        self._measurements = 0
         self._data_bytes: int | None = None
+        self._is_fresh = False  # measured since the last sample began
         self._problem = "the server is still adding up its files"
 
     def begin(self) -> None:
         """Start to measure the data, if that is due."""
+        self._is_fresh = False
         if (self._measuring is None or self._measuring.done()) and time.monotonic() >= self._due_at:
             self._measuring = background_thread.start(self._measure)
 
@@ -77,10 +82,11 @@ class SizedDisk:
         """Return the room that is left, after waiting at most `seconds` for the first measurement."""
         if self._measuring is not None:
             with suppress(TimeoutError):
-                self._measuring.result(seconds if self._due_at == -inf else min(seconds, REFRESH_SECONDS))
+                self._measuring.result(min(seconds, REFRESH_SECONDS) if self._measurements else seconds)
         if self._data_bytes is None:
             return DiskSample(problem=f"the free disk space is not known: {self._problem}")
-        return of_size(self._size_bytes, self._data_bytes, seen)
+        disk = of_size(self._size_bytes, self._data_bytes, seen)
+        return disk if self._is_fresh else replace(disk, data_bytes=None)  # or it would seem not to grow
 
     def close(self) -> None:
         """Close the session, as soon as no measurement uses it."""
@@ -92,13 +98,16 @@ class SizedDisk:
             self._conn = self._conn or self._connect()
             began = time.monotonic()
             ((self._data_bytes,),) = self._conn.execute(sql.get("watch_data_size")).fetchall()
-            self._due_at = began + min(LONGEST_PAUSE_SECONDS, (time.monotonic() - began) / MEASURING_SHARE)
+            self._is_fresh = True
+            if self._measurements + 1 >= UNPACED:
+                pause = (time.monotonic() - began) / MEASURING_SHARE
+                self._due_at = began + min(LONGEST_PAUSE_SECONDS, pause)
             self._problem = "this role may not measure every tablespace: GRANT pg_monitor TO this role"
         except (OutboxError, psycopg.Error) as error:
             self._disconnect()
             self._data_bytes = None
-            self._due_at = time.monotonic()
             self._problem = (error if isinstance(error, OutboxError) else postgres.failure(error)).problem
+        self._measurements += 1
 
     def _disconnect(self) -> None:
         if self._conn is not None:
