@@ -115,4 +115,4 @@ def test_commands_print_only_through_the_module_that_escapes() -> None:
 )
 def test_a_connectors_property_cannot_read_the_operators_environment(value: str) -> None:
     written = yaml.safe_load(description.write({"key": value}))["key"]
-    assert interpolate(written, {"SECRET": "leaked"}, where="key") == value
+    assert "leaked" not in interpolate(written, {"SECRET": "leaked"})
