@@ -18,6 +18,7 @@ from outbox_connectors.definition import Definition, ManagedBy
 from outbox_connectors.errors import Failed, Refused
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
+from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.transport import NoConnectApi
 from outbox_pipeline.handle import Pipeline
@@ -185,17 +186,23 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
 def stop_for_failover(shard: Pipeline) -> None:
     """Stop a connector whose slot should be a failover slot and is none, so that it can become one.
 
-    A slot that Debezium has created anew is like that. The caller must compare the rows after the restart.
+    A slot that Debezium has created anew is like that. Does nothing if a restart could lose rows.
     """
     definition = shard.definition
     slot = catalog.read_slot(shard.conn, shard.slot)
     wanted = slots.wants_failover(definition, postgres.server_major(shard.conn))
     if slot is None or slot.failover or not slot.active or not wanted:
         return
-    if definition.connect.managed_by is ManagedBy.OUTBOXCTL:
-        shard.say(f"stopping connector {shard.connector}, so that its slot can become a failover slot")
-        shard.client.stop(shard.connector)
-        _await_release(shard, "recover")
+    if definition.connect.managed_by is not ManagedBy.OUTBOXCTL:
+        return
+    try:
+        connect = partial(postgres.admin_session, definition.postgres.admin)
+        restart_guard.protect(shard.client, shard.connector, "restart", connect)
+    except Refused:
+        return
+    shard.say(f"stopping connector {shard.connector}, so that its slot can become a failover slot")
+    shard.client.stop(shard.connector)
+    _await_release(shard, "recover")
 
 
 def _await_release(shard: Pipeline, again: str) -> None:

@@ -416,9 +416,8 @@ def _skip_slot(shard: Pipeline, found: RecoveryPlan) -> int:
 
 def _start(pipeline: Pipeline, found: RecoveryPlan) -> None:
     if len(found.repaired) < len(pipeline.definition.shards):
-        if found.code == EVENTS_MISSING:
-            for shard in pipeline.shards:
-                cutover.stop_for_failover(shard)
+        for shard in pipeline.shards:
+            cutover.stop_for_failover(shard)
         # Resuming the connector would not recreate a missing object, such as the heartbeat table.
         provision.apply_postgres(pipeline)
     for shard in pipeline.shards:
