@@ -9,12 +9,13 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from fixtures.pipeline_under_watch import Scene, applied
 from fixtures.stack import Stack
 from support import pages
-from support.patroni_cluster import patroni_cluster
+from support.patroni_cluster import PatroniCluster, patroni_cluster
 from support.waiting import until
 
 pytestmark = pytest.mark.timeout(2400)
@@ -34,6 +35,21 @@ def guides_command(scene: Scene, setting: str) -> str:
     return command.replace("shop_outbox", scene.definition.postgres.slot).replace(
         "=shop", f"={scene.database}"
     )
+
+
+def await_copy(scene: Scene, cluster: PatroniCluster) -> None:
+    """Remove the standby's own slot as the guide says, and wait until PostgreSQL has copied the primary's."""
+    port = str(cluster.postgres_port(cluster.await_standby()))
+    with psycopg.connect(scene.stack.conninfo(scene.database, port=port), autocommit=True) as standby:
+        standby.execute(pages.code("how-to/fail-over", "sql")[0].encode())
+
+    def is_copied() -> bool:
+        answer = scene.outboxctl("--json", "failover-check", "--standby", f"port={port}")
+        return "slot_not_synchronized" not in [
+            finding["code"] for finding in json.loads(answer.stdout)["findings"]
+        ]
+
+    until(is_copied, "the slot's copy", pause_seconds=5)
 
 
 def delivers_everything(scene: Scene) -> None:
@@ -62,6 +78,8 @@ def test_the_slot_survives_exactly_when_doctor_says_so(
             cluster.shell(guides_command(scene, setting))
             for failover in (cluster.switch_over, cluster.crash_primary):
                 with scene.load():
+                    if major >= 17:
+                        await_copy(scene, cluster)
                     until(lambda: not predicted_losses(scene), "doctor's consent", pause_seconds=2)
                     failover()
                 delivers_everything(scene)

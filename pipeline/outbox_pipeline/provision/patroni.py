@@ -19,6 +19,7 @@ from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.catalog import Slot
 
 _GUIDE: Final = "docs/how-to/fail-over.md"
+_ASK_A_STANDBY: Final = "ask each standby, with outboxctl failover-check"
 
 
 def findings(conn: Connection, slot: Slot) -> Iterator[Finding]:
@@ -52,19 +53,13 @@ def judge(live: LiveServer, slot: Slot, configuration: Mapping[str, Any] | None)
     elif not slot.failover and configuration is not None and not _is_permanent(slot, configuration):
         yield _would_lose(slot, "Patroni does not have it under slots", _list_it(slot))
     elif not _standby_holds_catalogs(live):
-        advice = "start a standby, with hot_standby_feedback on"
-        if configuration is None and not slot.failover:
-            advice = _list_it(slot)
+        unlisted = configuration is None and not slot.failover
+        advice = _list_it(slot) if unlisted else _ASK_A_STANDBY
         yield _would_lose(slot, "no standby reports that it keeps a logical slot", advice)
-    elif configuration is None and not slot.failover:
-        yield Finding(
-            "failover_not_checked",
-            Severity.OK,
-            f"it is not known whether Patroni copies slot {slot.name}: this role may not read its "
-            "configuration",
-            NextStep("ask a standby, with outboxctl failover-check"),
-            _GUIDE,
-        )
+    elif slot.failover:
+        yield _not_checked(slot, "a former primary keeps its own slot of that name, which is no copy")
+    elif configuration is None:
+        yield _not_checked(slot, "this role may not read Patroni's configuration")
 
 
 def _is_permanent(slot: Slot, configuration: Mapping[str, Any]) -> bool:
@@ -89,6 +84,11 @@ def _standby_holds_catalogs(live: LiveServer) -> bool:
 def _list_it(slot: Slot) -> str:
     entry = json.dumps({slot.name: {"type": "logical", "database": slot.database, "plugin": slot.plugin}})
     return f"with patronictl edit-config, add slots: {entry}; Patroni then restarts each standby once"
+
+
+def _not_checked(slot: Slot, reason: str) -> Finding:
+    cause = f"a standby keeps a logical slot, but it is not known to be a copy of {slot.name}: {reason}"
+    return Finding("failover_not_checked", Severity.OK, cause, NextStep(_ASK_A_STANDBY), _GUIDE)
 
 
 def _would_lose(slot: Slot, reason: str, advice: str) -> Finding:

@@ -52,7 +52,8 @@ def test_without_the_configuration_it_is_not_known() -> None:
 
 def test_a_failover_slot_needs_postgresql_to_copy_it() -> None:
     assert codes(LIVE, LISTED, failover=True) == ["failover_loses_slot"]
-    assert codes(replace(LIVE, settings={"sync_replication_slots": {"value": "on"}}), {}, failover=True) == []
+    synchronizing = replace(LIVE, settings={"sync_replication_slots": {"value": "on"}})
+    assert codes(synchronizing, {}, failover=True) == ["failover_not_checked"]
 
 
 def test_settings_are_changed_through_patroni() -> None:
