@@ -20,7 +20,11 @@ from local_stack.instance import Instance
 from local_stack.ports import HOST, bootstrap_servers
 from local_stack.processes import Launch, replace
 from local_stack.programs import Say, ensure_debezium, ensure_kafka
-from local_stack.releases import DEBEZIUM_WITHOUT_MANIFESTS, KAFKA_WITHOUT_ENV_PROVIDER
+from local_stack.releases import (
+    DEBEZIUM_WITHOUT_MANIFESTS,
+    KAFKA_THAT_NEEDS_A_DELAY,
+    KAFKA_WITHOUT_ENV_PROVIDER,
+)
 from local_stack.service import CHECK_SECONDS, Service
 
 PLUGIN = "io.debezium.connector.postgresql.PostgresConnector"
@@ -39,6 +43,7 @@ def prepare(instance: Instance, say: Say, name: str = "connect") -> Launch:
         bootstrap=bootstrap_servers(instance),
         replicas=instance.brokers,
         plugins=plugins,
+        rebalance_delay=100 if instance.kafka in KAFKA_THAT_NEEDS_A_DELAY else 0,
         discovery="only_scan" if instance.debezium in DEBEZIUM_WITHOUT_MANIFESTS else "service_load",
         providers="file" if instance.kafka in KAFKA_WITHOUT_ENV_PROVIDER else "env,file",
         exactly_once=instance.exactly_once_support,

@@ -18,4 +18,5 @@ OLDER_DEBEZIUM = {
 OLDER_POSTGRES = {13: "13.22.0"}
 
 KAFKA_WITHOUT_ENV_PROVIDER = frozenset({"3.4"})  # EnvVarConfigProvider came with 3.5 (KIP-887)
+KAFKA_THAT_NEEDS_A_DELAY = frozenset({"3.4"})  # without one, lost tasks stay unassigned (KAFKA-15693)
 DEBEZIUM_WITHOUT_MANIFESTS = frozenset({"1.9"})  # Connect finds these only by a scan (KIP-898)
