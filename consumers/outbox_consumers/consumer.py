@@ -46,7 +46,7 @@ from outbox_consumers.handlers.transaction import NewTransaction
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
 from outbox_consumers.loop.dispatcher import Dispatcher
-from outbox_consumers.loop.embedded import Embedded, Host, Part, StopRequest
+from outbox_consumers.loop.embedded import Embedded, Host, HostedPart, StopRequest
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.inbox_tables import InboxTables
@@ -349,7 +349,7 @@ class Consumer:
 
     def _embedded(self) -> Embedded:
         self._check()
-        return Embedded(self.name, [Part(self._consume, self._state)], self._stop, FINISH_SECONDS)
+        return Embedded(self.name, [HostedPart(self._consume, self._state)], self._stop, FINISH_SECONDS)
 
     def _consume_alone(self, stop: StopRequest) -> None:
         with Stopping(stop.set), rare_collections(20 * self._batch_size), self._state.run():

@@ -31,12 +31,13 @@ from local_stack.java import FLAGS_VARIABLE
 HANDLERS = ("consumers", "orm", "concurrency", "jobs")
 DEFAULT = ("audit", "connector", "relay", "effect", "durable", "writer", *HANDLERS)
 OTHERS = ("orm-writes", "webhooks", "faststream", "exactly-once")
-# The arguments of `scripts/stack up` and its environment, for parts that cannot share the usual stack.
-OWN_STACKS = {
+# The arguments of `scripts/stack up` and its environment, for parts that do not run on the usual stack.
+OWN_STACKS: dict[str, tuple[tuple[str, ...], dict[str, str]]] = {
+    **{part: (("postgres", "kafka"), {}) for part in HANDLERS},
     "rabbitmq": (("postgres", "rabbitmq"), {}),
     "shards": (("--workers=4",), {FLAGS_VARIABLE: "-XX:TieredStopAtLevel=1"}),
 }
-PARTS = (*DEFAULT, *OTHERS, *OWN_STACKS)
+PARTS = tuple(dict.fromkeys((*DEFAULT, *OTHERS, *OWN_STACKS)))
 ERRORS = (subprocess.SubprocessError, psycopg.Error, KafkaException, ProgramFailed, OSError)
 EPILOG = """\
 Starts a stack of its own and deletes it at the end. Exit code: 0 measured, even if a goal was missed; 1 a

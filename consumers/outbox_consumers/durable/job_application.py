@@ -29,7 +29,7 @@ from outbox_consumers.handlers.orm import Orm, handler_transactions
 from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.loop.embedded import Embedded, Host, Part, StopRequest
+from outbox_consumers.loop.embedded import Embedded, Host, HostedPart, StopRequest
 from outbox_consumers.loop.maintenance import InboxMaintenance, KeepIds
 from outbox_consumers.processes.fleet import Address, Fleet, Role, require_real_threads
 from outbox_consumers.processes.health import ProcessState
@@ -244,9 +244,9 @@ class JobApplication(ABC):
 
     def _embedded(self) -> Embedded:
         require_real_threads()
-        parts = [Part(self._work, self._state)]
+        parts = [HostedPart(self._work, self._state)]
         if self._receiver is not None:
-            parts.append(Part(self._receiver._consume, self._receiver._state))
+            parts.append(HostedPart(self._receiver._consume, self._receiver._state))
         return Embedded(self.name, parts, self._stop, self._grace)
 
     def _work(self, host: Host) -> None:

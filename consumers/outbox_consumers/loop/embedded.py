@@ -67,7 +67,7 @@ class Host:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class HostedPart:
     """A function that runs in a thread until `stopping()` is true, and the state that its health shows."""
 
     run: Callable[[Host], None]
@@ -87,7 +87,7 @@ class Embedded:
     After a stop, handlers have `grace` seconds before they are cancelled.
     """
 
-    def __init__(self, name: str, parts: Sequence[Part], stop: StopRequest, grace: float) -> None:
+    def __init__(self, name: str, parts: Sequence[HostedPart], stop: StopRequest, grace: float) -> None:
         self._name = name
         self._parts = parts
         self._stop = stop
@@ -149,7 +149,7 @@ class Embedded:
                 block.uncancel()
             await _end_of(run)
 
-    def _keep_trying(self, part: Part, settled: asyncio.Event) -> None:
+    def _keep_trying(self, part: HostedPart, settled: asyncio.Event) -> None:
         """Run a part, and start it again for as long as a server or a topic is away."""
 
         def started() -> None:
