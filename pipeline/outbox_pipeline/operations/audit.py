@@ -159,7 +159,7 @@ def audit(
             if shape.id_kind is IdKind.NUMBER and found.earliest is not None:
                 inbox = replace(inbox, since=found.earliest - INBOX_SKEW_SECONDS)
             _await_applied(conn, shape, report, inbox, expected, settle_seconds)
-    if report.missing or report.unknown:
+    if report.missing:  # unknown events are named, and have a warning of their own
         report.why_open = "not every event was found"
     elif since is not None or after is not None:
         report.why_open = "only a part of the rows was compared"

@@ -12,6 +12,8 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 
 # By how much a writer's clock may be ahead before a row that was found once is called missing.
 TOLERANCE_SECONDS: Final = 1.0
+# Transactions overlap, so a row may be committed this long before a row with a lower position.
+OVERLAP_MILLISECONDS: Final = 1000
 LATEST_TIME: Final = 2.0**37  # epoch seconds, in the year 6325
 _partition_of = lru_cache(maxsize=65_536)(partition_of)
 
@@ -42,7 +44,7 @@ class PartitionProgress:
     # A row's record may have expired unread if the row is within both of these limits.
     expired_position: int = 0
     expired_before: float = 0.0
-    awaits_record: bool = False  # the next record that is read tells `expired_before`
+    awaits_record: bool = False  # the next records that are read tell these limits better
 
     def skip_expired(self, end: int, position: int, retained_since: float) -> None:
         """Move past the records that Kafka has removed, which were those of rows up to `position`.
@@ -58,6 +60,14 @@ class PartitionProgress:
         """Take the timestamp, in milliseconds, of the oldest record that is left."""
         self.expired_before = min(max(0, timestamp + 1) / 1000, LATEST_TIME)  # it was rounded down
         self.awaits_record = False
+
+    def note_oldest_rows(self, found: Sequence[tuple[int, int]]) -> None:
+        """Take the timestamps and positions of rows whose records are younger than all that have expired."""
+        if found:
+            limit = min(found)[0] + OVERLAP_MILLISECONDS
+            last = max(position for timestamp, position in found if timestamp <= limit)
+            self.expired_position = min(self.expired_position, last)
+            self.awaits_record = False
 
 
 def _own(partitions: Sequence[PartitionProgress], key: str | None) -> Sequence[PartitionProgress]:

@@ -51,8 +51,6 @@ WINDOW: Final = 250_000  # positions for each query
 POLL_SECONDS: Final = 0.1
 TICK_SECONDS: Final = 1.0
 SKEW_SECONDS: Final = 60.0  # by which a writer's clock may be ahead of the publisher's
-# Transactions overlap, so a row may be committed this long before a row with a lower position.
-OVERLAP_MILLISECONDS: Final = 1000
 ZONE_SECONDS: Final = 14 * 3600.0  # by which a local time can be ahead of UTC
 POOLS: Final[PerCluster[ClientPool[KafkaClients]]] = PerCluster(ClientPool)
 
@@ -298,13 +296,15 @@ class Round:
         by_topic: defaultdict[str, RecordIds] = defaultdict(RecordIds)
         for at, batch in batches.items():
             self._note_oldest(at, batch)
+            if not self.rows.has_times:
+                self._note_order(at, batch)
             by_topic[at[0]].extend(batch)
         for name, batch in by_topic.items():
             unresolved = checkpoint.unresolved
             if not batch.ids or not (unresolved or self.on_batch):
                 continue
             span = (-EVERYTHING, EVERYTHING) if self.on_batch else (unresolved.first, unresolved.last)
-            matches, doubted = self._rows_of(name, batch, len(batch.ids), span)
+            matches, doubted = self._rows_of(name, batch, span)
             matches = one_row_each(matches, batch.times, unresolved)
             for group in (self.stored or checkpoint).groups:
                 if group.outcome is Outcome.MISSING and group.topic == name:
@@ -320,14 +320,10 @@ class Round:
             if batch.last_record:
                 checkpoint.topics[at[0]].partitions[at[1]].last_record = batch.last_record
 
-    def _rows_of(
-        self, name: str, batch: RecordIds, count: int, span: tuple[int, int]
-    ) -> tuple[Matches, PositionSet]:
-        """Return the rows of the first `count` records, and the rows that a record is too old for."""
+    def _rows_of(self, name: str, batch: RecordIds, span: tuple[int, int]) -> tuple[Matches, PositionSet]:
+        """Return the rows of the records, and the rows that a record may be too old for."""
         keyed = self.rows.compares_keys and self.routing.form.key is not Encoding.OTHER
-        matches = self.rows.match(
-            name, batch.ids[:count], batch.keys[:count] if keyed else [], batch.digests[:count], span
-        )
+        matches = self.rows.match(name, batch.ids, batch.keys if keyed else [], batch.digests, span)
         if self.routing.skew is None:
             return matches, PositionSet()
         return without_older(matches, batch.times, self.routing.skew, self.checkpoint.restarted_at)
@@ -346,13 +342,25 @@ class Round:
             if not batch.ids:
                 return
             oldest = batch.times[0]
-        if not partition.awaits_record:
+        if partition.awaits_record and self.rows.has_times:
+            partition.note_oldest_record(oldest)
+
+    def _note_order(self, at: Partition, batch: RecordIds) -> None:
+        """Where rows have no time, take the rows of the oldest records for the limit of what has expired."""
+        partitions = self.checkpoint.topics[at[0]].partitions
+        emptied = [other for other in partitions if other.expired_position and other.offset == other.start]
+        if not (batch.ids and self.rows.state.sequence and (emptied or partitions[at[1]].awaits_record)):
             return
-        partition.note_oldest_record(oldest)
-        if batch.ids and self.rows.state.sequence and not self.rows.has_times:  # only the order tells the age
-            count = sum(time <= batch.times[0] + OVERLAP_MILLISECONDS for time in batch.times)
-            numbers = self._rows_of(at[0], batch, count, (-EVERYTHING, self.checkpoint.position))[0].numbers
-            partition.expired_position = min(partition.expired_position, max(numbers, default=EVERYTHING))
+        matches, _ = self._rows_of(at[0], batch, (-EVERYTHING, self.checkpoint.position))
+        found = [
+            (batch.times[place], number)
+            for number, place in zip(matches.numbers, matches.places, strict=True)
+        ]
+        if partitions[at[1]].awaits_record:
+            partitions[at[1]].note_oldest_rows(found)
+        for other in emptied:
+            if not other.awaits_record:  # it has lost only what is older than the retention
+                other.note_oldest_rows([pair for pair in found if pair[0] >= other.expired_before * 1000])
 
     def judge(self, target: Mark) -> None:
         """Decide the rows whose records would have been read by now."""

@@ -29,6 +29,7 @@ from outbox_pipeline.servers.relay_names import relay_names
 BATCH_ROWS: Final = 5000
 # Key columns whose text in PostgreSQL is also the text in the record.
 _KEY_TYPES: Final = ("text", "character varying", "uuid", "smallint", "integer", "bigint")
+_TIME_TYPES: Final = ("timestamp with time zone", "timestamp without time zone")
 # The bytes of a record's value, by the type of the payload column.
 _CONTENT: Final[Mapping[str, LiteralString]] = {
     "bytea": "{payload}",
@@ -150,7 +151,7 @@ class Rows:
 
     @property
     def has_times(self) -> bool:
-        return "occurred_at" in self.shape.columns
+        return self.shape.type_of("occurred_at") in _TIME_TYPES
 
     @property
     def compares_keys(self) -> bool:

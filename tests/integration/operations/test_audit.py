@@ -77,6 +77,17 @@ def test_clocks_that_are_wrong_hide_nothing(new_relayed: NewRelayed) -> None:
     assert (books.missing, books.unexpected) == (20, 20)
 
 
+def test_the_records_of_pruned_rows_are_not_unexpected(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(archive=True)
+    relayed.write(5)
+    with relayed.connect() as conn:
+        conn.execute("UPDATE outbox SET occurred_at = now() - interval '8 days' WHERE position <= 3")
+        relayed.carry(Mode.ARCHIVE)
+        conn.execute("DELETE FROM outbox_history WHERE position <= 4")
+    books = audited(relayed)
+    assert (books.delivered, books.pruned, books.unexpected) == (1, 3, 1)
+
+
 def test_an_outbox_of_many_days(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(archive=True, outbox={"partition": "daily"})
     relayed.write(500)

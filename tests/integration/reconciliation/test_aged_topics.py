@@ -10,10 +10,11 @@ from confluent_kafka import OFFSET_END, TopicPartition
 
 from fixtures.relay import NewRelayed
 from outbox_connectors.errors import Refused
+from outbox_connectors.record import partition_of
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit, missing_rows, prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, stored_form
-from support.hand_published import HandPublished, missing
+from support.hand_published import HandPublished, adopted, missing
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS
 
@@ -75,9 +76,8 @@ def test_prune_believes_the_checkpoint_only_if_the_owner_says_so(by_hand: HandPu
     empty(by_hand, 0)
     done = pruned(by_hand)
     assert (done.rows, done.unverified, done.expired) == (2, 2, 2)
-    by_hand.run("DROP TABLE outbox_relay")  # a relay leaves records without rows by design
     report = audited(by_hand)
-    assert (report.exit_code, report.delivered, report.pruned, report.unexpected) == (0, 2, 2, 0)
+    assert (report.exit_code, report.written, report.unknown) == (0, 2, 0)
     with pytest.raises(Refused, match="only the checkpoint says"):
         pruned(by_hand)
     assert pruned(by_hand, expired_too=True).rows == 2
@@ -162,3 +162,28 @@ def test_no_unknown_row_brings_a_deleted_key_of_a_compacted_topic_back(by_hand: 
     assert published() == [first, tombstone]
     assert by_hand.write_off("not needed", ids=[tombstone]) == 1
     assert published() == []
+
+
+def test_without_times_a_row_is_missing_if_an_earlier_one_still_has_its_record(
+    by_hand: HandPublished,
+) -> None:
+    definition = adopted(by_hand, "bigserial PRIMARY KEY")
+    by_hand.run('ALTER TABLE "Events" DROP at')
+    assert definition.outbox.columns is not None
+    columns = replace(definition.outbox.columns, occurred_at="")
+    definition = replace(definition, captured=replace(definition.outbox, columns=columns))
+    keys = sorted(range(9), key=lambda key: partition_of(b"%d" % key, 2))
+    insert = (
+        """INSERT INTO "Events" VALUES (DEFAULT, 'order', %s) RETURNING kind, "100%% key"::text, "Id"::text"""
+    )
+
+    def written(*partitions: int) -> list[tuple[str, str, str]]:
+        return [by_hand.run(insert, keys[-partition])[0] for partition in partitions]
+
+    by_hand.produce(written(0, 1))
+    empty(by_hand, 0)
+    empty(by_hand, 1)
+    by_hand.produce(written(0, 0))
+    by_hand.run('DELETE FROM "Events" WHERE "Id" = 3')  # the oldest record that is left has no row
+    written(0, 1)
+    assert (missing(definition, Outcome.UNKNOWN), missing(definition)) == (["1", "2"], ["5", "6"])
