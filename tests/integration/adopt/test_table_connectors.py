@@ -166,6 +166,10 @@ def take_a_new_snapshot(existing: ExistingOutbox, config: dict[str, str]) -> Non
         return any(b"in the gap" in (one.value or b"") for one in existing.reader.read(0.5))
 
     until(arrived, "the row that was written in the gap")
+    assert "did not exist" in expect(existing, "events_missing")["cause"]
+    (accept,) = blocks(read("how-to/watch-debezium").replace("inventory", name))[2].commands()
+    existing.run(*shlex.split(accept)[1:])
+    assert "events_missing" not in json.dumps(look(existing, "status"))
 
 
 def test_the_remedies_of_doctor(existing: ExistingOutbox) -> None:
