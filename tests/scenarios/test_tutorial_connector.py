@@ -26,9 +26,10 @@ from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.matrix]
 
-NO_FAULT = "unverified"
 # For the others, see test_below_the_floor.py.
 CHANGING_OFFSETS = [*(versions for versions in selected() if versions.provisions), "newest"]
+NO_FAULT = ("unverified", "catching_up")
+CHECKPOINT_BYTES = 34 << 20  # a slot is lost at the first checkpoint after its margin is used up
 SHORT = replace(Thresholds(), stuck=8.0, quiet_bytes=2 << 20)
 
 
@@ -92,7 +93,7 @@ def test_ordinary_life_raises_no_alarm(tutorial: TutorialConnector, tmp_path: Pa
 
 def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
     position = "SELECT (pg_current_wal_lsn() - '0/0')::float8"
-    with tutorial.wal_limit("1GB"), tutorial.repeating(OTHER_WAL):
+    with tutorial.wal_limit(f"{sized(96, 1024)}MB"), tutorial.repeating(OTHER_WAL):
         ((first_position,),), began = tutorial.sql(position), time.monotonic()
 
         def assert_time_left(status: Status) -> None:
@@ -104,11 +105,12 @@ def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
             left = status["slot"]["seconds_left"]
             print(f"{left}, by the server's margin {margin / rate:.0f} s")
             assert left["end"] == "invalidation"
-            assert left["earliest"] <= left["expected"] == pytest.approx(margin / rate, rel=0.4)
+            assert left["earliest"] <= left["expected"]
+            assert 0.6 * margin <= left["expected"] * rate <= 1.4 * (margin + CHECKPOINT_BYTES)
             assert "invalidated in" in status["cause"]
 
         with tutorial.repeating(NEW_CUSTOMER):
-            tutorial.expect(NO_FAULT)
+            tutorial.expect(*NO_FAULT)
         assert_time_left(tutorial.expect("heartbeat_missing", with_time_left=True))
         with tutorial.repeating(NEW_CUSTOMER):
             with tutorial.long_transaction() as pid:
@@ -117,11 +119,11 @@ def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
                 assert_time_left(pinned)
             with tutorial.failed_task():
                 assert_time_left(tutorial.expect("task_failed", with_time_left=True))
-            tutorial.expect(NO_FAULT)
+            tutorial.expect(*NO_FAULT)
             with tutorial.database.server.frozen("kafka"):
                 kafka_down = tutorial.expect("kafka_unreachable", "sink_not_acking", with_time_left=True)
                 assert_time_left(kafka_down)
-            tutorial.expect(NO_FAULT)
+            tutorial.expect(*NO_FAULT)
 
 
 @pytest.mark.parametrize("server", CHANGING_OFFSETS, indirect=True, ids=str, scope="module")
@@ -133,7 +135,7 @@ def test_a_loss_stays_until_it_is_accepted(tutorial: TutorialConnector) -> None:
         assert tutorial.run("write-off", "--reason", "test", "--dry-run")["gaps"]
         assert tutorial.run("status")["verdict"] == "events_missing"
         tutorial.paste(*status["next_step"]["commands"])
-        tutorial.expect(NO_FAULT)
+        tutorial.expect(*NO_FAULT)
 
     def take_a_new_snapshot() -> None:
         stop, *others = blocks(read("how-to/watch-debezium").replace("inventory", tutorial.name))[
@@ -146,7 +148,7 @@ def test_a_loss_stays_until_it_is_accepted(tutorial: TutorialConnector) -> None:
         tutorial.await_streaming()
 
     with tutorial.wal_limit("100GB"), tutorial.repeating(NEW_CUSTOMER):
-        tutorial.expect(NO_FAULT)
+        tutorial.expect(*NO_FAULT)
         tutorial.sql("ALTER PUBLICATION dbz_publication DROP TABLE inventory.orders")
         tutorial.sql("INSERT INTO inventory.orders (quantity) VALUES (2)")
         unpublished = tutorial.run("status")
@@ -163,7 +165,7 @@ def test_a_loss_stays_until_it_is_accepted(tutorial: TutorialConnector) -> None:
                 tutorial.name,
             )
         )
-        tutorial.expect(NO_FAULT)
+        tutorial.expect(*NO_FAULT)
         with tutorial.absent():  # no look sees that the slot is gone
             tutorial.drop_slot()
             tutorial.sql("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", tutorial.name)

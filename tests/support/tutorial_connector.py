@@ -107,7 +107,7 @@ class TutorialConnector:
 
         def given() -> Status | None:
             status = self.run("status", "--interval", "0.5")
-            print(status["severity"], status["verdict"], status["cause"])
+            print(status["severity"], status["verdict"], status["cause"], flush=True)
             if with_time_left and not (status["slot"] and status["slot"]["seconds_left"]):
                 return None
             return status if status["verdict"] in verdicts else None
