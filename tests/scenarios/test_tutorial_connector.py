@@ -117,13 +117,12 @@ def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
                 pinned = tutorial.expect("pinned_by_transaction")
                 assert f"backend {pid} " in pinned["cause"]
                 assert_time_left(pinned)
-            with tutorial.failed_task():
-                assert_time_left(tutorial.expect("task_failed", with_time_left=True))
             tutorial.expect(*NO_FAULT)
             with tutorial.database.server.frozen("kafka"):
-                kafka_down = tutorial.expect("kafka_unreachable", "sink_not_acking", with_time_left=True)
-                assert_time_left(kafka_down)
+                assert_time_left(tutorial.expect("kafka_unreachable", "sink_not_acking", with_time_left=True))
             tutorial.expect(*NO_FAULT)
+            with tutorial.failed_task():
+                assert_time_left(tutorial.expect("task_failed", with_time_left=True))
 
 
 @pytest.mark.parametrize("server", CHANGING_OFFSETS, indirect=True, ids=str, scope="module")

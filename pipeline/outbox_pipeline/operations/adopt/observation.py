@@ -216,16 +216,16 @@ class Observer:
                         self.say(f"{connector.name}: using the connector's own login, at {conn.info.host}")
                     return _ChosenLogin(login.conninfo.value, verified=True)
             except UnknownServer as error:
+                if login.source is LoginSource.CONNECTOR:
+                    why = "its own login may lead to another server from here"
                 doubted.append(_ChosenLogin(login.conninfo.value, verified=False, doubt=error))
             except (OutboxError, psycopg.Error) as error:
                 if login.source is LoginSource.CONNECTOR:
                     problem = error.problem if isinstance(error, OutboxError) else error
                     why = f"its own login does not work from here ({problem})"
-        if doubted:
-            return doubted[0]
         if not one_server or all(login.is_connectors_own for login in candidates):
             self.say(f"{connector.name}: {why}; {logins.remedy(view)}")
-        return _ChosenLogin(self.environ.get(ADMIN_VARIABLE, ""), verified=False)
+        return doubted[0] if doubted else _ChosenLogin(self.environ.get(ADMIN_VARIABLE, ""), verified=False)
 
     def _kafka(self, access: ServerAccess, name: str) -> Mapping[str, str]:
         """Return the settings of Kafka's clients; none if the address was guessed, and wrongly.
