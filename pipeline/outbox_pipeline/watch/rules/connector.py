@@ -571,7 +571,7 @@ def catching_up(facts: Facts) -> Diagnosis | None:
     cause = f"the connector is working through a backlog of {size(facts.undelivered)} of WAL{when}"
     if facts.eta is None and not facts.drain_rate:
         cause = (
-            f"{size(facts.undelivered)} of WAL wait for the connector, which has not been seen to confirm "
-            f"any for {duration(facts.confirmed_still)}; up to {duration(facts.thresholds.stuck)} is normal"
+            f"the connector has a backlog of {size(facts.undelivered)} of WAL, and has confirmed none of it "
+            f"for {duration(facts.confirmed_still)}; up to {duration(facts.thresholds.stuck)} is normal"
         )
     return Diagnosis(cause, evidence={"drain_rate": facts.drain_rate, "wal_rate": facts.wal_rate})
