@@ -1,6 +1,6 @@
-"""Notice a handler that writes through a Django connection which does not hold its transaction.
+"""Notice a handler that writes outside its transaction: on a Django connection, or in a SQLAlchemy session.
 
-Such a write is committed at once, and repeated with every retry. Django is never imported here.
+Such a write is repeated with every retry, or lost if nobody commits it. Neither library is imported here.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextvars import ContextVar, Token
 from functools import cache
 from typing import Any, Final, Protocol
+from weakref import WeakSet
 
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.statements import writes
@@ -33,11 +34,14 @@ RUNNING: Final[ContextVar[tuple[str, Transaction] | None]] = ContextVar("outbox_
 # handler runs, from a thread that has never called a handler or served a request.
 _running: Final[dict[Transaction, str]] = {}  # event types
 _thread: Final = threading.local()
+_watched_sessions: Final[WeakSet[Any]] = WeakSet()
 
 
 def begin_call(event_type: str, transaction: Transaction) -> Token[Any]:
     """Note that a handler runs. Pass the result to `end_call`."""
     _watch_django()
+    if "sqlalchemy.orm" in sys.modules:
+        _watch_sqlalchemy()
     _running[transaction] = event_type
     return RUNNING.set((event_type, transaction))
 
@@ -108,3 +112,47 @@ def _warn_of_thread(event_type: str) -> None:
         "the write is outside the transaction of its event, and a retry or a crash repeats it",
         threading.current_thread().name, event_type,
     )  # fmt: skip
+
+
+@cache
+def _watch_sqlalchemy() -> None:
+    sessions = sys.modules["sqlalchemy.orm"].Session
+    sys.modules["sqlalchemy.event"].listen(sessions, "after_transaction_create", _watch_session)
+
+
+def _watch_session(session: Any, transaction: object) -> None:
+    """Listen to a session that a handler uses, unless it is the one that the handler has received."""
+    if RUNNING.get() is None or hasattr(session, "outbox_owner") or session in _watched_sessions:
+        return
+    _watched_sessions.add(session)
+    sqlalchemy = sys.modules["sqlalchemy"]
+
+    def note_write(*_: object) -> None:
+        if running := RUNNING.get():
+            _warn_of_session(running[0])
+
+    def note_statement(connection: object, cursor: object, statement: str, *_: object) -> None:
+        if writes(statement):
+            note_write()
+
+    def note_connection(session: object, transaction: object, connection: object) -> None:
+        if RUNNING.get() is not None:
+            sqlalchemy.event.listen(connection, "before_cursor_execute", note_statement)
+
+    def note_detached(session: object, instance: object) -> None:
+        if sqlalchemy.inspect(instance).modified:
+            note_write()
+
+    sqlalchemy.event.listen(session, "after_begin", note_connection)
+    sqlalchemy.event.listen(session, "transient_to_pending", note_write)
+    sqlalchemy.event.listen(session, "persistent_to_detached", note_detached)
+
+
+@cache
+def _warn_of_session(event_type: str) -> None:
+    log.warning(
+        "the handler of %s commits a session of its own, or writes in it, outside the transaction of its "
+        "event, so the write may be repeated or lost; pass its sessionmaker or scoped session as sessions=, "
+        "and use the session that the handler receives",
+        event_type,
+    )

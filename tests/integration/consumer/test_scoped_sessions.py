@@ -108,14 +108,16 @@ def test_changes_in_a_session_that_is_not_the_handler_s_are_told(
     def look_up(session: Any, event: Event) -> None:
         with shop.web.app_context():
             ticket = shop.ticket.query.filter_by(order_id="1").one()
-            if event.type.endswith("Write"):
+            if event.type.endswith("Change"):
                 ticket.paid = True
+            elif event.type.endswith("Update"):
+                shop.ticket.query.update({"paid": True})
 
-    for kind in ("Read", "Write"):
+    for kind in ("Read", "Change", "Update"):
         app.handler(f"{bench.topic}.{kind}")(look_up)
         with sessions() as session:
             app.test([Event(f"{bench.topic}.{kind}", id=uuid7())], session)
-        assert (f"{kind} commits a session of its own, or changes" in caplog.text) == (kind == "Write")
+        assert (f"{kind} commits a session of its own, or writes" in caplog.text) == (kind != "Read")
 
 
 @pytest.mark.parametrize("name", ["sync psycopg2", "async asyncpg"])

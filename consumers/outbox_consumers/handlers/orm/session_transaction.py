@@ -11,13 +11,10 @@ import inspect
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
-from functools import cache
-from typing import Any, Final, Protocol, TypeVar
-from weakref import WeakSet
+from typing import Any, Protocol, TypeVar
 
-import sqlalchemy
 from psycopg.pq import TransactionStatus as Status
-from sqlalchemy import Connection, Engine, event, orm
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import SQLAlchemyError
 
 from outbox_connectors.shared.clients.drivers import UserTransaction, sqlstate_of, transaction_of
@@ -32,7 +29,6 @@ from outbox_consumers.errors import (
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, JoinedSession
 from outbox_consumers.handlers.orm.transaction import OrmTransaction, log_failed_callback
-from outbox_consumers.handlers.other_connections import RUNNING
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.statements import TransactionSettings, writes
 from outbox_consumers.handlers.transaction import OuterTransactionLost, no_connection, used_afterwards
@@ -40,7 +36,6 @@ from outbox_consumers.handlers.transaction import OuterTransactionLost, no_conne
 log = logging.getLogger("outbox_consumers")
 
 T = TypeVar("T")
-_WATCHED: Final[WeakSet[orm.Session]] = WeakSet()
 
 
 class Sessions(Protocol):
@@ -333,33 +328,3 @@ def _execute(pooled: Any, text: str) -> None:
         cursor.execute(text)
     finally:
         cursor.close()
-
-
-@event.listens_for(orm.Session, "after_transaction_create")
-def _watch_other_session(session: orm.Session, transaction: object) -> None:
-    """Warn if a handler changes objects in another session, which commits them on its own or never."""
-    if RUNNING.get() is None or isinstance(session, JoinedSession) or session in _WATCHED:
-        return
-    _WATCHED.add(session)
-
-    def warn(*_: object) -> None:
-        if (running := RUNNING.get()) is not None:
-            _warn_once(running[0])
-
-    def warn_if_changed(session: orm.Session, instance: Any) -> None:
-        if sqlalchemy.inspect(instance).modified:
-            warn()
-
-    for name in ("before_commit", "before_flush", "transient_to_pending"):
-        event.listen(session, name, warn)
-    event.listen(session, "persistent_to_detached", warn_if_changed)
-
-
-@cache
-def _warn_once(event_type: str) -> None:
-    log.warning(
-        "the handler of %s commits a session of its own, or changes objects in it, outside the transaction "
-        "of its event, so these writes may be repeated or lost; use the session that it receives, or pass "
-        "your scoped session as sessions=",
-        event_type,
-    )
