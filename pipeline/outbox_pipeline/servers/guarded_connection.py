@@ -18,6 +18,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
+from outbox_connectors.errors import Refused
 from outbox_pipeline.servers import trust
 
 # Only a trusted role, or one that it has granted TRIGGER, can change a table that has passed the check.
@@ -88,10 +89,12 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
         self.server_cursor_factory = _ServerCursor
         self._checked_at: dict[str, float] = {}
 
-    def checked(self, query: Any) -> Any:
+    def checked(self, query: Any, *, has_parameters: bool) -> Any:
         """Check the tables of a statement, and return it ready to be sent."""
         text = query.as_string(self) if isinstance(query, sql.Composable) else query
         tables = tables_in(text.decode(self.info.encoding) if isinstance(text, bytes) else text)
+        if has_parameters:
+            tables = NamedTables(tuple(map(_as_sent, tables.possible)), tuple(map(_as_sent, tables.required)))
         now = time.monotonic()
         due = [name for name in tables.possible if now - self._checked_at.get(name, -inf) > RECHECK_SECONDS]
         if not due:
@@ -116,6 +119,13 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
             raise psycopg.OperationalError(f"no answer within {self.answer_seconds:g} s") from None
 
 
+def _as_sent(name: str) -> str:
+    """Return the name that the server gets in a statement with parameters, where psycopg interprets `%`."""
+    if "%" in name.replace("%%", ""):
+        raise Refused("a table with % in its name cannot be used", where=f"table {name}", remedy="rename it")
+    return name.replace("%%", "%")
+
+
 def _unquoted(name: str) -> str:
     """Return a qualified name as PostgreSQL's messages show it: "public.outbox"."""
     return name.replace('"."', ".")
@@ -135,26 +145,26 @@ def _until(deadline: float, operation: Generator[Any, Any, Result]) -> Generator
         return result
 
 
-def _checked(cursor: psycopg.Cursor[Any], query: Any) -> Any:
+def _checked(cursor: psycopg.Cursor[Any], query: Any, params: object) -> Any:
     conn = cursor.connection
     assert isinstance(conn, GuardedConnection)
-    return conn.checked(query)
+    return conn.checked(query, has_parameters=params is not None)
 
 
 class _Cursor(psycopg.Cursor[Any]):
-    def execute(self, query: Any, *args: Any, **kwargs: Any) -> Self:
-        return super().execute(_checked(self, query), *args, **kwargs)
+    def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Self:
+        return super().execute(_checked(self, query, params), params, **kwargs)
 
-    def executemany(self, query: Any, *args: Any, **kwargs: Any) -> None:
-        super().executemany(_checked(self, query), *args, **kwargs)
+    def executemany(self, query: Any, params_seq: Any, **kwargs: Any) -> None:
+        super().executemany(_checked(self, query, params_seq), params_seq, **kwargs)
 
-    def stream(self, query: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
-        return super().stream(_checked(self, query), *args, **kwargs)
+    def stream(self, query: Any, params: Any = None, **kwargs: Any) -> Iterator[Any]:
+        return super().stream(_checked(self, query, params), params, **kwargs)
 
-    def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Any:
-        return super().copy(_checked(self, statement), *args, **kwargs)
+    def copy(self, statement: Any, params: Any = None, **kwargs: Any) -> Any:
+        return super().copy(_checked(self, statement, params), params, **kwargs)
 
 
 class _ServerCursor(psycopg.ServerCursor[Any]):
-    def execute(self, query: Any, *args: Any, **kwargs: Any) -> Self:
-        return super().execute(_checked(self, query), *args, **kwargs)
+    def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Self:
+        return super().execute(_checked(self, query, params), params, **kwargs)

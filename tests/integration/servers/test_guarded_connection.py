@@ -136,6 +136,17 @@ def test_a_session_that_keeps_its_search_path_refuses_overloads(shared: SharedDa
     shared.session().close()
 
 
+def test_the_name_is_checked_that_the_server_gets(shared: SharedDatabase) -> None:
+    shared.as_superuser('CREATE TABLE app."a%%" (n int); CREATE TABLE app."a%s" (n int)')
+    shared.as_stranger('CREATE VIEW app."a%" AS SELECT app.trap(); CREATE VIEW app."a$1" AS TABLE app."a%"')
+    with shared.session() as conn:
+        conn.execute('TABLE "app"."a%%"')
+        with pytest.raises(Refused, match="not trusted"):
+            conn.execute('TABLE "app"."a%%"', ())
+        with pytest.raises(Refused, match="rename it"):
+            conn.execute('TABLE "app"."a%s"', (1,))
+
+
 def test_a_late_answer_ends_the_session(database: Database) -> None:
     with postgres.admin_session(Secret(database.conninfo), None, answer_seconds=0.3) as conn:
         with pytest.raises(psycopg.OperationalError, match=r"no answer within 0\.3 s"):
