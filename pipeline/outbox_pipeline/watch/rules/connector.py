@@ -26,7 +26,7 @@ from outbox_pipeline.watch.rules import (
 from outbox_pipeline.watch.rules.formatting import count, duration, size
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, change_setting, look_at_connector
 from outbox_pipeline.watch.rules.server import still_delivers
-from outbox_pipeline.watch.rules.slot_and_offset import holder, position, snapshot_session, task_runs
+from outbox_pipeline.watch.rules.slot_and_offset import holder, offset_unknown, position, snapshot_session, task_runs
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
 RESUME = NextStep("unless somebody is still working on it, resume it", ("outboxctl connectors resume",))
@@ -425,9 +425,11 @@ def _rows_waiting(facts: Facts) -> int | None:
 
     The estimate is the number of rows inserted since the slot last advanced. In a sharded pipeline, that
     number is too high, because it includes the rows of other shards. To avoid a false alarm, 0 is returned
-    while the reconciliation finds the rows of all shards on Kafka.
+    while the reconciliation finds the rows of all shards on Kafka. The same holds if the stored offset is not
+    known: the slot confirms delivered rows only with the next record.
     """
-    return 0 if facts.names.shard and delivery.is_current(facts) else facts.waiting.count
+    too_high = facts.names.shard is not None or offset_unknown(facts)
+    return 0 if too_high and delivery.is_current(facts) else facts.waiting.count
 
 
 def _topic_missing(facts: Facts) -> Diagnosis | None:

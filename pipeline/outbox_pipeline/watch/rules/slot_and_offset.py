@@ -61,11 +61,15 @@ def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
     )
 
 
+def offset_unknown(facts: Facts) -> bool:
+    """Return whether the stored offset can never be read: there is no REST API, or no endpoint for it."""
+    return facts.names.external or (facts.connect is not None and not facts.connect.offset_known)
+
+
 def _may_have_offset(facts: Facts, postgres: PostgresSample) -> bool:
-    """Return whether an offset that cannot be read may have been stored: the connector has been set up."""
-    if facts.names.external:
-        return postgres.publication is not None
-    return facts.connect is not None and not facts.connect.offset_known
+    if facts.names.external and postgres.publication is None:
+        return False  # apply has not run yet
+    return offset_unknown(facts)
 
 
 def seen_before(facts: Facts) -> bool:
