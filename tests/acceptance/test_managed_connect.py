@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
+from fixtures.provision import PROGRAM
 from fixtures.stack import Database, Stack
 from support import pages
 from support.connector_service import connector_service
@@ -78,6 +79,7 @@ def test_from_init_through_a_lost_slot_to_healthy(stack: Stack, database: Databa
     reader = ReaderTerminal(tmp_path)
     with connector_service(database) as service:
         reader.environ |= {**stack.environ, "PWD": str(tmp_path), "OUTBOX_CONNECT_URL": service.closed_url}
+        reader.environ["PATH"] = f"{PROGRAM.parent}:{reader.environ['PATH']}"
         reader.follow(create)
         config = json.loads((tmp_path / "connector.json").read_bytes())["config"]
         service.create(config)

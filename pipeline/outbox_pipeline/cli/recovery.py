@@ -63,6 +63,8 @@ def recover_(
     original order, but none that a compacted topic has superseded. A row that Kafka refuses becomes a dead
     letter. Ends with an audit, which counts the events that could not be decided, and with its exit code. If
     the command is interrupted, run it again.
+
+    An external connector is left to you: the command says how to start it, and exits 3. Then run it again.
     """
     begin = moment(since)
     with invocation.pipeline() as pipeline:
@@ -88,6 +90,11 @@ def recover_(
             include_unknown=include_unknown,
             moved=moved,
         )
+    if done.report is None:
+        slots = ", ".join(shard.postgres.slot for shard in done.plan.repaired)
+        unread = f"nothing reads slot {slots}: it keeps all WAL until the connector runs"
+        title = f"{done.published:,} events published; {unread}"
+        return CommandResult(done.document(), [title, *done.instructions], done.exit_code)
     lines = list(audit_lines(done.report, f"{done.published:,} events published; "))
     if done.report.unexpected:
         why = "unexpected records have no row: their rows were deleted early, or lost in a restore"

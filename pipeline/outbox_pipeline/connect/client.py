@@ -144,7 +144,7 @@ class ConnectClient:
         """List the topics that a connector has written to. The result is empty if topic tracking is off."""
         try:
             answer = self._http.send("GET", f"{_path(name)}/topics")
-        except AccessDenied:  # the answer with topic.tracking.enable=false (KIP-558)
+        except (NotOffered, AccessDenied):  # denied with topic.tracking.enable=false (KIP-558)
             return ()
         entry = answer.body.get(name) if isinstance(answer.body, dict) else None
         topics = entry.get("topics") if isinstance(entry, dict) else None

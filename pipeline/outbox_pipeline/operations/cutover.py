@@ -89,11 +89,7 @@ def advance_slots(conn: Connection, definition: Definition, end: str) -> None:
         try:
             conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
         except psycopg.errors.ObjectInUse as error:
-            raise Refused(
-                "another client reads the slot",
-                where=f"slot {shard.postgres.slot}",
-                remedy="stop that client (outboxctl connectors stop), then run this command again",
-            ) from error
+            raise slots.in_use(shard.postgres.slot) from error
 
 
 def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | None], bool]) -> None:

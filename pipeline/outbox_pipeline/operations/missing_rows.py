@@ -91,9 +91,16 @@ def not_overtaken(
     if not (rows and compaction.compacted_topics(definition, rows)):
         yield rows
         return
+    relayed = publisher.read_current(pipeline.conn, definition) is Publisher.RELAY
+    if not (relayed or definition.connect.has_api):
+        raise Refused(
+            "must not run while rows are published to a compacted topic: they could follow newer ones",
+            where=f"connector {pipeline.connector}",
+            remedy="stop or delete it in the service that runs it, then run outboxctl recover again",
+        )
     pipeline.say("pausing the publisher: rows of a compacted topic must not follow newer ones")
     with ExitStack() as paused:
-        if publisher.read_current(pipeline.conn, definition) is Publisher.RELAY:
+        if relayed:
             paused.enter_context(switch.workers_kept_out(pipeline.conn, relay_names(definition)))
         else:
             for shard in definition.shards:

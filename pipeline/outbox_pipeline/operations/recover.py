@@ -31,7 +31,7 @@ from outbox_pipeline import provision
 from outbox_pipeline.connect import identity, offsets, registration, restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit, cutover, missing_rows, switch
+from outbox_pipeline.operations import audit, cutover, missing_rows, recover_external, switch
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.operations.identity import refuse_copy
@@ -105,24 +105,30 @@ class _ConnectorState:
 class RecoveryResult:
     """The result of a recovery: how many events were published, and the audit afterwards.
 
-    `dead_letters` maps the id of each row that was set aside to the reason.
+    `dead_letters` maps the id of each row that was set aside to the reason. `report` is None if an external
+    connector has yet to be started, as `instructions` says.
     """
 
     plan: RecoveryPlan
     published: int
-    report: AuditReport
+    report: AuditReport | None
     dead_letters: Mapping[str, str]
 
     @property
     def exit_code(self) -> ExitCode:
-        return self.report.exit_code
+        return ExitCode.DIFFERENT if self.report is None else self.report.exit_code
+
+    @property
+    def instructions(self) -> list[str]:
+        return recover_external.instructions(self.plan.repaired) if self.report is None else []
 
     def document(self) -> dict[str, Any]:
         return {
             **self.plan.document(),
             "published": self.published,
             "dead_letters": [{"id": one, "cause": cause} for one, cause in self.dead_letters.items()],
-            "audit": self.report.document(),
+            "audit": None if self.report is None else self.report.document(),
+            "instructions": self.instructions,
         }
 
 
@@ -152,7 +158,8 @@ def plan(pipeline: Pipeline, *, moved: bool = False) -> RecoveryPlan:
     shard_layout.refuse_other(conn, definition)
     switch.refuse_unfinished(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
-    plans = [diagnose(shard) for shard in pipeline.shards]
+    has_api = definition.connect.has_api
+    plans = [diagnose(shard) if has_api else _diagnose_external(shard) for shard in pipeline.shards]
     _preflight(pipeline, broken=any(one.broken for one in plans), moved=moved)
     plans.sort(key=lambda one: not one.broken)
     alike = [one for one in plans if one.broken == plans[0].broken]
@@ -216,6 +223,16 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
     readable = not lost and config is not None and (bool(stopped) or _is_unfinished(client.offsets(name)))
     shards = [(definition,) if broken and applies else () for applies in (True, readable, lost)]
     return RecoveryPlan(worst.code, definition.about(worst.cause), broken, steps, *shards)
+
+
+def _diagnose_external(shard: Pipeline) -> RecoveryPlan:
+    diagnosis, definition = recover_external.diagnose(shard), shard.definition
+    cause = definition.about(diagnosis.cause)
+    if diagnosis.severity is Severity.OK:
+        return RecoveryPlan(diagnosis.code, cause, False, ("wait for a canary", _PUBLISH_STEP))
+    steps = tuple(recover_external.steps(shard, diagnosis))
+    lost = () if diagnosis.code == recover_external.NOT_READ else (definition,)
+    return RecoveryPlan(diagnosis.code, cause, True, steps, repaired=(definition,), lost=lost)
 
 
 def _refuse_to_skip_slot(definition: Definition, cause: str, reason: str) -> None:
@@ -322,6 +339,11 @@ def recover(
             publisher.store_connector(conn, definition, "recover")
         for shard in map(pipeline.of, found.lost):  # the slot may have held events that have no row
             _record(shard, Gap(found.code, f"slot {shard.slot} was lost or missing"))
+        if found.repaired and not definition.connect.has_api:
+            for shard in map(pipeline.of, found.repaired):
+                find, send = partial(missing, shard), partial(publish, shard, found.cause)
+                published += recover_external.repair(shard, find, send)
+            return RecoveryResult(found, published, None, dead)
         for shard, until in _skip_slots(pipeline, found):
             rows = missing(shard, until=until)
             held = slot_events.held_ids(conn, shard.definition)  # they committed after the cutover
@@ -420,14 +442,21 @@ def _start(pipeline: Pipeline, found: RecoveryPlan) -> None:
             cutover.stop_for_failover(shard)
         # Resuming the connector would not recreate a missing object, such as the heartbeat table.
         provision.apply_postgres(pipeline)
+    if pipeline.definition.connect.has_api:
+        _start_connectors(pipeline)
+    else:
+        cutover.wait_for_canary(pipeline)
+    origin.record_if_missing(pipeline.conn, pipeline.definition, pipeline.say)
+    with suppress(psycopg.errors.InsufficientPrivilege):
+        gap_table.mark_repaired(pipeline.conn, pipeline.definition)
+
+
+def _start_connectors(pipeline: Pipeline) -> None:
     for shard in pipeline.shards:
         config = shard.client.config(shard.connector)
         if config is not None and identity.is_readdressed(shard.definition, config):
             debezium_connector.register(shard)  # its slot has survived a failover
     cutover.start_connectors(pipeline, outdated=_is_unfinished)
-    origin.record_if_missing(pipeline.conn, pipeline.definition, pipeline.say)
-    with suppress(psycopg.errors.InsufficientPrivilege):
-        gap_table.mark_repaired(pipeline.conn, pipeline.definition)
 
 
 def _without_repetitions(say: Say) -> Say:

@@ -39,7 +39,7 @@ class DeliveryCheck:
 def after_apply(pipeline: Pipeline, done: Plan) -> DeliveryCheck:
     """Check delivery after `done` was applied. If that changed nothing, the task has run all the time."""
     if not pipeline.definition.connect.has_api:
-        return _check_canary_alone(pipeline)
+        return check_delivery(pipeline)
     touched = any(found.state is not State.PRESENT for found in done.objects)
     steady = STEADY_SECONDS if touched else 0.0
     pipeline.say(f"waiting until the task runs{f' {steady:.0f} s without a break' if touched else ''}")
@@ -59,8 +59,10 @@ def check_delivery(
 
     Raises Failed immediately if a task is FAILED, or if another client, such as a Kubernetes operator, has
     deleted or reconfigured the connector. Also raises Failed, with the last observed state, if a task is not
-    stable after `timeout_seconds`.
+    stable after `timeout_seconds`. The task of an external connector cannot be seen, so the canary decides.
     """
+    if not pipeline.definition.connect.has_api:
+        return _check_canary_alone(pipeline)
     started = time.monotonic()
     shards = [(one, debezium_connector.wanted_config(one)) for one in pipeline.shards]
     since: dict[tuple[str, int], float] = {}  # when each session of a slot was first seen

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 
 import psycopg
 from psycopg import sql
 from psycopg.pq import DiagnosticField, ExecStatus
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import Failed
+from outbox_connectors.errors import Failed, Refused
 from outbox_connectors.findings import Finding
+from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, lsn, postgres, shard_layout, time_limits
@@ -192,6 +194,42 @@ def drop(conn: Connection, name: str) -> None:
         time.sleep(POLL_SECONDS)
 
 
+def in_use(name: str) -> Refused:
+    """Build the error of a command that needs the slot for itself."""
+    remedy = "stop the connector, or whatever reads the slot; then run this command again"
+    return Refused("another client reads the slot", where=f"slot {name}", remedy=remedy)
+
+
+@contextmanager
+def held(conn: Connection, definition: Definition) -> Iterator[None]:
+    """Keep every other client from reading the slot while the block runs. Raises Refused if one does already.
+
+    A replication session starts to stream and confirms nothing, so the slot does not move.
+    """
+    name = definition.postgres.slot
+    start = sql.SQL("START_REPLICATION SLOT {} LOGICAL 0/0 (proto_version '1', publication_names {})").format(
+        sql.Identifier(name), sql.Literal(quoted(definition.postgres.publication))
+    )
+    with closing(_replication_session(definition)) as session:
+        pid = session.info.backend_pid
+        session.pgconn.exec_(b"SET wal_sender_timeout = 0")  # this client never answers
+        result = session.pgconn.exec_(start.as_bytes(session))
+        if result.error_field(DiagnosticField.SQLSTATE) == b"55006":  # object_in_use
+            raise in_use(name)
+        if result.status != ExecStatus.COPY_BOTH:
+            reason = (result.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"refused").decode()
+            raise Failed(f"cannot be reserved: {reason}", where=f"slot {name}")
+        yield
+    for _ in backoff.attempts(time_limits.SLOT_RELEASE, POLL_SECONDS):
+        if (slot := read_slot(conn, name)) is None or slot.active_pid != pid:
+            return
+
+
+def _replication_session(definition: Definition) -> Connection:
+    admin, database = definition.postgres.admin, definition.postgres.database
+    return postgres.connect(admin, application_name="outboxctl", dbname=database, replication=True)
+
+
 def set_failover(definition: Definition) -> None:
     """Make an existing slot a failover slot (PostgreSQL 17 and later). The slot must not be in use.
 
@@ -199,12 +237,7 @@ def set_failover(definition: Definition) -> None:
     Raises Failed with the server's reason.
     """
     name = definition.postgres.slot
-    with postgres.connect(
-        definition.postgres.admin,
-        application_name="outboxctl",
-        dbname=definition.postgres.database,
-        replication=True,
-    ) as conn:
+    with _replication_session(definition) as conn:
         # The server waits for a reader of the slot without a limit (measured on PostgreSQL 18).
         limit = threading.Timer(time_limits.SLOT_RELEASE, conn.cancel_safe)
         limit.start()

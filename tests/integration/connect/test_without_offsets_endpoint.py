@@ -46,8 +46,8 @@ def test_only_the_offset_is_left_out(existing: ExistingOutbox, database: Databas
         assert "a transaction is still open" in refused.err
     existing.run(*of_connector, "connectors", "restart", "--wait", "1")
 
-    too_large = (
-        "SELECT jsonb_build_object('a', string_agg(md5(g::text), '')) FROM generate_series(1, 60000) g"
+    existing.sql(
+        """INSERT INTO outboxevent SELECT gen_random_uuid(), 'order', '1', 'TooLarge',
+           jsonb_build_object('a', string_agg(md5(g::text), '')) FROM generate_series(1, 60000) g"""
     )
-    existing.sql(f"INSERT INTO outboxevent VALUES (gen_random_uuid(), 'order', '1', 'Placed', ({too_large}))")
     until(lambda: existing.run(*status, exits=None).document()["verdict"] == "task_failed")

@@ -19,6 +19,7 @@ from outbox_pipeline.operations import audit, cutover, missing_rows, recover
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers import topics
 from outbox_pipeline.servers.topic_reader import arrival
+from support.lost_slot import lose_slot
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.slow
@@ -201,7 +202,7 @@ def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
     assert books(pipeline).missing == 0
     stop(pipeline)
     written.write(10)
-    lose_the_log(pipeline)
+    lose_slot(pipeline.site.database, pipeline.site.definition.postgres.slot)
     written.write(10)
     with pipeline.site.admin() as conn, pipeline.client() as client, pytest.MonkeyPatch.context() as patch:
         patch.setattr(missing_rows, "find", _interrupted)
@@ -210,6 +211,7 @@ def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
     written.write(10)
     with pipeline.site.admin() as conn, pipeline.client() as client:
         done = recover.recover(handle.Pipeline(conn, pipeline.site.definition, print, lambda: client))
+    assert done.report is not None
     assert done.report.missing == 0
     assert done.report.written == 40
     check(pipeline, written)
@@ -217,33 +219,6 @@ def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
 
 def _interrupted(*_: object, **__: object) -> int:
     raise KeyboardInterrupt
-
-
-def lose_the_log(pipeline: Pipeline) -> None:
-    """Write log until the slot is lost. The limit holds for this moment only: others use the server too."""
-    with pipeline.site.database.connect() as conn:
-        name = pipeline.site.definition.postgres.slot
-        conn.execute("CREATE TABLE ballast (text text)")
-
-        def lost() -> bool:
-            conn.execute(
-                "INSERT INTO ballast SELECT repeat(md5(i::text), 60) FROM generate_series(1, 20000) AS i"
-            )
-            conn.execute("SELECT pg_switch_wal()")
-            conn.execute("ALTER SYSTEM SET max_slot_wal_keep_size = '1MB'")
-            conn.execute("SELECT pg_reload_conf()")
-            try:
-                until(lambda: conn.execute("SHOW max_slot_wal_keep_size").fetchone() == ("1MB",))
-                conn.execute("CHECKPOINT")
-            finally:
-                conn.execute("ALTER SYSTEM RESET max_slot_wal_keep_size")
-                conn.execute("SELECT pg_reload_conf()")
-            row = conn.execute(
-                "SELECT wal_status FROM pg_replication_slots WHERE slot_name = %s", (name,)
-            ).fetchone()
-            return row == ("lost",)
-
-        until(lost, "the slot is lost")
 
 
 def test_an_offset_beyond_the_end_of_the_log(pipeline: Pipeline) -> None:

@@ -26,7 +26,13 @@ from outbox_pipeline.watch.rules import (
 from outbox_pipeline.watch.rules.formatting import count, duration, size
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, change_setting, look_at_connector
 from outbox_pipeline.watch.rules.server import still_delivers
-from outbox_pipeline.watch.rules.slot_and_offset import holder, offset_unknown, position, snapshot_session, task_runs
+from outbox_pipeline.watch.rules.slot_and_offset import (
+    holder,
+    offset_unknown,
+    position,
+    snapshot_session,
+    task_runs,
+)
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
 RESUME = NextStep("unless somebody is still working on it, resume it", ("outboxctl connectors resume",))

@@ -1,0 +1,130 @@
+"""The steps of a recovery for `connect.managed_by: external`, where only its owner can touch the connector.
+
+The recovery repairs the slot and publishes the missing rows. It cannot stop the connector, so it holds the
+slot meanwhile: a connector that started early would deliver newer events before the missing ones. Starting
+the connector without its stored offset is left to the owner, and a second run verifies the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+import psycopg
+
+from outbox_connectors.connector.profile import render_for_oldest
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import Refused
+from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.shared.service import backoff
+from outbox_pipeline import provision
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.operations import cutover
+from outbox_pipeline.provision import external_connector
+from outbox_pipeline.reconciliation import OutboxRow
+from outbox_pipeline.servers import catalog, slot_events, slots
+from outbox_pipeline.servers.open_writers import TransactionStaysOpen
+from outbox_pipeline.servers.positions import PositionCode
+
+# A connector that is restarting is back within this time; by default, Debezium pauses for 10 s.
+READER_SECONDS = 15.0
+POLL_SECONDS: Final = 0.2
+NOT_READ: Final = "connector_down"
+_WITHOUT_OFFSET: Final = (
+    "MSK Connect: delete it and create it again, under a new name if the worker sets offset.storage.topic",
+    "Confluent Cloud: delete its offsets, then resume it",
+    "Debezium Server: stop it, delete its file of offsets, and start it",
+    "wherever an offset cannot be reset: delete it, and create it under a name that it never had",
+)
+
+
+def diagnose(shard: Pipeline) -> Finding:
+    """Judge a shard by its slot alone. One that nobody reads is critical: its task may have failed for good.
+
+    Changes nothing. Raises Refused if the repair would skip events that cannot be published from the table.
+    """
+    name, slot = shard.slot, catalog.read_slot(shard.conn, shard.slot)
+    if slot is None:
+        return Finding(PositionCode.SLOT_MISSING, Severity.CRITICAL, f"slot {name} does not exist")
+    if slot.lost:
+        return Finding(PositionCode.SLOT_LOST, Severity.CRITICAL, f"slot {name} is lost")
+    if not slot.active:
+        shard.say(f"waiting up to {READER_SECONDS:.0f} s for the connector to read slot {name}")
+    if any(external_connector.is_reading(shard) for _ in backoff.attempts(READER_SECONDS, POLL_SECONDS)):
+        return Finding(PositionCode.RESUMES, Severity.OK, f"the connector reads slot {name}")
+    _refuse_to_skip(shard, cutover.why_rows_are_missing(shard) or cutover.why_table_is_not_enough(shard))
+    return Finding(NOT_READ, Severity.CRITICAL, f"nothing reads slot {name}")
+
+
+def steps(shard: Pipeline, diagnosis: Finding) -> Iterator[str]:
+    """Describe what `repair` does after a critical diagnosis, and what it leaves to the owner."""
+    if diagnosis.code == PositionCode.SLOT_LOST:
+        yield f"drop slot {shard.slot}, which is lost"
+    yield "create what is missing in PostgreSQL: publication, slot"
+    yield "wait for the transactions that are open, and advance the slot to the end of the WAL"
+    yield "publish, in order, the rows before that position that are in no topic"
+    yield f"you start connector {shard.connector} without its stored offset, and run recover again"
+
+
+def repair(
+    shard: Pipeline,
+    find_missing: Callable[..., list[OutboxRow]],
+    publish: Callable[[list[OutboxRow]], int],
+) -> int:
+    """Give a shard a slot at the end of the WAL, publish the rows before it, and return their number.
+
+    `find_missing(until=POSITION)` lists these rows. Raises Refused if the connector takes the slot first,
+    and TransactionStaysOpen before the slot is advanced.
+    """
+    conn, definition = shard.conn, shard.definition
+    until = _skip_slot(shard)
+    with slots.held(conn, definition):
+        rows = find_missing(until=until)
+    try:
+        later = slot_events.held_ids(conn, definition)  # they committed after the cutover
+    except psycopg.errors.ObjectInUse as error:
+        raise slots.in_use(shard.slot) from error
+    with slots.held(conn, definition):
+        return publish([row for row in rows if row.id not in later])
+
+
+def _skip_slot(shard: Pipeline) -> int:
+    conn = shard.conn
+    if slots.is_lost(conn, shard.slot):
+        slots.drop(conn, shard.slot)
+        shard.say(f"slot {shard.slot}: dropped because it was lost")
+    is_new = catalog.read_slot(conn, shard.slot) is None
+    provision.apply_postgres(shard)
+
+    def check() -> None:
+        _refuse_to_skip(shard, cutover.why_slot_has_more(conn, shard.definition))
+
+    try:
+        return cutover.establish(shard, check=None if is_new else check)
+    except TransactionStaysOpen:
+        if is_new:  # it would hide the loss
+            slots.drop(conn, shard.slot)
+        raise
+
+
+def _refuse_to_skip(shard: Pipeline, reason: str) -> None:
+    if reason:
+        raise Refused(
+            f"nothing reads it, and publishing its events from the table instead could lose some: {reason}",
+            where=f"slot {shard.slot}",
+            remedy="nothing was changed; start the connector, without its stored offset if that is 'no "
+            "longer available'; if it fails on a row, see docs/how-to/recover.md",
+        )
+
+
+def instructions(repaired: Sequence[Definition]) -> list[str]:
+    """Say what the owner must do with the connectors of the repaired shards. Pure."""
+    names = ", ".join(shard.connect.connector for shard in repaired)
+    lines = [
+        f"next: start connector {names} without its stored offset, which no longer fits the slot",
+        *(f"  {how}" for how in _WITHOUT_OFFSET),
+        "  give it the properties that outboxctl render prints",
+    ]
+    if render_for_oldest(repaired[0]).get("snapshot.mode") not in ("no_data", "never"):
+        lines.append("  but set snapshot.mode=no_data, or it publishes every row of the outbox again")
+    return [*lines, "then: when it runs, run outboxctl recover again, which verifies that nothing is missing"]
