@@ -59,7 +59,7 @@ def read_topic(stack: Stack, topic: str) -> Ledger:
     settings = {"bootstrap.servers": stack.kafka, "group.id": "ledger", "enable.partition.eof": True}
     with closing(Consumer({**settings, "enable.auto.commit": False})) as consumer:
         consumer.assign([TopicPartition(topic, number, OFFSET_BEGINNING) for number in range(PARTITIONS)])
-        ended = set()
+        ended: set[int | None] = set()
         while len(ended) < PARTITIONS:
             message = until(lambda: [one] if (one := consumer.poll(0.5)) is not None else [], "a record")[0]
             if message.error():

@@ -66,3 +66,9 @@ def test_without_a_file_a_repair_that_needs_one_begins_with_adopt() -> None:
         "outboxctl --connector orders --url http://connect:8083 connectors resume",
         "outboxctl -f orders.yaml adopt --connector orders --url http://connect:8083",
     )
+
+
+def test_a_step_that_needs_the_api_of_an_external_connector_becomes_advice() -> None:
+    target = CommandTarget(external=True)
+    assert target.address(REPAIR) == NextStep("in the service that runs the connector: repair")
+    assert target.address(NextStep("repair", ("outboxctl recover",))).commands == ("outboxctl recover",)

@@ -1,0 +1,42 @@
+"""Verdicts where the stored offset is not known: without Connect's REST API, or on a worker before 3.5."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from outbox_pipeline.watch.sources.sample import Sample
+from support.watch_samples import HEALTHY, NOW, growing, verdict, with_connect, with_postgres, with_standing
+
+
+def external(sample: Sample) -> Sample:
+    names = replace(sample.names, target=replace(sample.names.target, external=True))
+    return replace(sample, names=names, connect=None)
+
+
+def old_worker(sample: Sample) -> Sample:
+    return with_connect(sample, offset_lsn=None, offset_type=None, offset_known=False)
+
+
+Setup = Callable[[Sample], Sample]
+pytestmark = pytest.mark.parametrize("setup", [external, old_worker])
+
+
+def test_slot_and_topics_are_enough_for_healthy(setup: Setup) -> None:
+    answer = verdict(setup(HEALTHY))
+    assert (answer.key, answer.unseen) == ("healthy", ())
+
+
+def test_a_missing_slot_is_recovered_and_not_created_anew(setup: Setup) -> None:
+    answer = verdict(setup(with_postgres(HEALTHY, slots=())))
+    assert (answer.key, answer.next_step.commands) == ("slot_missing", ("outboxctl recover",))
+
+
+def test_the_topics_tell_whether_unconfirmed_rows_are_waiting(setup: Setup) -> None:
+    samples = [setup(sample) for sample in growing(200)]
+    found = [with_standing(sample, proven_at=NOW + sample.at - HEALTHY.at) for sample in samples]
+    not_found = [with_standing(sample, proven_at=NOW) for sample in samples]
+    assert verdict(*found).key != "sink_not_acking"
+    assert verdict(*not_found).key == "sink_not_acking"
