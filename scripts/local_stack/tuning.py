@@ -17,6 +17,7 @@ from pathlib import Path
 from local_stack.releases import USUAL_DEBEZIUM
 
 VARIABLE = "OUTBOX_STACK_FOR_TESTS"
+QUICK_RETENTION = "OUTBOX_STACK_QUICK_RETENTION"  # not for all tests: some write records with old timestamps
 # The JVM's optimizing compiler pays off only for servers that run longer.
 JAVA_FLAGS = (
     "-XX:TieredStopAtLevel=1",
@@ -32,6 +33,11 @@ SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 def is_for_tests() -> bool:
     """Return whether stacks are started with the settings for tests."""
     return bool(os.environ.get(VARIABLE))
+
+
+def has_quick_retention() -> bool:
+    """Return whether a broker that is started now removes expired segments at once."""
+    return bool(os.environ.get(QUICK_RETENTION))
 
 
 def initdb_options(major: int, debezium: str) -> list[str]:

@@ -266,7 +266,7 @@ class OperatedPipeline:
         said.append(found["verdict"])
         return found
 
-    def paste(self, commands: list[str]) -> str:
+    def paste(self, commands: list[str], also_exits: tuple[int, ...] = ()) -> str:
         """Paste commands into a shell, and return their output. None may fail or be refused."""
         self._pasted.append(commands)
         shown = ""
@@ -287,7 +287,9 @@ class OperatedPipeline:
                 check=False,
                 timeout=PATIENCE_SECONDS,
             )
-            assert done.returncode in (0, *(FOUND if what in LOOKS else ())), done.stdout + done.stderr
+            assert done.returncode in (0, *also_exits, *(FOUND if what in LOOKS else ())), (
+                done.stdout + done.stderr
+            )
             shown += done.stdout
         return shown
 

@@ -1,0 +1,127 @@
+"""A pipeline's life in fast motion: Kafka's own retention is a minute, and `keep` half of that.
+
+The long form draws faults at random for ten retentions, or for OUTBOX_TEST_LIFE_SECONDS. The short form has a
+retention of 30 s and four faults. After each, an operator follows the printed steps. `LifeLedger` judges.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from math import inf
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from fixtures.stack import TEST_STACK, Stack, in_use, run, running_stack
+from local_stack import tuning
+from outbox_connectors.errors import ExitCode
+from support import life_faults
+from support.aging_pipeline import AgingPipeline
+from support.life_faults import FAULTS
+from support.life_ledger import HEALTHY, Absence
+from support.run_length import LONG, SEED, sized
+from support.waiting import PATIENCE_SECONDS, until
+
+RETENTION_SECONDS = sized(30, 60)
+LIFE_SECONDS = float(os.environ.get("OUTBOX_TEST_LIFE_SECONDS", 10 * RETENTION_SECONDS))
+SHORT = ("rows_skipped", "rollback_and_delete", "slot_dropped_late_while_the_watch_is_away", "topic_deleted")
+CHOSEN = os.environ.get("OUTBOX_TEST_LIFE_FAULTS", "").split()  # to repeat a failure
+
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect]
+
+
+@pytest.fixture(scope="module")
+def expiring_stack() -> Iterator[Stack]:
+    """A stack of its own, whose broker looks for expired segments every second."""
+    name = f"{TEST_STACK}-life"
+    with mock.patch.dict(os.environ, {tuning.QUICK_RETENTION: "1"}), in_use(name):
+        run(name, "up")
+        yield running_stack(name)
+
+
+def test_a_slot_is_lost_after_kafka_has_expired_records(expiring_stack: Stack, tmp_path: Path) -> None:
+    """Nobody has looked so far: there is no checkpoint, and the oldest rows have lost their records."""
+    with closing(AgingPipeline(expiring_stack, tmp_path, retention_seconds=20)) as p:
+        p.set_up()
+        expired = p.write()
+        until(lambda: not p.missing(expired), "the delivery")
+        until(lambda: p.missing(expired) == expired, "Kafka's retention")
+        life_faults.slot_dropped(p)
+        recovered = p.run("--json", "recover", exits=ExitCode.WARNING).document()
+        assert (recovered["published"], sorted(recovered["audit"]["unknown"])) == (8, sorted(expired))
+        p.run("prune", exits=None)
+        assert set(expired) <= {event_id for (event_id,) in p.sql("SELECT id::text FROM {table}")}
+
+
+def next_faults(began: float) -> Iterator[str]:
+    if CHOSEN or not LONG:
+        yield from CHOSEN or SHORT
+        return
+    chance = random.Random(SEED)
+    deck: list[str] = []
+    yield "slot_dropped_late_while_the_watch_is_away"
+    while time.time() - began < LIFE_SECONDS - 2 * RETENTION_SECONDS:  # time for the last repair
+        deck = deck or chance.sample(sorted(FAULTS), len(FAULTS))
+        yield deck.pop()
+
+
+@pytest.mark.timeout(LIFE_SECONDS + 10 * PATIENCE_SECONDS)
+def test_a_life(expiring_stack: Stack, tmp_path: Path) -> None:
+    repairs: list[tuple[str, float]] = []
+    with closing(AgingPipeline(expiring_stack, tmp_path, RETENTION_SECONDS)) as p:
+        p.set_up()
+        began = time.time()
+        try:
+            with p.observed(), p.loaded():
+                p.start_watch()
+                p.repair()
+                for name in next_faults(began):
+                    repairs.append((name, suffer(p, name)))
+                    assert not any(p.violations().values()), p.violations()
+                if LONG and not CHOSEN:
+                    time.sleep(max(0.0, began + LIFE_SECONDS - time.time()))
+                p.repair()
+        finally:
+            print_figures(p, repairs, time.time() - began)
+        assert not any(p.violations().values()), p.violations()
+        assert any(fate.row_gone_at for fate in p.ledger.events.values()), "rows were pruned"
+
+
+def suffer(p: AgingPipeline, name: str) -> float:
+    """Cause a fault and follow the steps. Return the seconds from the end of its cause to healthy."""
+    print(f"{time.strftime('%X')} == {name}")
+    emergency = Absence(time.time() - 2.0)  # a sample is dated by its beginning
+    if FAULTS[name].harmful:
+        p.ledger.emergencies.append(emergency)
+    FAULTS[name].cause(p)
+    caused = time.time()
+    p.repair()
+    emergency.end = time.time()
+    return emergency.end - caused
+
+
+def print_figures(p: AgingPipeline, repairs: list[tuple[str, float]], seconds: float) -> None:
+    ledger = p.ledger
+    fates = ledger.events.values()
+    late = sum(any(10 < gap.end - gap.start < inf for gap in fate.absences) for fate in fates)
+    verdicts = Counter(status["verdict"] for status in ledger.statuses)
+    times = sorted(seconds for _, seconds in repairs) or [0.0]
+    lines = {
+        "life": f"{seconds:.0f} s, {seconds / RETENTION_SECONDS:.1f} retentions, seed {SEED}",
+        "events": f"{len(fates):,} written, {sum(bool(fate.row_gone_at) for fate in fates):,} pruned, "
+        f"{late:,} absent for over 10 s and then delivered, {len(ledger.given_up):,} undelivered ones "
+        f"written off, {len(ledger.absent(before=time.time() - 10)):,} still absent",
+        "faults": f"{len(repairs)}: {dict(Counter(name for name, _ in repairs))}",
+        "back to healthy": f"median {times[len(times) // 2]:.0f} s, longest {times[-1]:.0f} s",
+        "steps followed": dict(p.steps),
+        "verdicts judged": f"{verdicts.total():,}, {sum(verdicts[key] for key in HEALTHY):,} healthy: "
+        f"{dict(verdicts)}",
+        **{rule: len(breaches) for rule, breaches in ledger.violations().items()},
+    }
+    print("".join(f"\n{name}: {value}" for name, value in lines.items()))
