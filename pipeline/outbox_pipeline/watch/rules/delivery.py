@@ -108,11 +108,11 @@ def _bring_back(facts: Facts, standing: Standing) -> NextStep:
         return restore(facts, lost=True)
     if facts.slot and facts.kafka and facts.kafka.missing_topics:
         return RECREATE_TOPIC
-    if not 0 < standing.missing == standing.missing_without_row:
+    if standing.missing > standing.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
         return RECOVERY
-    if any(gap.needs_repair for gap in remembered(facts)):
-        return RECOVERY
-    return _decide_unknown(standing) if standing.unknown else ACCEPT_LOSS
+    if standing.unknown:  # no gap closes while they are undecided
+        return _decide_unknown(standing)
+    return ACCEPT_LOSS if standing.missing else RECOVERY
 
 
 def _decide_unknown(standing: Standing) -> NextStep:
