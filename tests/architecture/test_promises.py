@@ -309,6 +309,7 @@ AUDIT_FIELDS = {
     "in_flight",
     "missing",
     "missing_count",
+    "pruned",
     "reasons",
     "superseded",
     "unapplied",

@@ -22,8 +22,8 @@ from outbox_pipeline.reconciliation.records import (
     RecordForm,
     RecordIds,
     Retention,
+    TopicOffsets,
     Topics,
-    TopicState,
 )
 from outbox_pipeline.reconciliation.rows import RowGroup, Rows, ServerState
 from outbox_pipeline.servers.offset_reader import Partition
@@ -206,10 +206,10 @@ class ModelTopics(Topics):
     def __init__(self, servers: Servers, records: int = 0) -> None:
         self._servers, self._records = servers, records
 
-    def describe(self, names: Collection[str]) -> dict[str, TopicState]:
+    def describe(self, names: Collection[str]) -> dict[str, TopicOffsets]:
         logs = self._servers.logs
         starts, ends = [log.start for log in logs], [len(log.records) for log in logs]
-        return dict.fromkeys(names, TopicState(str(self._servers.topic_id), starts, ends))
+        return dict.fromkeys(names, TopicOffsets(str(self._servers.topic_id), starts, ends))
 
     def offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
         offsets: dict[Partition, int] = {}

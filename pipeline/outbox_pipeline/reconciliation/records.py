@@ -101,7 +101,7 @@ class RecordIds:
 
 
 @dataclass(frozen=True, slots=True)
-class TopicState:
+class TopicOffsets:
     """A topic's id, and the first and the next offset of each partition. Empty if it does not exist."""
 
     id: str = ""
@@ -125,8 +125,8 @@ OnRecords = Callable[[RecordIds, list[int]], None]  # records, and the indexes o
 class Topics:
     """The topics that rows are compared with. These defaults are for a destination that has none."""
 
-    def describe(self, names: Collection[str]) -> dict[str, TopicState]:
-        return dict.fromkeys(names, TopicState())
+    def describe(self, names: Collection[str]) -> dict[str, TopicOffsets]:
+        return dict.fromkeys(names, TopicOffsets())
 
     def offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
         return {}
@@ -154,7 +154,7 @@ class KafkaClients(Topics):
         self._ids: dict[str, str] = {}
         self.servers = self._admin.servers
 
-    def describe(self, names: Collection[str]) -> dict[str, TopicState]:
+    def describe(self, names: Collection[str]) -> dict[str, TopicOffsets]:
         """Return each topic's id and offsets."""
         self._admin.client.poll(0)
         self._admin.reasons.clear()
@@ -175,10 +175,10 @@ class KafkaClients(Topics):
         ends = self._offsets.offsets(wanted, OFFSET_END)
         if min(len(starts), len(ends)) < len(wanted):
             raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
-        states = dict.fromkeys(names, TopicState())
+        states = dict.fromkeys(names, TopicOffsets())
         for name, (topic_id, count) in live.items():
             partitions = [(name, number) for number in range(count)]
-            states[name] = TopicState(
+            states[name] = TopicOffsets(
                 topic_id, [starts[at] for at in partitions], [ends[at] for at in partitions]
             )
         return states

@@ -37,8 +37,8 @@ from outbox_pipeline.reconciliation.records import (
     OnRecords,
     RecordForm,
     RecordIds,
+    TopicOffsets,
     Topics,
-    TopicState,
 )
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
 from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
@@ -200,7 +200,7 @@ class Round:
     def _start_over(self, truncated: Partition) -> None:
         self.checkpoint.start_over(f"partition {truncated[1]} of topic {truncated[0]} has lost records")
 
-    def _describe(self) -> dict[str, TopicState]:
+    def _describe(self) -> dict[str, TopicOffsets]:
         deadline = time.monotonic() + time_limits.KAFKA_OFFSETS
         while True:
             try:
