@@ -89,7 +89,9 @@ class TutorialConnector:
         """Run `outboxctl --json` on this connector, and return its document."""
         selection = ["--connector", self.name, "--url", self.database.server.connect_url]
         password = self.database.server.environ["PGPASSWORD"]
-        return run_outboxctl(["--json", *selection, *arguments], (password,)).document()
+        answer = run_outboxctl(["--json", *selection, *arguments], (password,))
+        assert answer.out, answer.err
+        return answer.document()
 
     def paste(self, command: str) -> None:
         """Run a printed step: one of outboxctl, or one of psql."""
