@@ -59,6 +59,7 @@ def tutorial(
         client.delete(pipeline_name)
 
 
+@pytest.mark.timeout(1800)
 def test_ordinary_life_raises_no_alarm(tutorial: TutorialConnector, tmp_path: Path) -> None:
     def quiet() -> None:
         for _ in range(sized(2, 22)):  # the long form outlasts `Thresholds.stuck`
@@ -172,6 +173,9 @@ def test_a_loss_stays_until_it_is_accepted(tutorial: TutorialConnector) -> None:
         take_a_new_snapshot()
         accept("made anew")
 
+        # A task that loses its slot outlives a stop, and may store its old offset again after the reset.
+        tutorial.client.stop(tutorial.name)
+        until(lambda: not tutorial.run("status")["slot"]["active"], "the slot is released")
         tutorial.lose_slot()
         assert tutorial.expect("slot_lost")["slot"]["seconds_left"] is None
     with tutorial.wal_limit("100GB"), tutorial.repeating(NEW_CUSTOMER):

@@ -200,7 +200,7 @@ class TutorialConnector:
         until(lambda: self.sql(DROP_IF_UNUSED, self.name), "the slot is released")
 
     def lose_slot(self) -> None:
-        """Let the server invalidate the slot, while the connector keeps running."""
+        """Let the server invalidate the slot, even if the connector keeps reading it."""
         lost = "SELECT FROM pg_replication_slots WHERE slot_name = %s AND wal_status = 'lost'"
 
         def is_lost() -> bool:
