@@ -88,7 +88,9 @@ class CommandTarget:
         except ProgrammingError:  # the attempt to connect reports it
             admin = {}
         server_named = not logins.is_connectors_own(admin)
-        address = {key: admin[key] for key in _ADDRESS if key in admin and server_named}
+        address: dict[str, str | int | None] = {
+            key: admin[key] for key in _ADDRESS if key in admin and server_named
+        }
         if definition.observed:  # the database may be a stranger's, with functions named like PostgreSQL's
             address["options"] = "-csearch_path=pg_catalog"
         return cls(
