@@ -1,0 +1,124 @@
+"""What `doctor` knows to skip rows, `status` knows too."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, NoReturn
+
+import pytest
+
+from outbox_connectors.connector.record_format import ROUTER
+from outbox_connectors.findings import Severity
+from outbox_pipeline.provision import captured_table
+from outbox_pipeline.servers.captured_tables import CapturedTables, SourceTable
+from outbox_pipeline.watch.sources.postgres import TablesSource
+from outbox_pipeline.watch.verdict import Unseen
+from support.watch_samples import (
+    CONNECT,
+    HEALTHY,
+    POSTGRES,
+    PUBLICATION,
+    verdict,
+    with_connect,
+    with_outbox,
+    with_postgres,
+    with_standing,
+)
+
+
+def table(name: str, *, published: bool = True, root: str = "", holds_rows: bool = True) -> SourceTable:
+    return SourceTable(
+        oid=0,
+        name=name,
+        quoted=name,
+        root=root or name,
+        holds_rows=holds_rows,
+        full_identity=False,
+        has_identity=True,
+        has_toasted_values=False,
+        may_have_rows=holds_rows,
+        published=published,
+    )
+
+
+def captured(config: dict[str, str], *tables: SourceTable, **publication: Any) -> CapturedTables:
+    return CapturedTables(config, tables, "dbz_publication", publication_exists=True, **publication)
+
+
+ORDERS, UNPUBLISHED = table("shop.orders"), table("shop.items", published=False)
+PARTITIONED = (table("shop.log", holds_rows=False), table("shop.log_1", root="shop.log"))
+ONE_SCHEMA = {"schema.include.list": "shop"}
+
+
+@pytest.mark.parametrize(
+    ("live", "expected"),
+    [
+        (captured(ONE_SCHEMA, ORDERS, UNPUBLISHED), {"not_published": ("shop.items",)}),
+        (
+            captured({"publication.autocreate.mode": "filtered"}, UNPUBLISHED),
+            {"not_published": ("shop.items",)},
+        ),
+        (captured({}, ORDERS, sends_inserts=False), {"not_published": ("shop.orders",)}),
+        (captured({"table.include.list": "orders"}, ORDERS), {"no_such_table": ("shop.orders",)}),
+        (captured({"table.include.list": "shop.log"}, *PARTITIONED), {"partition_root": ("shop.log_1",)}),
+        (captured({}, UNPUBLISHED), {"nothing_captured": ()}),
+        (captured({}, ORDERS, UNPUBLISHED), {}),  # the publication is the filter
+        (captured({"skipped.operations": "c"}, ORDERS, sends_inserts=False), {}),
+        (captured({"table.include.list": "shop.log"}, *PARTITIONED, via_root=True), {}),
+        (captured({"table.include.list": "shop.orders,shop.dropped"}, ORDERS), {}),
+        (captured({"table.include.list": "${env:TABLES}"}, UNPUBLISHED), {}),
+        (captured(ONE_SCHEMA, ORDERS, table("shop.spatial_ref_sys", published=False)), {}),
+    ],
+)
+def test_the_tables_whose_changes_do_not_arrive(
+    live: CapturedTables, expected: dict[str, tuple[str, ...]]
+) -> None:
+    skipped = captured_table.skipped(live)
+    assert {one.finding.code: one.written for one in skipped} == expected
+    assert {one.finding for one in skipped} <= set(captured_table.findings(live))
+
+
+def test_partitions_of_the_outbox_that_the_connector_does_not_capture() -> None:
+    config = {**(CONNECT.config or {}), "table.include.list": r"public\.outbox"}
+    sample = with_connect(with_outbox(HEALTHY, partitions=["public.outbox_1"]), config=config)
+    assert (verdict(sample).key, verdict(sample).severity) == ("table_not_published", Severity.CRITICAL)
+    assert verdict(with_postgres(sample, publication=replace(PUBLICATION, via_root=True))).key == "healthy"
+    assert (
+        verdict(with_connect(sample, config={**config, "table.include.list": r"public\.outbox.*"})).key
+        == "healthy"
+    )
+
+
+def test_a_predicate_that_keeps_uncompared_rows_from_the_router() -> None:
+    config = {
+        **(CONNECT.config or {}),
+        "topic.prefix": "shop",
+        "table.include.list": r"public\.outbox",
+        "transforms": "outbox",
+        "transforms.outbox.type": ROUTER,
+        "transforms.outbox.predicate": "isOutbox",
+        "predicates": "isOutbox",
+        "predicates.isOutbox.type": "org.apache.kafka.connect.transforms.predicates.TopicNameMatches",
+        "predicates.isOutbox.pattern": r"store\.public\.outbox",
+    }
+    sample = with_standing(with_connect(HEALTHY, config=config), unavailable="rows are deleted at once")
+    assert (verdict(sample).key, verdict(sample).severity) == ("configuration_drift", Severity.CRITICAL)
+    assert verdict(with_connect(sample, config={**config, "topic.prefix": "store"})).severity is Severity.OK
+
+
+def test_a_slot_that_is_read_although_the_connector_does_not_exist() -> None:
+    assert (
+        verdict(with_connect(HEALTHY, state=None, tasks=(), config=None, offset_lsn=None)).key == "slot_taken"
+    )
+
+
+def test_a_connector_that_is_changed_while_it_is_watched() -> None:
+    def connect() -> NoReturn:
+        raise AssertionError
+
+    config = {**ONE_SCHEMA, "slot.name": "old"}
+    sample = replace(POSTGRES, skipped=captured_table.skipped(captured(config, UNPUBLISHED)))
+    source = TablesSource(connect, config)
+    assert source.follow(sample, config) == source.follow(sample, None) == sample
+    assert source.follow(sample, {**config, "schema.include.list": "other"}) == POSTGRES
+    assert isinstance(source.follow(sample, {**config, "slot.name": "new"}), Unseen)
