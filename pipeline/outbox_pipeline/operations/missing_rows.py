@@ -14,7 +14,7 @@ from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, replay, switch
 from outbox_pipeline.operations.audit import MAX_LISTED
-from outbox_pipeline.provision import auxiliary, preflight
+from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.reconciliation import Comparison, OutboxRow, Outcome, Reconciler, compaction, compare
 from outbox_pipeline.reconciliation.standing import UNRESOLVED
 from outbox_pipeline.relay import dead_letters
@@ -202,13 +202,9 @@ def write_off(
     wanted = {shape.parse_id(one) for one in ids}
     outcomes = (Outcome.UNKNOWN,) if only_unknown else UNRESOLVED
     with pipeline.locked(), Reconciler(definition, store=not dry_run) as reconciler:
-        if not dry_run:
-            auxiliary.add_checkpoint(pipeline)
-            table = auxiliary_tables.name(definition.outbox.table, "write_off")
-            preflight.table_rights(conn, table.schema, {table.name: ("SELECT", "INSERT")})
         tick = None if dry_run else delivery.ticker(conn, definition)
         events, listed = 0, list[str]()
-        if "id" in shape.columns:
+        if "id" in shape.columns and tables.read(conn, definition.outbox.table) is not None:
             with compare(
                 definition, wait=SETTLE_SECONDS, tick=tick, lock_holder=conn.info.backend_pid
             ) as found:
@@ -219,6 +215,7 @@ def write_off(
                 listed = delivery.first_ids(found.session().listed(numbers), max(MAX_LISTED, len(wanted)))
                 _refuse_others(set(map(str, wanted)).difference(listed), only_unknown=only_unknown)
                 if numbers and not dry_run:
+                    _refuse_without_table(pipeline, found)
                     found.write_off(conn, numbers, reason)
                 found.correct(reconciler)
         if not wanted:
@@ -230,6 +227,14 @@ def write_off(
         if not dry_run:
             gap_table.close(conn, definition, gaps, f"written off: {reason}")
     return WriteOff(events, tuple(listed), gaps)
+
+
+def _refuse_without_table(pipeline: Pipeline, found: Comparison) -> None:
+    table = auxiliary_tables.name(pipeline.definition.outbox.table, "write_off")
+    if "write_off" not in found.session().state.present:
+        remedy = "run outboxctl apply, or for a relay outboxctl relay --init"
+        raise Refused("does not exist, so no write-off can be stored", where=f"table {table}", remedy=remedy)
+    preflight.table_rights(pipeline.conn, table.schema, {table.name: ("SELECT", "INSERT")})
 
 
 def _refuse_others(ids: Collection[str], *, only_unknown: bool) -> None:

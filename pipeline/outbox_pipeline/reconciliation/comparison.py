@@ -164,14 +164,16 @@ class Run:
         self._stored = stored or Checkpoint()
         self._lsn = rows.log_end()
         self._by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
-        groups_count, times = 0, []
+        count = 0
+        times = []
         for group in rows.groups(-EVERYTHING, EVERYTHING):
             self._by_topic[group.topic] |= group.numbers
-            groups_count += group.count
-            times += [] if group.earliest is None else [group.earliest]
+            count += group.count
+            if group.earliest is not None:
+                times.append(group.earliest)
         self._earliest = min(times, default=None)
         self._all = self._wanted = PositionSet.union(self._by_topic.values())
-        self.shares_positions = groups_count > len(self._all)  # only `setval` or a writer can cause that
+        self.shares_positions = count > len(self._all)  # only `setval` or a writer can cause that
         self._checkpoint = Checkpoint(first_look=False, restarted_at=self._stored.restarted_at)
         self._checkpoint.admit(self._by_topic, self._all.last if self._all else 0)
         self._on_records: OnRecords | None = None
@@ -220,8 +222,6 @@ class Run:
             stored=self._stored,
         )
         checkpoint.relayed = not final and this.is_relayed()
-        # What the steps have decided is not waited for again, unless a writer may still fill such a position.
-        passed = Mark(0.0, [], {}, self._stored.decided if rows.state.always else 0, [], lsn=0)
         deadline = inf
         for number, _ in enumerate(pauses(inf, tick, lambda: not checkpoint.relayed)):
             rows.refresh()
@@ -229,16 +229,23 @@ class Run:
             shards = self._definition.postgres.shards
             confirmed = [EVERYTHING] * shards if final else this.confirmed(lock_holder)
             mark = Mark(rows.state.at, confirmed, this.ends(), checkpoint.position, [], self._lsn)
-            checkpoint.marks = [passed, mark]
+            checkpoint.marks = [mark]
             self._take_round(this, mark, first=not number)
             deadline = min(deadline, time.monotonic() + wait)
             awaited = (checkpoint.in_flight & self._wanted) - self._believed
             if not awaited - self._stored.positions(Outcome.MISSING):
                 break
             if time.monotonic() >= deadline and (number >= REREADS or not self._was_overtaken(kafka, mark)):
+                self._judge_passed(this, mark)
                 break
         checkpoint.prove()
         return self._result()
+
+    def _judge_passed(self, this: Round, mark: Mark) -> None:
+        """Judge the rows that the steps have seen the publisher pass, though it confirms nothing now."""
+        if self._rows.state.always:  # otherwise a writer may just have filled such a position
+            self._checkpoint.marks = [Mark(0.0, [], {}, self._stored.decided, [], lsn=0), mark]
+            self._take_round(this, mark, first=False)
 
     def _take_round(self, this: Round, mark: Mark, *, first: bool) -> None:
         checkpoint = self._checkpoint
@@ -262,9 +269,8 @@ class Run:
         topics = self._checkpoint.topics
         progress = {(name, at): read for name in mark.ends for at, read in enumerate(topics[name].partitions)}
         skipped = {name: [0] * len(ends) for name, ends in mark.ends.items()}
-        for (name, number), offset in this.kafka.offsets_at(
-            progress, self._earliest - MARGIN_SECONDS
-        ).items():
+        offsets = this.kafka.offsets_at(progress, self._earliest - MARGIN_SECONDS)
+        for (name, number), offset in offsets.items():
             if progress[name, number].start < offset <= mark.ends[name][number]:
                 progress[name, number].offset = skipped[name][number] = offset
         this.read(mark)

@@ -170,12 +170,7 @@ class Reconciler:
             for _ in pauses(deadline, tick, awaits_slot):
                 with self._borrow_kafka() as kafka:
                     Round(self._definition, routing, checkpoint, rows, kafka, deadline).run(self._lock_holder)
-                # A new topic, or starting over, takes another round.
-                described = checkpoint.marks[-1].ends.keys() if checkpoint.marks else set()
-                unfinished = not checkpoint.marks or (
-                    checkpoint.target and checkpoint.topics.keys() - described
-                )
-                if (checkpoint.proven_at or 0) >= began or not (wait or unfinished):
+                if (checkpoint.proven_at or 0) >= began or not (wait or _needs_another_round(checkpoint)):
                     break
                 rows.refresh()
                 if obstacle(rows.state, self._definition, rows.shape):
@@ -368,6 +363,13 @@ class Reconciler:
             stored=self._stores(state),
             started_over=why if state.at < when + NOTED_SECONDS else "",
         )
+
+
+def _needs_another_round(checkpoint: Checkpoint) -> bool:
+    """Return whether the last round has started over, or has met a topic that its mark does not know."""
+    if not checkpoint.marks:
+        return True
+    return checkpoint.target is not None and not checkpoint.topics.keys() <= checkpoint.marks[-1].ends.keys()
 
 
 def _substance(document: dict[str, Any]) -> dict[str, Any]:

@@ -366,7 +366,8 @@ class Round:
         """Decide the rows whose records would have been read by now."""
         checkpoint, at = self.checkpoint, self.rows.state.at
         if checkpoint.unresolved:
-            checkpoint.forget(self.rows.dead_letters() & checkpoint.unresolved)  # they are reported as such
+            dead = self.rows.dead_letters() & checkpoint.unresolved  # they are reported as such
+            checkpoint.forget(dead - self.rows.existing(dead))  # another row may have taken the position
         for group in [one for one in checkpoint.groups if one.outcome is Outcome.MISSING and one.positions]:
             if group.topic in self._found:
                 self._without_compacted(

@@ -15,6 +15,7 @@ from outbox_connectors.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
+from outbox_pipeline.relay import dead_letters
 from support.hand_published import HandPublished, adopted, missing, write
 
 pytestmark = pytest.mark.slow
@@ -181,3 +182,12 @@ def test_an_old_row_is_not_pruned_for_the_record_of_a_young_one_with_its_id(rela
     by_hand.confirm()
     with relayed.site.admin() as conn, pytest.raises(Refused, match="none of them is known"):
         prune.prune(Pipeline(conn, definition), prune.read_clock(conn))
+
+
+def test_a_row_at_the_position_of_a_dead_letter_is_not_pruned(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    [dead] = by_hand.write(1)
+    with relayed.connect() as conn:
+        dead_letters.add(conn, by_hand.definition, dead, "too large")
+    late = insert_late(by_hand, 1)
+    assert (missing(by_hand.definition), pruned(by_hand, by_hand.definition)) == ([late], 0)

@@ -110,7 +110,7 @@ def _bring_back(facts: Facts, standing: Standing) -> NextStep:
         return RECREATE_TOPIC
     if standing.missing > standing.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
         return RECOVERY
-    if standing.unknown:  # no gap closes while they are undecided
+    if standing.unknown:  # or a write-off of the rest would accept these too
         return _decide_unknown(standing)
     return ACCEPT_LOSS if standing.missing else RECOVERY
 
@@ -132,14 +132,20 @@ def _decide_unknown(standing: Standing) -> NextStep:
 )
 def events_unknown(facts: Facts) -> Diagnosis | None:
     standing = facts.sample.standing
-    if standing is None or standing.unavailable or not standing.unknown:
+    if standing is None:
         return None
-    first = _groups(standing, Outcome.UNKNOWN)[0]
+    # Where the application deletes its rows, some vanish in flight. Those have no topic, and are expected.
+    groups = [
+        group for group in _groups(standing, Outcome.UNKNOWN) if group.topic or not standing.unavailable
+    ]
+    if not groups:
+        return None
+    unknown = sum(group.count for group in groups)
     return Diagnosis(
-        f"it is not known whether {count(standing.unknown, 'event')} reached {first.topic or 'Kafka'}: "
-        f"{first.reason}",
+        f"it is not known whether {count(unknown, 'event')} reached {groups[0].topic or 'Kafka'}: "
+        f"{groups[0].reason}",
         _decide_unknown(standing),
-        evidence={"unknown": standing.unknown},
+        evidence={"unknown": unknown},
     )
 
 
