@@ -48,7 +48,8 @@ def replay_(
     Consumers skip the events that they have already applied.
 
     Select the events by id, time, aggregate type or aggregate; an event must match every option that you
-    give. --until is ignored if a topic is compacted, where older events alone would undo newer ones.
+    give. In a compacted topic older events alone would undo newer ones, so --until is ignored there, and
+    --id also publishes the newest event of the key.
 
     The user, selection, time and reason are recorded in the table OUTBOX_replay, where OUTBOX is the name of
     the outbox table.
@@ -57,6 +58,7 @@ def replay_(
         selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
         relayed = publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
         identity.refuse_copy(pipeline, ask_connect=not relayed)
+        selection = replay.keeping_keys(pipeline, selection)
         count = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run)
     document = {"events": count, "published": not dry_run, "selection": str(selection)}
     events = "1 event" if count == 1 else f"{count:,} events"

@@ -30,6 +30,7 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations.kafka.producers import fault_of, producer_config
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import preflight
+from outbox_pipeline.reconciliation import compaction
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import (
     Connection,
@@ -131,6 +132,26 @@ def replay(
         time.sleep(max(0.0, sent / rate - (time.monotonic() - started)))
     conn.execute(statements.compose("replay_end", **log), {"events": sent, "id": entry_id})
     return sent
+
+
+def keeping_keys(pipeline: Pipeline, selection: Selection) -> Selection:
+    """Add to a selection by id the newest event of each key in a compacted topic, so that none goes back."""
+    conn, definition = pipeline.conn, pipeline.definition
+    if not selection.ids:
+        return selection
+    types = _preflight(conn, definition, relay_names(definition), selection)
+    keyed = compacted(definition, map(definition.kafka.topic_of, types))
+    if not keyed:
+        return selection
+    newest = compaction.newest_of_keys(conn, definition, selection.ids)
+    given = set(selection.ids)
+    added = [row for row in newest if row.topic in keyed and row.id not in given]
+    if added:
+        pipeline.say(
+            f"topic {added[0].topic} is compacted: the newest event of each key is published too, "
+            "so that no key goes back"
+        )
+    return replace(selection, ids=[*selection.ids, *(row.id for row in added)])
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:

@@ -6,13 +6,14 @@ deleted by the application, or written with `keep=False`. Its record is then the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from decimal import Decimal
 from math import inf
-
-from psycopg import sql
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed
+from outbox_pipeline.reconciliation.checkpoint import EVERYTHING
+from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm, RecordIds, Topics
 from outbox_pipeline.reconciliation.rounds import Routing, lender
 from outbox_pipeline.reconciliation.rows import Rows, read_state
@@ -20,7 +21,8 @@ from outbox_pipeline.reconciliation.standing import OutboxRow
 from outbox_pipeline.servers import Connection, outbox_shape
 from outbox_pipeline.servers.offset_reader import Partition
 
-Positions = Callable[[Sequence[bytes]], dict[int, int]]  # ids -> {index: position}, for those with a row
+Rank = Decimal | float  # see `Rows`
+Ranks = Callable[[Sequence[bytes]], Mapping[int, Rank]]  # by the index of each id that has a row
 
 
 def compacted_topics(definition: Definition, rows: Iterable[OutboxRow]) -> list[str]:
@@ -36,26 +38,22 @@ def possibly_superseded(
 ) -> list[OutboxRow]:
     """Return the rows whose key has a record in a compacted topic that is not known to be older.
 
-    A record is older than a row if its own row has a lower position. Without a row of its own, it is older if
+    A record is older than a row if its own row has a lower rank. Without a row of its own, it is older if
     a record behind it in its partition is. Reads those topics once; raises Unreachable and Failed.
     """
-    shape = outbox_shape.read(conn, definition.outbox)
-    session = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
-    tables = [session.names.outbox, *([session.names.history] if "history" in session.state.present else [])]
-    queries: list[sql.Composed] = [
-        shape.statement("reconcile_read_positions", table=session.names.qualified(one)) for one in tables
-    ]
-
-    def positions(ids: Sequence[bytes]) -> dict[int, int]:
-        return dict(row for query in queries for row in conn.execute(query, {"ids": session.id_array(ids)}))
-
     held: list[OutboxRow] = []
     for name in compacted_topics(definition, rows):
-        keyed = [((row.key or "").encode(), row) for row in rows if row.topic == name]
+        session = _session(conn, definition)
+        ranked = _ranked(session, [row for row in rows if row.topic == name])
+        keys = {(row.key or "").encode() for row, _ in ranked}
         with lender(definition)() as kafka:
-            form = Routing.of(definition, shape).form
-            newest = _newest(kafka, form, name, {key for key, _ in keyed}, positions)
-        held += (row for key, row in keyed if newest.get(key, -inf) > (row.position or 0))
+            newest = _newest(kafka, Routing.of(definition, session.shape).form, name, keys, session.ranks)
+        for row, rank in ranked:  # in the order in which they would be published
+            key = (row.key or "").encode()
+            if rank is None or newest.get(key, -inf) > rank:
+                held.append(row)
+            else:
+                newest[key] = rank
     return held
 
 
@@ -70,25 +68,45 @@ def followed_by_others(
     keyed = [row for row in rows if row.topic in compacted]
     if not keyed:
         return []
-    shape = outbox_shape.read(conn, definition.outbox)
-    session = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
+    session = _session(conn, definition)
     latest = session.latest_others(keyed)
-    return [row for row in keyed if latest.get((row.topic, row.key), -inf) > (row.position or 0)]
+    ranked = _ranked(session, keyed)
+    return [row for row, rank in ranked if rank is None or latest.get((row.topic, row.key), -inf) > rank]
+
+
+def newest_of_keys(conn: Connection, definition: Definition, ids: Sequence[object]) -> list[OutboxRow]:
+    """Return the newest row of each aggregate that has one of these ids. Reads all rows."""
+    return _session(conn, definition).newest_of_keys(ids)
+
+
+def _session(conn: Connection, definition: Definition) -> Rows:
+    shape = outbox_shape.read(conn, definition.outbox)
+    rows = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
+    count, numbers = 0, PositionSet()
+    for group in rows.groups(-EVERYTHING, EVERYTHING):
+        count += group.count
+        numbers |= group.numbers
+    return rows.if_renumbered(share_positions=count > len(numbers))
+
+
+def _ranked(session: Rows, rows: Sequence[OutboxRow]) -> list[tuple[OutboxRow, Rank | None]]:
+    ranks = session.ranks([str(row.id).encode() for row in rows])
+    return [(row, ranks.get(index)) for index, row in enumerate(rows)]
 
 
 def _newest(
-    kafka: Topics, form: RecordForm, name: str, keys: Collection[bytes], positions: Positions
-) -> dict[bytes, float]:
-    """Return for each key with a record the highest position that the row of its last record can have had."""
+    kafka: Topics, form: RecordForm, name: str, keys: Collection[bytes], ranks: Ranks
+) -> dict[bytes, Rank]:
+    """Return for each key with a record the highest rank that the row of its last record can have had."""
     state = kafka.describe([name])[name]
     spans = enumerate(map(range, state.starts, state.ends))
     unread = {(name, number): offsets for number, offsets in spans if offsets}
-    newest: dict[bytes, float] = {}
+    newest: dict[bytes, Rank] = {}
     rowless: dict[Partition, set[bytes]] = {at: set() for at in unread}
     reached = dict.fromkeys(unread, 0)
     for batches in kafka.read(unread, form, inf, messages=False) if unread else ():
         for at, batch in batches.items():
-            _note(batch, positions(batch.ids) if batch.ids else {}, keys, newest, rowless[at])
+            _note(batch, ranks(batch.ids) if batch.ids else {}, keys, newest, rowless[at])
             reached[at] = max(reached[at], batch.next_offset)
     if any(reached[at] < offsets.stop for at, offsets in unread.items()):
         raise Failed("could not be read to its end", where=f"topic {name}", remedy="run the command again")
@@ -97,18 +115,18 @@ def _newest(
 
 def _note(
     batch: RecordIds,
-    positions: dict[int, int],
+    ranks: Mapping[int, Rank],
     keys: Collection[bytes],
-    newest: dict[bytes, float],
+    newest: dict[bytes, Rank],
     rowless: set[bytes],
 ) -> None:
     """Update `newest` by the next records of a partition. `rowless` are the keys that wait for a bound."""
     for place, key in enumerate(batch.keys):
-        position = positions.get(place)
-        if position is not None and rowless:
-            newest.update(dict.fromkeys(rowless, position))
+        rank = ranks.get(place)
+        if rank is not None and rowless:
+            newest.update(dict.fromkeys(rowless, rank))
             rowless.clear()
         if key in keys:
-            newest[key] = inf if position is None else position
-            if position is None:
+            newest[key] = inf if rank is None else rank
+            if rank is None:
                 rowless.add(key)

@@ -132,9 +132,8 @@ def compare(
             form = replace(routing.form, dated=on_records is not None)
             routing = replace(routing, form=replace(form, since=time_text(since).encode()) if since else form)
             run = Run(whole, rows, routing, stored)
-            if run.shares_positions:  # then only their physical places tell the rows apart
-                rows = Rows(conn, whole, shape, replace(rows.state, sequence=None), condition)
-                run = Run(whole, rows, routing, None)
+            if (renumbered := rows.if_renumbered(share_positions=run.shares_positions)) is not rows:
+                run = Run(whole, renumbered, routing, None)
             if before:
                 run.select_older(before.timestamp())
             if on_records:

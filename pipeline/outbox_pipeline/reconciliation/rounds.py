@@ -433,7 +433,7 @@ class Round:
         retention = self.kafka.retention(name).tombstones_ms if exists else None
         if retention is None:
             return rows
-        if not {"position", "occurred_at"} & self.rows.shape.columns.keys():
+        if not self.rows.has_ranks:
             checkpoint.record(
                 Outcome.UNKNOWN, name, f"topic {name} is compacted, and rows have no order", rows, at
             )

@@ -1,14 +1,16 @@
 """The reconciliation's queries: the rows of the outbox and of the relay's history, and the server's state.
 
 Each row has a *number*: its position if a sequence gives it one, else its physical place, which holds only
-within one snapshot.
+within one snapshot. Its *rank* says which of two rows is the later one: its position if that sequence is in
+order, else its time.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from decimal import Decimal
 from itertools import islice
 from typing import Any, Final, LiteralString
 
@@ -120,6 +122,8 @@ class Rows:
         shape: OutboxShape,
         state: ServerState,
         condition: sql.Composable | None = None,
+        *,
+        renumbered: bool = False,
     ) -> None:
         self.conn, self.shape, self.state, self._definition = conn, shape, state, definition
         self.names = names = relay_names(definition)
@@ -136,14 +140,27 @@ class Rows:
         payload = shape.live.get(shape.columns.get("payload", ""))
         compared = shape.id_kind is IdKind.NUMBER and self.compares_keys
         content = sql.SQL(_CONTENT.get(payload.base_type if payload and compared else "", "NULL::bytea"))
+        rank: sql.Composable = sql.NULL if renumbered else shape.places()["position"]
+        if state.sequence is None and self.has_times:
+            rank = shape.statement("reconcile_rank_by_time")
+        self.has_ranks = self.has_times or ("position" in shape.columns and not renumbered)
         places = {
             "number": number,
+            "rank": rank,
             "content": content.format(**shape.places()),
             "condition": self._condition,
         }
         self._rows = sql.SQL(" UNION ALL ").join(
             shape.statement("reconcile_rows", table=table, relayed_at=at, **places) for table, at in tables
         )
+
+    def if_renumbered(self, *, share_positions: bool) -> Rows:
+        """Return these rows, told apart by their physical places if the sequence was set back among them."""
+        readable = self.state.sequence is not None and self.state.last is not None
+        if not (share_positions or (readable and self.is_ahead_of_sequence())):
+            return self
+        state = replace(self.state, sequence=None)
+        return Rows(self.conn, self._definition, self.shape, state, self._condition, renumbered=True)
 
     def refresh(self) -> None:
         """Read the server's state again."""
@@ -288,11 +305,21 @@ class Rows:
     def _write_off_table(self) -> sql.Identifier:
         return self.names.qualified(auxiliary_tables.name(self._definition.outbox.table, "write_off").name)
 
-    def latest_others(self, rows: Sequence[OutboxRow]) -> dict[tuple[str, str | None], int]:
-        """Read for each topic and key of `rows` the highest position of any other row."""
+    def latest_others(self, rows: Sequence[OutboxRow]) -> dict[tuple[str, str | None], Decimal]:
+        """Read for each topic and key of `rows` the highest rank of any other row."""
         values = {"ids": [str(row.id) for row in rows], "keys": list({row.key for row in rows})}
         answer = self.conn.execute(self._statement("reconcile_read_latest_others"), values)
-        return {(self._topic(kind), key): position for kind, key, position in answer}
+        return {(self._topic(kind), key): rank for kind, key, rank in answer}
+
+    def newest_of_keys(self, ids: Sequence[object]) -> list[OutboxRow]:
+        """Read the newest row of each aggregate that has a row with one of these ids."""
+        query = self._statement("reconcile_read_newest_of_keys")
+        return self._converted(self.conn.execute(query, {"ids": list(map(str, ids))}).fetchall())
+
+    def ranks(self, ids: Sequence[bytes]) -> dict[int, Decimal]:
+        """Read the ranks of the rows with these ids, by the index of the id."""
+        query = self._statement("reconcile_read_ranks")
+        return dict(self.conn.execute(query, {"ids": self.id_array(ids)}, prepare=False).fetchall())
 
     def match(
         self,

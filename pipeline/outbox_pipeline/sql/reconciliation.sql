@@ -45,11 +45,15 @@ WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint
 AND ({after}::bigint IS NULL OR {position} > {after})
 AND {of_shard}
 
+-- name: reconcile_rank_by_time
+-- Order rows by their times, and those of one microsecond by their positions, which are below 1e19.
+extract(epoch FROM {occurred_at}) * 1e25 + coalesce({position}::bigint, 0)
+
 -- name: reconcile_read_compacted
 -- Read which rows without a record precede a delivered row of their key, and which others precede an old tombstone.
 WITH ranked AS (
     SELECT
-        number, key, coalesce(position, extract(epoch FROM occurred_at)) AS rank,
+        number, key, rank,
         number <@ %(only)s::int8multirange AS asked,
         NOT number <@ %(unfound)s::int8multirange AS found,
         tombstone AND occurred_at < now() - least(%(tombstones_ms)s::bigint, 1e13) * interval '1 ms'
@@ -98,10 +102,10 @@ WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint
 GROUP BY 1, 2, 3, number >> 16
 
 -- name: reconcile_read_latest_others
--- Read for some keys the highest position of the rows that have none of some ids.
-SELECT kind, key, max(position)
+-- Read for some keys the highest rank of the rows that have none of some ids.
+SELECT kind, key, max(rank)
 FROM ({rows}) AS o
-WHERE key = ANY (%(keys)s::text[]) AND position IS NOT NULL AND id NOT IN (SELECT unnest(%(ids)s::{id_type}[]))
+WHERE key = ANY (%(keys)s::text[]) AND rank IS NOT NULL AND id NOT IN (SELECT unnest(%(ids)s::{id_type}[]))
 GROUP BY kind, key
 
 -- name: reconcile_read_log_end
@@ -109,6 +113,13 @@ GROUP BY kind, key
 SELECT (
     CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_insert_lsn() END - '0/0'
 )::bigint
+
+-- name: reconcile_read_newest_of_keys
+-- Read the newest row of each key that one of some rows has.
+SELECT DISTINCT ON (kind, key) id, position, kind, key
+FROM ({rows}) AS o
+WHERE rank IS NOT NULL AND (kind, key) IN (SELECT kind, key FROM ({rows}) AS given WHERE id = ANY (%(ids)s::{id_type}[]))
+ORDER BY kind, key, rank DESC
 
 -- name: reconcile_read_next
 -- Read the lowest number of a row above a number.
@@ -125,11 +136,12 @@ FROM ({rows}) AS o
 WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
 GROUP BY number >> 16
 
--- name: reconcile_read_positions
--- Read the positions of the rows with these ids, each with the index of its id in the list.
-SELECT r.place - 1, o.position
+-- name: reconcile_read_ranks
+-- Read the ranks of the rows with these ids, each with the index of its id in the list.
+SELECT r.place - 1, o.rank
 FROM unnest(%(ids)s::{id_type}[]) WITH ORDINALITY AS r (id, place)
-JOIN (SELECT {id} AS id, {position} AS position FROM {table}) AS o ON o.id = r.id
+JOIN ({rows}) AS o ON o.id = r.id
+WHERE o.rank IS NOT NULL
 
 -- name: reconcile_read_rows
 -- Read the id, position, aggregate type and key of some rows, in the order in which they were written.
@@ -238,7 +250,7 @@ SELECT
 SELECT
     ({number})::bigint AS number, {id} AS id, {aggregate_type}::text AS kind, {aggregate_id}::text AS key,
     {position}::bigint AS position, {occurred_at} AS occurred_at, {payload} IS NULL AS tombstone,
-    {content} AS content, {relayed_at} AS relayed_at
+    ({rank})::numeric AS rank, {content} AS content, {relayed_at} AS relayed_at
 FROM {table}
 WHERE {condition}
 

@@ -13,8 +13,8 @@ from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Refused
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import prune
-from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
+from outbox_pipeline.operations import missing_rows, prune
+from outbox_pipeline.reconciliation import Outcome, Reconciler, compaction, compare
 from outbox_pipeline.relay import dead_letters
 from support.hand_published import HandPublished, adopted, missing, write
 
@@ -191,3 +191,22 @@ def test_a_row_at_the_position_of_a_dead_letter_is_not_pruned(relayed: Relayed) 
         dead_letters.add(conn, by_hand.definition, dead, "too large")
     late = insert_late(by_hand, 1)
     assert (missing(by_hand.definition), pruned(by_hand, by_hand.definition)) == ([late], 0)
+
+
+@pytest.mark.parametrize("others", [0, 1], ids=["rows beyond the sequence", "shared positions"])
+def test_after_a_restart_an_older_row_supersedes_no_newer_one(relayed: Relayed, others: int) -> None:
+    by_hand = HandPublished(relayed)
+    by_hand.create_topic("state", {"cleanup.policy": "compact"})
+    by_hand.write(2, keys=1)
+    by_hand.write(1, keys=1, aggregate_type="state")
+    by_hand.publish()
+    [earlier] = by_hand.write(1, keys=1, aggregate_type="state")
+    by_hand.run("DELETE FROM outbox WHERE position <= 2 - %s", others)
+    by_hand.run("ALTER TABLE outbox ALTER position RESTART")
+    by_hand.write(others)
+    [newest] = by_hand.write(1, keys=1, aggregate_type="state")
+    with relayed.site.admin() as conn:
+        found = missing_rows.find(Pipeline(conn, by_hand.definition))
+        rows = [row for row in found if row.topic == by_hand.topic("state")]
+        assert [str(row.id) for row in rows] == [newest, earlier]
+        assert compaction.possibly_superseded(conn, by_hand.definition, rows) == rows[1:]

@@ -145,3 +145,12 @@ def test_until_never_sets_a_compacted_topic_back(
     watched.relayed.carry(Mode.ARCHIVE)
     done = watched.run("--json", "replay", "--until", between.isoformat(), "--reason", "test")
     assert done.document()["events"] == events
+
+
+def test_a_replay_by_id_never_sets_a_compacted_key_back(new_relayed: NewRelayed, pipeline_name: str) -> None:
+    watched = watched_by(new_relayed, pipeline_name, **{"cleanup.policy": "compact"})
+    watched.relayed.write(2, keys=1)
+    watched.relayed.carry(Mode.ARCHIVE)
+    *_, older, newest = watched.relayed.written
+    assert watched.run("replay", "--id", older, "--reason", "test").code == 0
+    assert [arrival(record).header("id") for record in watched.relayed.read()][-2:] == [older, newest]

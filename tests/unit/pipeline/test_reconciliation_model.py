@@ -313,6 +313,26 @@ def test_random_lives(serial_ids: bool) -> None:
             raise
 
 
+def after(history: str, *, serial_ids: bool) -> Checkpoint:
+    """Return the settled checkpoint after actions that are written as NAME or NAME:PICK."""
+    life = Life(serial_ids)
+    for word in history.split():
+        action, _, pick = word.partition(":")
+        life.act(action, int(pick or ALL_RECORDS))
+    return life.settle()
+
+
+def test_an_older_record_proves_no_reused_id_though_nobody_saw_the_restart() -> None:
+    checkpoint = after("write:0 send restart_sequence:1 write:0 lose", serial_ids=True)
+    assert list(checkpoint.positions(Outcome.UNKNOWN)) == [1]
+
+
+@pytest.mark.parametrize(("expiry", "lost"), [("", 1), ("age:0 age:0 step", 0)], ids=["kept", "expired"])
+def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expiry: str, lost: int) -> None:
+    history = f"write:0 send step {'confirm ' * 10} prune {expiry} delete_topic"
+    assert after(history, serial_ids=False).standing(0.0).missing == lost
+
+
 @pytest.mark.parametrize("serial_ids", [False, True], ids=["uuid", "serial"])
 @pytest.mark.parametrize(
     ("history", "missing", "unknown"),
@@ -330,15 +350,16 @@ def test_random_lives(serial_ids: bool) -> None:
         ("write:0 write:1 send step age:0 age:0 age:1", [], []),
         ("write:0 write:1 lose send trim write:1 send trim:0 trim:1", [1], [2]),
         ("write:1 write:0 lose send write:0 send trim:0 trim:1", [1], [2]),
+        (
+            "write:0 lose confirm step write:0 send write:0 send trim:0 step write:1 send step truncate:1",
+            [1, 4],
+            [2],
+        ),
         ("write lose confirm step forge:0 audit", [1], []),
         ("write lose confirm step forge:1 audit", [1], []),
     ],
 )
 def test_lives_with_one_fault(history: str, missing: list[int], unknown: list[int], serial_ids: bool) -> None:
-    life = Life(serial_ids)
-    for word in history.split():
-        action, _, pick = word.partition(":")
-        life.act(action, int(pick or ALL_RECORDS))
-    checkpoint = life.settle()
+    checkpoint = after(history, serial_ids=serial_ids)
     assert list(checkpoint.positions(Outcome.MISSING)) == missing
     assert list(checkpoint.positions(Outcome.UNKNOWN)) == unknown
