@@ -33,7 +33,12 @@ CREATE TABLE account (handler text, id int, total int, PRIMARY KEY (handler, id)
 CREATE TABLE entry (
     handler text, account int, FOREIGN KEY (handler, account) REFERENCES account DEFERRABLE INITIALLY DEFERRED
 );
-GRANT ALL ON outcome, outcome_place_seq TO pg_monitor
+CREATE TABLE audited (handler text, n int);
+CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN
+    INSERT INTO outcome (handler, n, seen) VALUES (new.handler, new.n, current_user); RETURN NULL; END';
+CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON audited INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION audit();
+GRANT ALL ON outcome, outcome_place_seq, audited TO pg_monitor
 """
 WRITE: Final = "INSERT INTO public.outcome (handler, n, seen) VALUES (%s, %s, %s)"
 OPEN: Final = "INSERT INTO account VALUES (%s, %s, 1)"
@@ -269,6 +274,12 @@ def sets_the_role(conn: Conn, event: Event) -> None:
 
 
 @case(needs_commit=True)
+def defers_a_trigger_in_a_role(conn: Conn, event: Event) -> None:
+    conn.execute("SET LOCAL ROLE pg_monitor")
+    conn.execute("INSERT INTO audited VALUES (%s, %s)", row(event)[:2])
+
+
+@case(needs_commit=True)
 def drops_a_table_on_commit(conn: Conn, event: Event) -> None:
     conn.execute("CREATE TEMP TABLE IF NOT EXISTS staged (n int) ON COMMIT DROP")
     conn.execute("INSERT INTO staged VALUES (1)")
@@ -330,6 +341,13 @@ def _ending(end: Callable[[Conn], object], conn: Conn, event: Event) -> None:
 
 for _name, _end in _ENDINGS.items():
     CASES[_name] = Case(functools.partial(_ending, _end), refused=True)
+
+
+@case(refused=True)
+def hides_a_refused_rollback(conn: Conn, event: Event) -> None:
+    inserts(conn, event)
+    with suppress(Exception):
+        conn.rollback() if is_third(event) else conn.execute("ROLLBACK")
 
 
 @case(refused=True)

@@ -34,7 +34,6 @@ from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import Database, require_commit
 from outbox_consumers.handlers.statements import (
-    CHECK_CONSTRAINTS,
     IN_A_TEST,
     OPEN_GUARD,
     StatementKind,
@@ -135,8 +134,7 @@ class PlainTransaction(HandlerTransaction):
         await self.borrow()
         self._note_activity()
         if self._begun and self._status() == Status.IDLE:
-            self.refusal = self.ended_by_handler()
-            raise self.refusal
+            raise self.ended_by_handler()
         if self._guarded:
             return
         statements = [] if self._begun else [self._begin_statement(level)]
@@ -317,7 +315,7 @@ class SavepointTransaction(PlainTransaction):
 
     async def _commit(self, first: Sequence[str]) -> None:
         await self.begin()
-        await self._send([*first, CHECK_CONSTRAINTS, "RELEASE outbox_event"])
+        await self._send([*first, "RELEASE outbox_event"])
         self._begun = False
 
     async def _roll_back(self) -> None:

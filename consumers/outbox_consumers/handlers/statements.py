@@ -19,8 +19,7 @@ from outbox_consumers.handlers.session import Database
 _NO_SETTING: Final = "a handler must not commit"
 OPEN_GUARD: Final = f"DECLARE outbox_guard CURSOR WITH HOLD FOR SELECT current_setting('{_NO_SETTING}')"
 CLOSE_GUARD: Final = "CLOSE outbox_guard"
-# For a test, which never commits: fail as a commit would, and leave the constraints deferred.
-CHECK_CONSTRAINTS: Final = "SAVEPOINT outbox_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO outbox_check"
+_RUN_DEFERRED: Final = "SET CONSTRAINTS ALL IMMEDIATE"
 
 _LONGEST_CACHED: Final = 4096  # characters
 _NOT_CODE: Final = re.compile(
@@ -39,20 +38,29 @@ _WRITING: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class TransactionSettings:
-    """The statements that set up a handler's transaction, and the one that undoes its SET ROLE.
+    """The statements that precede and follow those of a handler.
 
-    A handler may take the role of a tenant, which has no rights on the inbox.
+    A handler may take the role of a tenant, which has no rights on the inbox. So `closing` restores the role,
+    after running the deferred triggers, which a commit would run in the tenant's.
     """
 
     opening: tuple[str, ...] = ()
-    restore_role: str = "RESET ROLE"
+    closing: tuple[str, ...] = (_RUN_DEFERRED, "RESET ROLE")
     idle_timeout: float = 0.0  # seconds after which the server ends an idle transaction; 0: never
 
 
 IN_A_TEST: Final = TransactionSettings(
     ("SELECT set_config('outbox.role', current_setting('role'), true)",),
-    "SELECT set_config('role', current_setting('outbox.role'), true)",
+    (  # a test never commits: fail as a commit would, and leave the constraints deferred
+        f"SAVEPOINT outbox_check; {_RUN_DEFERRED}; ROLLBACK TO outbox_check",
+        "SELECT set_config('role', current_setting('outbox.role'), true)",
+    ),
 )
+
+
+def closing_in_role(role: str) -> tuple[str, ...]:
+    """Return the closing statements for a session of others, whose usual role may come from SET ROLE."""
+    return _RUN_DEFERRED, f"SET LOCAL role = {quote(role)}"
 
 
 def local_settings(database: Database) -> tuple[str, ...]:

@@ -91,7 +91,7 @@ class HandlerTransaction(ABC):
     async def execute(self, statement: str | bytes, values: Values, *, prepare: bool = False) -> Rows:
         """Execute one of our own statements, and return its rows. `prepare` lets its plan be kept."""
         if self.begun and not self._role_restored:
-            await self._send([self._settings.restore_role])
+            await self._send(self._settings.closing)
         self._role_restored = True
         return await self._execute(statement, values, prepare=prepare)
 
@@ -102,7 +102,7 @@ class HandlerTransaction(ABC):
     async def commit(self) -> None:
         """Commit durably. Raises unless the server has confirmed it."""
         if self.begun or self._with_commit:
-            await self._commit([CLOSE_GUARD, self._settings.restore_role, *self._with_commit])
+            await self._commit([CLOSE_GUARD, *self._settings.closing, *self._with_commit])
         else:
             await self._commit_nothing()
 
@@ -122,12 +122,13 @@ class HandlerTransaction(ABC):
         return self.ended_by_handler() if is_guard_error(error) else None
 
     def ended_by_handler(self) -> TransactionEndedByHandler:
-        """Return the error for a handler that tried to end the transaction."""
-        return TransactionEndedByHandler(
+        """Fail the attempt of a handler that tried to end the transaction, and return the error."""
+        self.refusal = TransactionEndedByHandler(
             "a handler tried to end the transaction that records its event, or to make it read only",
             remedy="return from the handler to commit, raise an exception to roll back, "
             f"or use `{self.savepoint_advice}` for a savepoint",
         )
+        return self.refusal
 
     async def has_failed(self) -> bool:
         """Return whether a database error has aborted the transaction."""

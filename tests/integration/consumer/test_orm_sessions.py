@@ -240,6 +240,40 @@ def test_a_session_leaves_no_setting_behind_and_is_useless_afterwards(bench: Ben
     assert outcomes(bench) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.parametrize("emptied_by", ["after_rollback", "after_transaction_end"])
+@pytest.mark.parametrize("steps", ["a C", "a C b", "a C b R c", "a C a C R", "a R b C c R"])
+def test_a_queue_for_after_the_commit_is_worked_off_as_in_a_plain_session(
+    database: Database, emptied_by: str, steps: str
+) -> None:
+    """A letter queues something, C commits and R rolls back."""
+    sent: list[str] = []
+
+    def empty(session: Session, ended: Any = None) -> None:
+        if ended is None or ended.parent is None:
+            session.info.pop("queue", None)
+
+    def placed(session: Session, event: Event) -> None:
+        events.listen(session, "after_commit", lambda _: sent.extend(session.info.pop("queue", [])))
+        events.listen(session, emptied_by, empty)
+        for step in steps.split():
+            session.execute(select(1))
+            if step.islower():
+                session.info.setdefault("queue", []).append(step)
+            else:
+                session.commit() if step == "C" else session.rollback()
+
+    with database.connect() as conn:
+        schema.apply(conn, schema.steps())
+    with opened("sync psycopg", database.conninfo) as orm:
+        assert orm.alone(placed, [Event("Placed")]) == []
+        wanted = sent.copy()
+        sent.clear()
+        app = Consumer("billing", kafka={"bootstrap.servers": "-"}, topics=["-"], sessions=orm.sessions)
+        app.handler("Placed")(placed)
+        orm.in_a_test(lambda held: app.test([Event("Placed")], held))
+    assert sent == wanted != []
+
+
 def test_a_handler_that_commits_a_second_session_is_told(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:

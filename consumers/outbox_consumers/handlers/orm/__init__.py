@@ -15,7 +15,6 @@ from importlib import import_module
 from typing import Final
 
 import psycopg
-from psycopg.sql import quote
 
 from outbox_connectors.shared.clients.drivers import Rows
 from outbox_connectors.shared.text.masking import Secret
@@ -27,7 +26,7 @@ from outbox_consumers.handlers.plain import plain_transactions
 from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.routes import is_asynchronous
 from outbox_consumers.handlers.session import ConsumerSession
-from outbox_consumers.handlers.statements import TransactionSettings, local_settings
+from outbox_consumers.handlers.statements import TransactionSettings, closing_in_role, local_settings
 from outbox_consumers.handlers.transaction import NewTransaction
 from outbox_consumers.handlers.versions import require_supported
 
@@ -104,11 +103,11 @@ def handler_transactions(
         yield plain_transactions(own.database, pool)
         return
     with orm.used(executor):
-        restore_role = f"SET LOCAL role = {quote(_check(orm, own, executor))}"
+        closing = closing_in_role(_check(orm, own, executor))
 
         @lru_cache(maxsize=1)
         def settings(label: str) -> TransactionSettings:
-            return TransactionSettings(local_settings(own.database), restore_role, own.database.idle_timeout)
+            return TransactionSettings(local_settings(own.database), closing, own.database.idle_timeout)
 
         yield lambda asynchronous: orm.transaction(settings(own.database.label))
 

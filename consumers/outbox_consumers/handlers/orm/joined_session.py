@@ -3,11 +3,16 @@
 The session joins that transaction with `join_transaction_mode="rollback_only"` (SQLAlchemy docs, Joining a
 Session into an External Transaction). Its `commit` only flushes, so that listeners of `after_commit` wait for
 the real commit.
+
+Such a listener usually works off a queue in `session.info`, which other listeners empty when the session's
+transaction ends or is rolled back. That now comes first, so the queues of each `commit` are kept for it.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Coroutine
+from copy import copy
 from functools import cache
 from typing import Any, Final, Protocol
 
@@ -16,6 +21,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 
 _MOST_FLUSHES: Final = 100  # as in Session.commit: a listener of a flush may add objects
+_QUEUES: Final = (list, set, dict, deque)
 # Methods of AsyncSession that the handler has to await; it is harmless to forget the others.
 MUST_BE_AWAITED: Final = ("execute", "scalar", "scalars", "merge", "delete", "rollback", "run_sync")
 _OTHER_COROUTINES: Final = ("commit", "connection", "flush", "get", "refresh", "stream")
@@ -41,6 +47,8 @@ class JoinedSession(Session):
 
     outbox_owner: SessionOwner
     outbox_committed = False  # the handler has called `commit`
+    _queues: dict[object, object] | None = None  # at the last `commit`, unless they were emptied since
+    _emptied: tuple[dict[object, object], ...] = ()
 
     def get_bind(self, *arguments: Any, **options: Any) -> Connection:
         return self.outbox_owner.connection_for(self.usual_bind(*arguments, **options))
@@ -54,10 +62,32 @@ class JoinedSession(Session):
 
     def commit(self) -> None:
         transaction = self.flush_for_commit()
+        self._queues = {key: copy(value) for key, value in self.info.items() if isinstance(value, _QUEUES)}
         transaction.close()
+        self._keep_emptied_queues()
         self.outbox_committed = True
         if self.expire_on_commit and not self.dispatch.after_commit:  # listeners read objects afterwards
             self.expire_all()
+
+    def rollback(self) -> None:
+        super().rollback()
+        self._keep_emptied_queues()
+
+    def _keep_emptied_queues(self) -> None:
+        queues = (self._queues or {}).items()
+        if emptied := {key: queue for key, queue in queues if queue and not self.info.get(key)}:
+            self._emptied += (emptied,)
+            self._queues = None
+
+    def call_after_commit(self, *, flushed: bool) -> None:
+        """Call the listeners, after the real commit. `flushed` says that `flush_for_commit` came last."""
+        for emptied in self._emptied:
+            later = {key: self.info.pop(key) for key in emptied if key in self.info}
+            self.info.update(emptied)
+            self.dispatch.after_commit(self)
+            self.info.update({key: later.get(key, type(queue)()) for key, queue in emptied.items()})
+        if flushed or self._queues is not None:
+            self.dispatch.after_commit(self)
 
     def flush_for_commit(self) -> SessionTransaction:
         """Do what `Session.commit` does before it commits, and return the transaction."""
@@ -77,6 +107,7 @@ class JoinedSession(Session):
         """Leave the session usable, whatever `close_resets_only` says."""
         self.outbox_owner.note_close()
         super().reset()
+        self._keep_emptied_queues()
 
     reset = invalidate = close
 

@@ -276,11 +276,10 @@ class SessionTransaction(OrmTransaction):
             if not self._in_test and self._status() != Status.IDLE:
                 raise UnprovenTransaction("the connection is still in a transaction after its commit")
         self._outermost = None
-        if self._flushed or self._session.outbox_committed:
-            try:
-                self._session.dispatch.after_commit(self._session)
-            except Exception:
-                log_failed_callback()
+        try:
+            self._session.call_after_commit(flushed=self._flushed)
+        except Exception:
+            log_failed_callback()
 
     async def close(self) -> None:
         with self._scope:

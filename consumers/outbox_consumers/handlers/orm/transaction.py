@@ -18,7 +18,6 @@ from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.connection import send
 from outbox_consumers.handlers.executor import Executor, run_blocking
 from outbox_consumers.handlers.statements import (
-    CHECK_CONSTRAINTS,
     IN_A_TEST,
     OPEN_GUARD,
     StatementKind,
@@ -98,7 +97,7 @@ class OrmTransaction(HandlerTransaction):
 
         def work() -> None:
             self._begin()
-            self._script([*first, CHECK_CONSTRAINTS] if self._in_test else first)
+            self._script(first)
             self._commit_in_orm()
 
         await self._io(work)
@@ -114,8 +113,7 @@ class OrmTransaction(HandlerTransaction):
             self._guarded = True
             self._script([*self._settings.opening, OPEN_GUARD])
         elif self._status() == Status.IDLE:
-            self.refusal = self.ended_by_handler()
-            raise self.refusal
+            raise self.ended_by_handler()
         self._note_activity()
 
     def _script(self, statements: Sequence[str]) -> None:
