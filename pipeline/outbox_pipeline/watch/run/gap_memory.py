@@ -63,7 +63,8 @@ def recreated_slot(facts: Facts, since: float) -> Gap | None:
     """Return a gap if the slot was dropped and made anew between two samples after `since`. No I/O.
 
     A slot has no identity, and a new one soon looks like the old. But its count of decoded transactions
-    starts again, which otherwise happens only when the statistics are reset, as they are by a crash.
+    starts again, which otherwise happens only when the statistics are reset, as they are by a crash. A new
+    slot that has already overtaken the old count is not noticed.
     """
     now = facts.present
     before = next((point for point in reversed(facts.sample_past) if point.wal is not None), None)
