@@ -103,6 +103,8 @@ class Attempts:
             raise
         finally:
             await transaction.close()
+            if not call.asynchronous:
+                other_connections.release_django()
 
 
 async def _call_handler(

@@ -18,6 +18,7 @@ from psycopg import pq
 from psycopg.adapt import AdaptersMap
 from psycopg.sql import Composable
 
+from outbox_consumers.errors import HandlerInterrupted
 from outbox_consumers.handlers.executor import run_blocking
 
 _NOT_CONNECTED: Final = pq.PGconn.connect_start(b"not a connection string")
@@ -26,6 +27,7 @@ _NOT_CONNECTED: Final = pq.PGconn.connect_start(b"not a connection string")
 class ConnectionOwner(Protocol):
     """What a handler's connection needs of its transaction."""
 
+    refusal: Exception | None
     notice_handlers: list[Callable[[psycopg.errors.Diagnostic], None]]
     coroutines: list[Coroutine[Any, Any, Any]]  # that the handler has to await
 
@@ -209,7 +211,15 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         with self._in_use():
             await self.owner.begin(self._level)
             self.owner.require_running()
-            return await super().wait(*arguments, **options)
+            try:
+                return await super().wait(*arguments, **options)
+            except asyncio.CancelledError:
+                if self.closed:  # by psycopg, which is no outage
+                    self.owner.refusal = HandlerInterrupted(
+                        "a statement was cancelled twice, which closes its connection",
+                        remedy="limit it with asyncio.timeout or SET LOCAL statement_timeout",
+                    )
+                raise
 
     @asynccontextmanager
     async def transaction(self, *arguments: Any, **options: Any) -> AsyncIterator[psycopg.AsyncTransaction]:

@@ -9,6 +9,7 @@ import logging
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar, Token
 from functools import cache
 from typing import Any, Final, Protocol
@@ -50,6 +51,25 @@ def end_call(token: Token[Any], transaction: Transaction) -> None:
     """Note that the handler has ended."""
     del _running[transaction]
     RUNNING.reset(token)
+
+
+def release_django() -> None:
+    """Close the Django connections of this thread that are lost or pooled, as the end of a request would.
+
+    The next statement on their alias, such as a replica, then gets a new one. The others stay open.
+    """
+    db = sys.modules.get("django.db")
+    if db is None or not sys.modules["django.conf"].settings.configured:
+        return
+    for connection in db.connections.all(initialized_only=True):
+        if connection.connection is None or connection.in_atomic_block:
+            continue
+        closed = getattr(connection.connection, "closed", False)
+        lost = closed or (connection.errors_occurred and not connection.is_usable())
+        connection.errors_occurred = False
+        if lost or connection.settings_dict["OPTIONS"].get("pool"):
+            with suppress(db.Error):
+                connection.close()
 
 
 def _watch_django() -> None:

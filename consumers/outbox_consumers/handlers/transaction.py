@@ -110,6 +110,8 @@ class HandlerTransaction(ABC):
         """Return a better error than the driver's, if there is one. Call it before `close`."""
         if not self.begun or not (is_database_error(error) or isinstance(error, ConnectionError)):
             return None
+        if self.refusal is not None:  # the driver's error only follows from it
+            return self.refusal
         # After a commit that the server refused, a pool may have closed a connection that was in order.
         if self._status() == Status.UNKNOWN and (sqlstate_of(error) is None or is_transient(error)):
             self._note_activity()

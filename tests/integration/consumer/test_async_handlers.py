@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+import anyio
 import psycopg
 import pytest
 
 from fixtures.consumer import Bench, running, write_effect
-from outbox_consumers import Event, Reject
+from outbox_consumers import Event, Reject, RetryStrategy
 from support.waiting import until
 
 INSERT = "INSERT INTO effect (event_id, consumer, key, n) VALUES (%s, 'billing', %s, %s)"
@@ -93,6 +94,23 @@ def test_an_asynchronous_handler_cannot_lose_anything_either(bench: Bench, endin
         bad = False
         until(lambda: app.counters.processed == 5)
     bench.applied_once()
+
+
+def test_a_handler_that_destroys_its_connection_by_cancelling_has_failed(bench: Bench) -> None:
+    """A cancel scope of anyio cancels again and again."""
+    app = bench.app(retry=RetryStrategy(max_attempts=1))
+
+    @app.handler("Placed", on_failure="dead_letter")
+    async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+        await conn.execute("SELECT")
+        with anyio.move_on_after(0.2):
+            await conn.execute("SELECT pg_sleep(5)")
+        await conn.execute("SELECT")
+
+    bench.send_many(1)
+    with running(app):
+        until(lambda: app.counters.dead_letters or app.counters.transient)
+    assert bench.query("SELECT error ~ 'cancelled twice' FROM inbox_dead_letter") == [(True,)]
 
 
 def test_the_loop_survives_a_lost_connection(bench: Bench) -> None:

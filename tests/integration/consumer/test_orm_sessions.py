@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -14,7 +15,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import StaticPool, create_engine, select
 from sqlalchemy import event as events
@@ -272,6 +273,25 @@ def test_a_queue_for_after_the_commit_is_worked_off_as_in_a_plain_session(
         app.handler("Placed")(placed)
         orm.in_a_test(lambda held: app.test([Event("Placed")], held))
     assert sent == wanted != []
+
+
+@pytest.mark.parametrize("sessions", [connection, None])
+def test_a_lost_connection_to_a_replica_is_replaced(bench: Bench, sessions: object) -> None:
+    app = bench.app(sessions=sessions)
+
+    @app.handler("Placed")
+    def placed(held: object, event: Event) -> None:
+        with connections["second"].cursor() as cursor:
+            cursor.execute(END_ME if event.attempt == 1 and not app.counters.transient else "SELECT")
+        if sessions is not None:
+            transaction.on_commit(sys.exit)  # which must not end the consumer
+        else:
+            connections["second"].close()
+
+    bench.send_many(1)
+    with django_databases(bench.dsn), running(app):
+        until(lambda: app.counters.processed or app.counters.failures > 1)
+    assert app.counters.processed == 1
 
 
 def test_a_handler_that_commits_a_second_session_is_told(

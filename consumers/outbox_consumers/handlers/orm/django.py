@@ -86,7 +86,7 @@ class Django:
         opened: list[Any] = list(connections.all(initialized_only=True))
         for connection in opened:
             connection.close()
-            if _pooled(connection):
+            if connection.settings_dict["OPTIONS"].get("pool"):
                 connection.close_pool()
 
 
@@ -126,9 +126,6 @@ class AtomicTransaction(OrmTransaction):
             connection.close()
         if self._in_test and connection.needs_rollback:
             raise OuterTransactionLost
-        unused = connection.connection is not None and not connection.in_atomic_block
-        if unused and (connection.connection.closed or _pooled(connection)):
-            connection.close()
 
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
         self._enter()
@@ -199,7 +196,7 @@ class AtomicTransaction(OrmTransaction):
     def _commit_in_orm(self) -> None:
         try:
             self._leave(None)
-        except Exception:
+        except (Exception, SystemExit):
             if not self._committed:
                 raise
             log_failed_callback()
@@ -211,10 +208,6 @@ def _close_connections() -> None:
     """Close the connections of this thread, as Django does after a request."""
     with suppress(Error):
         connections.close_all()
-
-
-def _pooled(connection: Any) -> bool:
-    return bool(connection.settings_dict["OPTIONS"].get("pool"))
 
 
 def _connection(alias: str) -> Any:

@@ -278,7 +278,7 @@ class SessionTransaction(OrmTransaction):
         self._outermost = None
         try:
             self._session.call_after_commit(flushed=self._flushed)
-        except Exception:
+        except (Exception, SystemExit):
             log_failed_callback()
 
     async def close(self) -> None:
