@@ -73,6 +73,7 @@ class Servers:
     now: float = 2 * RETENTION
     sequence: int = 0
     inserted: int = 0  # PostgreSQL's statistics
+    partitioned: bool = False  # then they count nothing
     files: int = 1  # of the table and its sequence
     open: list[Event] = field(default_factory=list)
     hidden: list[Event] = field(default_factory=list)  # committed in the WAL, and not visible yet
@@ -115,7 +116,7 @@ class ModelRows(Rows):
             leaves=[1],
             ids_indexed=True,
             deleted=0,
-            inserted=servers.inserted,
+            inserted=0 if servers.partitioned else servers.inserted,
             live=len(servers.rows),
             sequence="positions",
             cached_sequence=None,

@@ -142,6 +142,9 @@ class Life:
         self.servers.topic_id += 1
         self.servers.logs = [Log() for _ in self.servers.logs]
 
+    def partition_table(self, pick: int) -> None:
+        self.servers.partitioned = True
+
     def rewrite_row(self, pick: int) -> None:
         """Put another row at the position of a row."""
         self.drain(pick)
@@ -355,6 +358,8 @@ def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expi
             [1, 4],
             [2],
         ),
+        ("partition_table write send step rewrite_row:0 lose", [1], []),
+        ("partition_table write write send step restart_sequence:0 write lose", [1], []),
         ("write lose confirm step forge:0 audit", [1], []),
         ("write lose confirm step forge:1 audit", [1], []),
     ],
