@@ -36,6 +36,7 @@ from outbox_pipeline.operations.adopt.description import server_access
 from outbox_pipeline.servers.topic_reader import Reader
 from outbox_pipeline.watch.run import one_shot
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
+from support import aged
 from support.crash_pipelines import DEFINITION
 from support.kafka_tools import kafka_tools
 from support.waiting import PATIENCE_SECONDS, until
@@ -99,9 +100,12 @@ class OperatedPipeline:
         self.edit(postgres={"admin": self.database.conninfo, "shards": shards}, watch={"ticker": "1s"})
         if self.mode is Mode.RELAY:
             self.run("relay", "--init", "--archive", "--stripes", "4")
+            aged.age(self.definition, self.database.conninfo)
             self.start("relay --mode archive")
         else:
             self.run("apply")
+            if self.mode is not Mode.ADOPTED:
+                aged.age(self.definition, self.database.conninfo)
             self.start("watch --tick-only")
 
     def _adopt(self) -> None:

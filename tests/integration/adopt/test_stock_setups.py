@@ -9,7 +9,7 @@ from outbox_connectors.connector.record_format import BINARY_CONVERTERS, JSON_CO
 from outbox_connectors.errors import ExitCode
 from support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("quick_apply")
+pytestmark = [pytest.mark.aged, pytest.mark.usefixtures("quick_apply")]
 
 MIXED_CASE_AVRO = StockSetup(
     """CREATE TABLE "OutboxMessages" ("Id" bigserial PRIMARY KEY, "Topic" text NOT NULL, "Key" text NOT NULL,

@@ -21,6 +21,8 @@ from outbox_pipeline.relay import Mode
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS
 
+pytestmark = pytest.mark.aged
+
 
 def audited(relayed: Relayed, *, since: datetime | None = None) -> AuditReport:
     with relayed.site.admin() as conn:
@@ -77,6 +79,7 @@ def test_clocks_that_are_wrong_hide_nothing(new_relayed: NewRelayed) -> None:
     assert (books.missing, books.unexpected) == (20, 20)
 
 
+@pytest.mark.young  # it makes a past of its own
 def test_the_records_of_pruned_rows_are_not_unexpected(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(archive=True)
     relayed.write(5)

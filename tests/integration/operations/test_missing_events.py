@@ -19,8 +19,11 @@ from outbox_pipeline.operations import audit, missing_rows
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.servers import topics
 from outbox_pipeline.servers.topic_reader import arrival
+from support import aged
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
+
+pytestmark = pytest.mark.aged
 
 LONG_WAIT = ("--settle", "100000")  # a command that sat this out would end the test
 
@@ -38,6 +41,7 @@ def connected(own_pipeline: Pipeline) -> Relayed:
     pipeline = own_pipeline.changed(kafka={"aggregates": compacted})
     found = Relayed(pipeline.site, pipeline.folder / "none.yaml")
     run(found, "apply", "--no-wait")
+    aged.age(found.definition, found.site.database.conninfo)
     return found
 
 

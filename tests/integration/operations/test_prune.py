@@ -18,6 +18,9 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.operations.prune import PruneResult
 from outbox_pipeline.relay import Mode
+from support.aged import PAST_EVENTS
+
+pytestmark = pytest.mark.aged
 
 
 @contextlib.contextmanager
@@ -198,7 +201,8 @@ def test_a_history_is_pruned_by_its_own_age(new_relayed: NewRelayed) -> None:
     age(relayed, "30 days", 5)  # old and not delivered
     with relayed.connect() as conn:
         conn.execute(
-            "UPDATE outbox_history SET relayed_at = relayed_at - interval '8 days' WHERE position <= 40"
+            "UPDATE outbox_history SET relayed_at = relayed_at - interval '8 days' WHERE position <= %s",
+            (PAST_EVENTS + 40,),
         )
     assert run(relayed).rows == 40
     assert relayed.left() == 5
@@ -217,7 +221,8 @@ def test_clocks_that_are_wrong_prove_nothing(relayed: Relayed) -> None:
             )
         conn.execute(
             "UPDATE outbox SET id = overlay(id::text placing '00000000-0000-7' from 1 for 15)::uuid"
-            " WHERE position > 40 AND mod(position, 2) = 0"
+            " WHERE position > %s AND mod(position, 2) = 0",
+            (PAST_EVENTS + 40,),
         )
     with confirmed(relayed):
         done = run(relayed)

@@ -19,6 +19,7 @@ from outbox_pipeline.operations import audit, cutover, missing_rows, recover
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers import topics
 from outbox_pipeline.servers.topic_reader import arrival
+from support import aged
 from support.lost_slot import lose_slot
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -27,9 +28,10 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def pipeline(own_pipeline: Pipeline) -> Pipeline:
-    """A pipeline that delivers."""
+    """An aged pipeline that delivers."""
     applied = own_pipeline.run("apply", "--no-wait")
     assert applied.code == 0, applied.err
+    aged.age(own_pipeline.site.definition, own_pipeline.site.database.conninfo)
     return own_pipeline
 
 
@@ -91,6 +93,7 @@ def check(pipeline: Pipeline, written: Aggregates) -> None:
     assert all(a < b for found in order.values() for a, b in pairwise(found))
 
 
+@pytest.mark.core
 def test_a_slot_that_was_dropped(pipeline: Pipeline) -> None:
     written = Aggregates(pipeline)
     written.write(10)
@@ -115,7 +118,10 @@ def test_a_slot_that_was_dropped(pipeline: Pipeline) -> None:
     assert pipeline.run("plan").code == 0
 
     with pipeline.site.database.connect() as conn:
-        conn.execute("UPDATE outbox SET occurred_at = occurred_at - interval '8 days' WHERE position <= 30")
+        conn.execute(
+            "UPDATE outbox SET occurred_at = occurred_at - interval '8 days' WHERE position <= %s",
+            (aged.PAST_EVENTS + 30,),
+        )
     pruned = pipeline.run("--json", "prune")
     assert pruned.code == ExitCode.OK, pruned.err
     assert pruned.document()["rows"] == 30
@@ -231,7 +237,7 @@ def test_an_offset_beyond_the_end_of_the_log(pipeline: Pipeline) -> None:
     assert books(pipeline).missing == 0
     stop(pipeline)
     with pipeline.site.database.connect() as conn:
-        conn.execute("DELETE FROM outbox WHERE position <= 4")
+        conn.execute("DELETE FROM outbox WHERE position <= %s", (aged.PAST_EVENTS + 4,))
     written.write(10)
     with pipeline.client() as client:
         client.set_offset(pipeline.site.definition.connect.connector, 2**60)

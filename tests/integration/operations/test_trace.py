@@ -15,9 +15,12 @@ from outbox_connectors.record import partition_of
 from outbox_consumers.sql import PARKED_SUFFIX
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.servers.topic_reader import arrival
+from support.aged import PAST_EVENTS
 from support.group_offsets import commit
 from support.hand_published import HandPublished
 from support.waiting import PATIENCE_SECONDS, until
+
+pytestmark = pytest.mark.aged
 
 
 def run(relayed: Relayed, *arguments: str) -> Answer:
@@ -45,7 +48,7 @@ def test_an_event_from_its_row_to_its_group(new_relayed: NewRelayed, pipeline_na
     relayed.write(30, keys=3)
     event = list(relayed.written)[10]
     [waiting] = traced(relayed, event)
-    assert (waiting["key"], waiting["records"], waiting["row"]["position"]) == ("k1", [], 11)
+    assert (waiting["key"], waiting["records"], waiting["row"]["position"]) == ("k1", [], PAST_EVENTS + 11)
     assert waiting["row"]["transaction"] > 0
     publish(relayed, Mode.ARCHIVE)
     [record] = [one for one in map(arrival, relayed.read()) if one.header("id") == event]

@@ -6,6 +6,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import psycopg
+import pytest
 
 from fixtures.relay import Relayed
 from outbox_connectors.definition import Definition
@@ -23,6 +24,8 @@ from support.free_port import free_port
 from support.hand_published import HandPublished
 from support.waiting import PATIENCE_SECONDS, until
 from support.watch_samples import history_of
+
+pytestmark = pytest.mark.aged
 
 
 def stepped(definition: Definition) -> Standing:
