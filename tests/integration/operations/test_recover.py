@@ -246,7 +246,7 @@ def test_an_offset_beyond_the_end_of_the_log(pipeline: Pipeline) -> None:
     assert done.code == ExitCode.OK, done.err
     assert "10 events published; written 16  delivered 16  missing 0" in done.out
     assert "unexpected 4" in done.out
-    assert "beyond the end of the log" in done.err
+    assert done.err.count("beyond the end of the log") == 1
     check(pipeline, written)
 
 
