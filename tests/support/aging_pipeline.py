@@ -213,9 +213,11 @@ class AgingPipeline(OperatedPipeline):
         if watch["verdict"] == "connector_flapping":  # it would hide `healthy` for ten minutes
             self.stop_watch()
             self.start_watch()
+        if watch["verdict"] not in HEALTHY or watch["reconciliation"]["proven_at"] < since:
+            return False
         with self._lock:
             self.update_ledger()
-            return watch["verdict"] in HEALTHY and not self.ledger.absent(before=since)
+            return not self.ledger.absent(before=since)
 
     def _follow(self, commands: list[str]) -> None:
         for command in commands:

@@ -163,11 +163,9 @@ def watch_killed(p: AgingPipeline) -> None:
 def rollback_and_delete(p: AgingPipeline) -> None:
     with p.database.connect() as conn, conn.transaction(force_rollback=True):
         p.add(conn)
-    p.update_ledger()
-    delivered = [
-        event_id for event_id in p.write() + list(p.ledger.events)[-60:] if event_id in p.ledger.records
-    ]
-    p.sql("DELETE FROM {table} WHERE id = ANY (%s::uuid[])", delivered[-1:])
+    [event_id, *_] = p.write()
+    p.repair()  # the watch has compared that row now
+    p.sql("DELETE FROM {table} WHERE id = %s", event_id)
 
 
 @harmless
