@@ -18,6 +18,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.relay import Mode
+from support.aged import KEPT
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS
 
@@ -103,6 +104,7 @@ def test_an_outbox_of_many_days(new_relayed: NewRelayed) -> None:
 
 
 def test_what_a_consumer_has_not_applied(new_relayed: NewRelayed) -> None:
+    """It has not applied the records that are left of pruned rows either."""
     relayed = new_relayed(archive=True)
     relayed.write(100)
     relayed.carry(Mode.ARCHIVE)
@@ -113,11 +115,11 @@ def test_what_a_consumer_has_not_applied(new_relayed: NewRelayed) -> None:
     done = relayed.outboxctl("--json", "audit", "--settle", "0", *where, "billing")
     books = json.loads(done.stdout)
     assert done.returncode == ExitCode.CRITICAL
-    assert (books["applied"], books["unapplied_count"], len(books["unapplied"])) == (98, 2, 2)
+    assert (books["applied"], books["unapplied_count"], len(books["unapplied"])) == (98, 2 + KEPT, 2 + KEPT)
     with relayed.site.admin() as conn, relayed.connect() as far:
         inbox = audit.InboxTable(far, TableName("public", "inbox"), "nobody")
         found = audit.audit(Pipeline(conn, relayed.definition), inbox=inbox, settle_seconds=0)
-    assert (found.applied, found.unapplied) == (0, 100)
+    assert (found.applied, found.unapplied) == (0, 100 + KEPT)
     done = relayed.outboxctl(
         "audit", "--inbox", from_file(relayed.site.database.conninfo), "--inbox-table", "nothing"
     )
