@@ -25,7 +25,7 @@ from typing import Final
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import OutboxError, Refused
+from outbox_connectors.errors import OutboxError, Refused, Unreachable
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline import sql as statements
@@ -184,7 +184,13 @@ def _observe_login(conn: Connection, client: ConnectClient, config: Mapping[str,
 def _live_config(client: ConnectClient | None, shard: Definition) -> Mapping[str, str] | None:
     if client is None or not shard.connect.has_api:
         return None
-    live = client.config(shard.connect.connector)
+    try:
+        live = client.config(shard.connect.connector)
+    except Unreachable as error:
+        problem = f"could not be read: {error.where}: {error.problem}" if error.where else error.problem
+        raise type(error)(
+            problem, where=f"connector {shard.connect.connector}", remedy=error.remedy
+        ) from error
     return live if live is not None and live.get("connector.class") == DEBEZIUM_POSTGRES else None
 
 
