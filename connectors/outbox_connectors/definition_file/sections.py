@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from typing import Final
-from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
 
 from outbox_connectors import value_types
 from outbox_connectors.definition import (
@@ -32,6 +32,10 @@ from outbox_connectors.shared.text.masking import Secret, holds_reference, refer
 _AMQP_PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _AMQP_NAME_BYTES: Final = 255
 _NAME_BYTES: Final = 63
+_CONNECTION_URI: Final = re.compile(
+    r"postgres(?:ql)?://(?:[^/@]*@)?[^/?]*(?:/(?P<path>[^?]*))?(?:\?(?P<query>.*))?"
+)
+_CONNECTION_PAIR: Final = re.compile(r"\b(\w+)\s*=\s*(?:'((?:\\.|[^'\\])*)'|((?:\\.|[^\s\\])*))")
 # An override would give all connectors the same value.
 _PER_SHARD: Final = (
     "name",
@@ -105,7 +109,23 @@ def _without_connector(root: Section, found: Definition) -> Definition:
 def _database(section: Section) -> str:
     if not section.value("database") and not section.has("connector"):
         raise section.fault("database", "is missing", "add it")
-    return str(section.value("database") or section.section("connector").value("database"))
+    database = str(section.value("database") or section.section("connector").value("database"))
+    # Sessions are opened in `database`. Whoever names another one, such as a copy, must not end up there.
+    if _named_database(section.value("admin").value) not in (None, "postgres", database):
+        key = "database" if section.value("database") else "connector.database"
+        problem = f"names another database than postgres.{key}, which is {database}"
+        raise section.fault("admin", problem, "let both name the same, or leave it out of postgres.admin")
+    return database
+
+
+def _named_database(conninfo: str) -> str | None:
+    """Return the dbname of a libpq connection string or URI, without loading libpq."""
+    if uri := _CONNECTION_URI.fullmatch(conninfo):
+        return parse_qs(uri["query"] or "").get("dbname", [unquote(uri["path"] or "")])[-1] or None
+    names = [quoted or plain for key, quoted, plain in _CONNECTION_PAIR.findall(conninfo) if key == "dbname"]
+    if not names or not names[-1]:
+        return None
+    return re.sub(r"\\(.)", r"\1", names[-1])
 
 
 def _login(postgres: Section, adopted: bool) -> ConnectorLogin:

@@ -40,6 +40,29 @@ def test_the_shipped_file_loads_without_any_variable() -> None:
     assert found.watch.groups == ("billing",)
 
 
+@pytest.mark.parametrize(
+    ("admin", "is_refused"),
+    [
+        (f"password={SECRET} dbname=shop_copy", True),
+        ("dbname = 'shop copy'", True),
+        (f"postgresql://u:{SECRET}@db:5432/shop_copy?sslmode=require", True),
+        ("postgres:///shop?dbname=shop_copy", True),
+        ("dbname='shop' password='x dbname=other'", False),
+        ("postgresql://db/sh%6Fp", False),
+        ("postgresql://db/postgres", False),
+        ("postgresql://db", False),
+    ],
+)
+def test_the_administrator_may_not_name_another_database(admin: str, is_refused: bool) -> None:
+    text = (ROOT / "connectors/outbox.yaml").read_text()
+    if is_refused:
+        assert "names another database" in failure(text, OUTBOX_PG_ADMIN=admin).problem
+    else:
+        assert (
+            loads(text, source="outbox.yaml", environ={"OUTBOX_PG_ADMIN": admin}).postgres.database == "shop"
+        )
+
+
 def test_the_shipped_file_follows_the_environment() -> None:
     environ = {
         "OUTBOX_CDC_HOST": "127.0.0.1",
