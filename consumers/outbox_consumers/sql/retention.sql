@@ -94,7 +94,8 @@ FROM (SELECT * FROM {partition} WHERE consumer <> ALL(%(consumers)s) OR received
 SELECT extract(epoch FROM now())::float8 AS now,
        (SELECT relkind = 'p' AND pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relnamespace, 'CREATE')
         FROM pg_class WHERE oid = to_regclass(%(inbox)s)) AS owner,
-       EXISTS (SELECT FROM {inbox} WHERE consumer = %(consumer)s AND received_at < now() - %(age)s) AS has_old_rows
+       EXISTS (SELECT FROM {inbox} WHERE consumer = %(consumer)s AND received_at < now() - %(age)s::interval)
+           AS has_old_rows
 
 -- name: read_topics_of_consumer
 -- List the topics that any group of a consumer has read, with the ids of their clusters.
