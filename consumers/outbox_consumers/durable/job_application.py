@@ -40,7 +40,8 @@ from outbox_consumers.records.subscription import Subscription
 class WorkerHealth:
     """The health of a worker: it is healthy while it holds its lease, which requires a working database.
 
-    `alive` and `problem` are as for a consumer.
+    `alive` and `problem` are as for a consumer. A worker hangs, and is neither alive nor healthy, while a
+    handler runs on for more than `grace` seconds beyond its `timeout`.
     """
 
     consumer: str
@@ -73,8 +74,14 @@ class MonitoredWorker:
         """Report the worker as healthy while it holds a lease, which it needs in order to commit."""
         renewal = self._renewal()
         left, busy = (renewal.seconds_left(), renewal.job_seconds()) if renewal is not None else (0.0, 0.0)
+        hangs = renewal is not None and renewal.has_hung_handler()
         return WorkerHealth(
-            self.name, left > 0, round(left, 3), round(busy, 3), self._state.running, self._state.problem
+            self.name,
+            healthy=left > 0 and not hangs,
+            lease_seconds_left=round(left, 3),
+            seconds_at_work=round(busy, 3),
+            alive=self._state.running and not hangs,
+            problem="a handler does not return after its timeout" if hangs else self._state.problem,
         )
 
     def collect(self) -> Iterator[Metric]:
@@ -187,8 +194,8 @@ class JobApplication(ABC):
         receiver = self._receiver.health()
         return replace(
             health,
-            healthy=receiver.healthy and (health.healthy or not health.alive),
-            alive=receiver.alive,
+            healthy=receiver.healthy and (health.healthy or not self._state.running),
+            alive=receiver.alive and (health.alive or not self._state.running),
             problem=health.problem or receiver.problem,
         )
 

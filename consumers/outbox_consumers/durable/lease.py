@@ -30,6 +30,7 @@ from outbox_consumers.inbox.claims import OwnStatements
 log = logging.getLogger("outbox_consumers")
 
 SLOW_JOB_SECONDS: Final = 1.0  # if no job has begun for so long, the worker's waiting jobs are released
+ABORT_SECONDS: Final = 0.5  # after its time limit, for a cancelled handler to end before its session is ended
 RETRY_SECONDS: Final = 1.0
 CHECK_SECONDS: Final = 1.0  # between checks for workers whose lease has expired
 LONGEST_DELAY: Final = 60.0  # before a job that exceeded its time limit is tried again
@@ -195,6 +196,11 @@ class LeaseRenewal:
         now = self._clock()
         return max((now - (attempt.began_at or now) for attempt in self._jobs.running()), default=0.0)
 
+    def has_hung_handler(self) -> bool:
+        """Return whether a handler still runs although its time limit and the grace period are over."""
+        now = self._clock()
+        return any(attempt.seconds_overdue(now) > self._lease.grace for attempt in self._jobs.running())
+
     def wait(self, seconds: float) -> bool:
         """Wait for a sign of new jobs, and return whether there was one."""
         woken = self._woken.wait(seconds)
@@ -296,7 +302,8 @@ class LeaseRenewal:
     def _end_overdue(self, conn: psycopg.Connection[Any], attempt: JobAttempt) -> None:
         """Fail a job whose handler has exceeded its time limit.
 
-        Its task or running statement is cancelled, and its writes are never committed. If the lease's `kill`
+        Its task or running statement is cancelled, and its writes are never committed. If it goes on, any
+        session that it holds is ended, and with it its locks. A thread cannot be ended: if the lease's `kill`
         option is set and the handler is still running after the grace period, the process exits.
         """
         job, limit = attempt.job, attempt.route.timeout or 0
@@ -304,6 +311,9 @@ class LeaseRenewal:
             log.error("the handler of %r has not returned; ending the process", job.event)
             os._exit(EXIT_OVERDUE)
         if attempt.timed_out:
+            pid = None if attempt.transaction is None else attempt.transaction.backend_pid()
+            if pid is not None and attempt.seconds_overdue(self._clock()) > ABORT_SECONDS:
+                conn.execute(self._sql["durable_end_session"], {"pid": pid, "label": self.label})
             return
         attempts = job.attempts + 1
         text = f"took longer than {limit:g} s"

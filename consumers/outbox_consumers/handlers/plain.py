@@ -273,6 +273,12 @@ class PlainTransaction(HandlerTransaction):
         await self.begin()
         require_commit(await self._send([*first, "COMMIT"]))
 
+    def backend_pid(self) -> int | None:
+        if self._borrowed and (pooled := self._pooled) is not None:
+            with suppress(psycopg.Error):
+                return pooled.info.backend_pid
+        return None
+
     def cancel_statement(self) -> None:
         if self._borrowed and (pooled := self._pooled) is not None:
             with suppress(psycopg.Error):

@@ -137,6 +137,10 @@ class HandlerTransaction(ABC):
         return self.refusal is None and self.begun and self._status() == Status.INERROR
 
     @abstractmethod
+    def backend_pid(self) -> int | None:
+        """Return the server process of the connection that is held now, if any. For another thread."""
+
+    @abstractmethod
     def cancel_statement(self) -> None:
         """Cancel the statement that a synchronous handler may be running. For another thread."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import uuid4
@@ -91,6 +92,41 @@ def test_a_time_limit_ends_only_its_own_job(jobs_db: JobDatabase, asynchronous: 
     finish(jobs_db, durable)
     assert jobs_db.states() == {"dead": 1}
     assert (durable.counters.timeouts, durable.counters.done, durable.counters.taken) == (1, 3, 4)
+
+
+@pytest.mark.parametrize("name", ["psycopg", "sync psycopg2"])
+@pytest.mark.parametrize("late", [False, True], ids=["locks in time", "locks after its limit"])
+def test_a_thread_that_hangs_loses_its_locks_and_shows_in_the_health(
+    jobs_db: JobDatabase, name: str, late: bool
+) -> None:
+    locked, go_on = threading.Event(), threading.Event()
+    with nullcontext() if name == "psycopg" else opened(name, jobs_db.dsn) as orm:
+        durable = new_inbox(jobs_db.dsn, grace=1, sessions=orm and orm.sessions)
+
+        @durable.handler("Work", timeout=1, max_attempts=1)
+        def work(held: Any, event: Event) -> None:
+            until(lambda: durable.counters.timeouts or not late)
+            with suppress(Exception):  # on a slow machine, its session may be ended this early
+                orm.execute(held, "LOCK TABLE effect") if orm else held.execute("LOCK TABLE effect")
+            locked.set()
+            go_on.wait(PATIENCE_SECONDS)
+
+        def observe() -> None:
+            try:
+                assert locked.wait(PATIENCE_SECONDS)
+                assert jobs_db.effects() == []  # waits for the lock
+                until(lambda: not durable.health().alive)
+                assert (durable.health().healthy, jobs_db.states()) == (False, {"dead": 1})
+            finally:
+                go_on.set()
+            until(lambda: durable.health().alive)
+
+        async def main() -> None:
+            async with durable.running():
+                await asyncio.to_thread(observe)
+
+        jobs_db.add_jobs(1)
+        asyncio.run(main())
 
 
 def test_a_commit_that_waits_for_a_lock_stops_no_other_thread(jobs_db: JobDatabase) -> None:

@@ -78,6 +78,12 @@ class OrmTransaction(HandlerTransaction):
     def begun(self) -> bool:
         return self._raw is not None
 
+    def backend_pid(self) -> int | None:
+        raw = self._raw
+        with suppress(Exception):  # of any driver: the transaction has ended, or has not begun
+            return int(raw.info.backend_pid if hasattr(raw, "info") else raw.get_server_pid())
+        return None
+
     def cancel_statement(self) -> None:
         with suppress(Exception):  # of any driver: the transaction has ended, or has not begun
             self._raw.cancel()
