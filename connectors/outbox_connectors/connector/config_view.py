@@ -142,6 +142,21 @@ def passes_filters(config: Mapping[str, str], table: str) -> bool:
     return True
 
 
+def understands_filters(config: Mapping[str, str]) -> bool:
+    """Return whether `passes_filters` decides as Debezium does.
+
+    It does not for a reference, for syntax that only Java has, and for an entry with a comma in braces.
+    """
+    for key in (f"{kind}.{way}.list" for kind in ("schema", "table") for way in ("include", "exclude")):
+        if holds_reference(config.get(key, "")):
+            return False
+        for entry in View(config).names(key):
+            if "&&" in entry or entry.count("{") != entry.count("}") or matches(f"(?i){entry}", "") is None:
+                return False
+    return True
+
+
+_QUOTED: Final = re.compile(r"\\Q(.*?)(?:\\E|$)")  # literal text, as Java's Pattern.quote writes it
 _MAX_STEPS: Final = 1_000_000
 # Matches repeated groups, whose cost has no simple bound, and syntax that triggers a FutureWarning.
 _UNUSUAL = re.compile(r"\)[*+{]|\(\?\w*[x#]|\[\[|--|&&|~~|\|\|")
@@ -159,7 +174,8 @@ def matches(pattern: str, text: str) -> bool | None:
     Returns None if Python cannot compile the pattern or the match times out. Patterns that could backtrack
     heavily run in a child process with a time limit. All other patterns run in this process.
     """
-    # Java writes named groups without the P; the other syntax that is used for names is the same.
+    pattern = _QUOTED.sub(lambda quoted: re.escape(quoted[1]), pattern)
+    # Java writes named groups without the P.
     pattern = re.sub(r"\(\?<(?![=!])", "(?P<", pattern)
     if not _is_cheap(pattern, len(text)):
         return _matches_in_child(pattern, text)

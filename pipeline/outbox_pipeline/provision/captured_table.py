@@ -10,7 +10,13 @@ from typing import Final
 
 from psycopg import sql
 
-from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View, passes_filters
+from outbox_connectors.connector.config_view import (
+    CapturedTable,
+    TableColumn,
+    View,
+    passes_filters,
+    understands_filters,
+)
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.masking import holds_reference
@@ -108,7 +114,7 @@ def skipped(live: CapturedTables) -> tuple[SkippedTables, ...]:
 
 
 def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTables]:
-    if any(key.startswith(("table.", "schema.", "publication.")) for key in view.references):
+    if not understands_filters(live.config) or any(key.startswith("publication.") for key in view.references):
         return []
     results = [*_include_list(live, view), *_publication(live, view), *_partitions(live)]
     explained = any(isinstance(result, SkippedTables) for result in results)

@@ -14,7 +14,9 @@ from outbox_connectors.connector.config_view import matches
         (".*(?<!_history)", "outbox", True),
         (".*(?<!_history)", "outbox_history", False),
         ("(?<name>.*)(?<=box)", "outbox", True),
+        (r"\Qshop.orders\E_\d+", "shop.orders_1", True),
+        (r"\Qshop.orders", "shop_orders", False),
     ],
 )
-def test_named_groups_and_lookbehinds(pattern: str, text: str, expected: bool) -> None:
+def test_named_groups_lookbehinds_and_quotations(pattern: str, text: str, expected: bool) -> None:
     assert matches(pattern, text) is expected

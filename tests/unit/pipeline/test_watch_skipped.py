@@ -66,6 +66,13 @@ ONE_SCHEMA = {"schema.include.list": "shop"}
         (captured({"skipped.operations": "c"}, ORDERS, sends_inserts=False), {}),
         (captured({"table.include.list": "shop.log"}, *PARTITIONED, via_root=True), {}),
         (captured({"table.include.list": "shop.orders,shop.dropped"}, ORDERS), {}),
+        (
+            captured({"table.include.list": r"\Qshop.items\E"}, UNPUBLISHED),
+            {"not_published": ("shop.items",)},
+        ),
+        (captured({"table.include.list": r"shop\.\p{Lower}+"}, ORDERS), {}),
+        (captured({"table.include.list": r"shop\.[a-z]{1,9}"}, ORDERS), {}),
+        (captured({**ONE_SCHEMA, "table.exclude.list": r"shop\.i\p{Lower}+"}, ORDERS, UNPUBLISHED), {}),
         (captured({"table.include.list": "${env:TABLES}"}, UNPUBLISHED), {}),
         (captured(ONE_SCHEMA, ORDERS, table("shop.spatial_ref_sys", published=False)), {}),
     ],

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from outbox_connectors import checks
-from outbox_connectors.connector.config_view import passes_filters
+from outbox_connectors.connector.config_view import passes_filters, understands_filters
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers.gap_table import described
@@ -60,7 +60,7 @@ def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
     if postgres.publication.via_root or slot.table_not_published(facts) is not None:
         return None
     missed = [name for name in postgres.outbox.partitions if not passes_filters(config, name)]
-    if not missed:
+    if not missed or not understands_filters(config):
         return None
     publication = facts.names.publication
     return Diagnosis(
