@@ -19,7 +19,7 @@ def expire_before_a_look(p: OperatedPipeline) -> list[str]:
     return expired
 
 
-@case("events_unknown", ALL, Mode.ADOPTED, last=True)
+@case("events_unknown", (Mode.ADOPTED,), Mode.ADOPTED, last=True)  # its rows have no time
 def rows_older_than_the_first_look(p: OperatedPipeline, follow: Follow) -> None:
     expired = expire_before_a_look(p)
     p.sql("DELETE FROM {table}_checkpoint")

@@ -80,6 +80,7 @@ class Servers:
     rows: dict[int, Event] = field(default_factory=dict)
     wal: list[Event] = field(default_factory=list)
     confirmed: int = 0
+    by_size: bool = False  # whether retention.bytes is set
     topic_id: int = 1
     logs: list[Log] = field(default_factory=lambda: [Log() for _ in range(PARTITIONS)])
 
@@ -222,7 +223,7 @@ class ModelTopics(Topics):
         return offsets
 
     def retention(self, name: str, *, required: bool = False) -> Retention:
-        return Retention(RETENTION, may_compact=False)
+        return Retention(RETENTION, may_compact=False, by_size=self._servers.by_size)
 
     def read(
         self, ranges: Mapping[Partition, range], form: RecordForm, deadline: float, *, messages: bool

@@ -30,6 +30,7 @@ HOLE_POSITIONS: Final = 20_000
 # Why a row is unknown.
 BEFORE_FIRST_LOOK: Final = "they are older than the records with ids that Kafka had at the first comparison"
 EXPIRED_UNREAD: Final = "Kafka has removed records of their age before they were compared"
+REMOVED_EARLY: Final = "they are older than their partition's records, but younger than its retention"
 KEY_DELETED: Final = "their keys were deleted from the compacted topic before they were compared"
 OLDER_RECORD: Final = "the record with their id may be older than they are: a reused id, or a wrong clock"
 _RECOVERED: Final = "-1/"  # how pg_locks names a prepared transaction after a restart
@@ -343,7 +344,10 @@ class Checkpoint:
     def learn(self, compared: Checkpoint, found: PositionSet, at: float) -> None:
         """Take over the result of a comparison, which has looked on Kafka itself and `found` these rows."""
         known = self.unresolved
-        missed = (compared.positions(Outcome.MISSING) - known).up_to(self.position)
+        suspect = compared.positions(Outcome.MISSING) | compared.positions(
+            Outcome.UNKNOWN, reason=REMOVED_EARLY
+        )
+        missed = (suspect - known).up_to(self.position)
         passed = PositionSet.union(
             group.positions & found
             for group in self.groups

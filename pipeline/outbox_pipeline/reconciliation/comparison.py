@@ -26,6 +26,7 @@ from outbox_pipeline.reconciliation.checkpoint import (
     EVERYTHING,
     EXPIRED_UNREAD,
     KEY_DELETED,
+    REMOVED_EARLY,
     Checkpoint,
     Mark,
     TopicProgress,
@@ -302,21 +303,25 @@ class Run:
         gone = claimed & checkpoint.positions(Outcome.UNKNOWN, reason=KEY_DELETED)
         if claimed - gone and any(partition.expired_position for partition in topic.partitions):
             places = self._rows.places(claimed - gone, keyed=self._routing.keyed)
-            gone |= expiry.expired_by_now(topic.partitions, places, this.retained_since(name))
+            by_size = this.kafka.retention(name).by_size
+            gone |= expiry.expired_by_now(
+                topic.partitions, places, this.retained_since(name), by_size=by_size
+            )
         return gone
 
     def _missed_before(self, name: str) -> PositionSet:
         """Return the rows of a topic that the stored checkpoint has missed while Kafka still had more."""
         checkpoint, stored = self._checkpoint, self._stored
         rows, topic = self._by_topic[name], checkpoint.topics[name]
-        undecided = checkpoint.in_flight | checkpoint.positions(Outcome.UNKNOWN, reason=EXPIRED_UNREAD)
-        missed = rows & undecided & stored.positions(Outcome.MISSING)
+        expired = checkpoint.positions(Outcome.UNKNOWN, reason=EXPIRED_UNREAD)
+        expired |= checkpoint.positions(Outcome.UNKNOWN, reason=REMOVED_EARLY)
+        missed = rows & (checkpoint.in_flight | expired) & stored.positions(Outcome.MISSING)
         earlier = stored.topics.get(name, TopicProgress())
         pairs = list(zip(earlier.partitions, topic.partitions, strict=False))
         if pairs and earlier.id == topic.id and all(then.offset >= now.start for then, now in pairs):
             unfound = rows - (rows.up_to(stored.position) - stored.in_flight)
             unfound -= unfound.up_to(max(then.expired_position for then, _ in pairs))
-            missed |= unfound & checkpoint.positions(Outcome.UNKNOWN, reason=EXPIRED_UNREAD)
+            missed |= unfound & expired
         return missed
 
     def _result(self) -> Comparison:

@@ -44,6 +44,7 @@ class PartitionProgress:
     # A row's record may have expired unread if the row is within both of these limits.
     expired_position: int = 0
     expired_before: float = 0.0
+    without_ids: bool = False  # it begins with the records of a former poller
     awaits_record: bool = False  # the next records that are read tell these limits better
 
     def skip_expired(self, end: int, position: int, retained_since: float) -> None:
@@ -90,12 +91,12 @@ def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[Row
 
 
 def expired_by_now(
-    partitions: Sequence[PartitionProgress], rows: Iterable[RowPlace], retained_since: float
+    partitions: Sequence[PartitionProgress], rows: Iterable[RowPlace], retained_since: float, *, by_size: bool
 ) -> PositionSet:
     """Return the rows whose records would be gone if they had been delivered when they were written.
 
     Beyond the retention, the loss of any partition counts: partitions may have been added since, which
-    moves keys.
+    moves keys. Within it, only a topic that is limited `by_size` loses records by itself.
     """
     latest = max((partition.expired_before for partition in partitions), default=0.0)
     anywhere = min(latest, retained_since)
@@ -104,7 +105,7 @@ def expired_by_now(
         own = [partition for partition in _own(partitions, row.key) if partition.expired_position]
         if row.occurred_at is None:
             return bool(own)
-        limit = max([anywhere, *(partition.expired_before for partition in own)])
+        limit = max([anywhere, *(partition.expired_before for partition in own if by_size)])
         return bool(latest) and row.occurred_at < limit + TOLERANCE_SECONDS
 
     return PositionSet.of(row.number for row in rows if is_gone(row))

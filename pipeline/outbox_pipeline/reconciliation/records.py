@@ -113,8 +113,9 @@ class TopicOffsets:
 class Retention:
     """How a topic loses records. The defaults are for a user who may not read its configuration."""
 
-    seconds: float = 0.0  # for which it keeps records at least, unless it is limited by size
+    seconds: float = 0.0  # for which it keeps records at least
     may_compact: bool = True
+    by_size: bool = True  # it may remove younger records as well
     tombstones_ms: int | None = None  # the delete.retention.ms of a topic that is known to be compacted
 
 
@@ -200,9 +201,12 @@ class KafkaClients(Topics):
             return Retention(inf, may_compact=False)
         policy, milliseconds = config["cleanup.policy"].value or "", int(config["retention.ms"].value or -1)
         seconds = milliseconds / 1000 if milliseconds >= 0 and "delete" in policy else inf
+        by_size = int(config["retention.bytes"].value or -1) >= 0
         if "compact" not in policy:
-            return Retention(seconds, may_compact=False)
-        return Retention(seconds, tombstones_ms=int(config["delete.retention.ms"].value or 0))
+            return Retention(seconds, may_compact=False, by_size=by_size)
+        return Retention(
+            seconds, by_size=by_size, tombstones_ms=int(config["delete.retention.ms"].value or 0)
+        )
 
     def read(
         self, ranges: Mapping[Partition, range], form: RecordForm, deadline: float, *, messages: bool

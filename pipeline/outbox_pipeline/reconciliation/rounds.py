@@ -23,6 +23,7 @@ from outbox_pipeline.reconciliation.checkpoint import (
     EVERYTHING,
     KEY_DELETED,
     OLDER_RECORD,
+    REMOVED_EARLY,
     Checkpoint,
     Group,
     Mark,
@@ -338,7 +339,7 @@ class Round:
             # The records of a former poller cannot be compared, so they are as good as expired.
             partition.expired_position = self.checkpoint.position
             partition.expired_before = self.rows.state.at
-            partition.awaits_record = True
+            partition.awaits_record = partition.without_ids = True
             if not batch.ids:
                 return
             oldest = batch.times[0]
@@ -403,6 +404,19 @@ class Round:
         old = due.up_to(max((partition.expired_position for partition in partitions), default=0))
         expired = expiry.possibly_expired(partitions, self.rows.places(old, keyed=self.routing.keyed))
         self.checkpoint.judge(name, due, expired, self.rows.state.at, self.routing.doubt)
+        early = self._within_retention(name, expired)
+        self.checkpoint.record(Outcome.UNKNOWN, name, REMOVED_EARLY, early, self.rows.state.at)
+
+    def _within_retention(self, name: str, rows: PositionSet) -> PositionSet:
+        """Return the rows whose records only a person can have removed, by hand or by a former retention."""
+        partitions = self.checkpoint.topics[name].partitions
+        if not rows or any(partition.without_ids for partition in partitions):
+            return PositionSet()
+        if self.kafka.retention(name).by_size:
+            return PositionSet()
+        since = self.retained_since(name)
+        places = self.rows.places(rows, keyed=False)
+        return PositionSet.of(row.number for row in places if (row.occurred_at or 0.0) > since)
 
     def note_written_off(self, name: str, rows: PositionSet) -> PositionSet:
         """Give that outcome to those of a topic's rows that are written off, and return them."""

@@ -14,7 +14,7 @@ import pytest
 from outbox_connectors.definition import Encoding
 from outbox_pipeline.operations.delivery import DELETABLE
 from outbox_pipeline.reconciliation import Comparison, Outcome, doubt, stored_form
-from outbox_pipeline.reconciliation.checkpoint import Checkpoint, TopicProgress
+from outbox_pipeline.reconciliation.checkpoint import REMOVED_EARLY, Checkpoint, TopicProgress
 from outbox_pipeline.reconciliation.comparison import Run
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm
@@ -121,6 +121,7 @@ class Life:
         log = self.servers.logs[pick % len(self.servers.logs)]
         if not self.truncated and log.start + 1 < len(log.records):
             log.start += 1
+            self.servers.by_size = True
 
     def truncate(self, pick: int) -> None:
         log = self.servers.logs[pick % len(self.servers.logs)]
@@ -245,7 +246,8 @@ class Life:
         if row.position in comparison.numbers(Outcome.MISSING):
             assert row.harmed or self.forged or self.misled, "a false alarm"
         elif row.position in comparison.believed:
-            assert self._may_have_expired(row) or row.occurred_at < self.servers.now - RETENTION
+            by_size = self.servers.by_size and self._may_have_expired(row)
+            assert by_size or row.occurred_at < self.servers.now - RETENTION
             assert row.reached_kafka or self.forged or row.written_off
         elif row.position in comparison.numbers(Outcome.UNKNOWN) and not self.serial_ids:
             assert self._may_have_expired(row), "unknown without evidence of expiry"
@@ -323,6 +325,12 @@ def after(history: str, *, serial_ids: bool) -> Checkpoint:
         action, _, pick = word.partition(":")
         life.act(action, int(pick or ALL_RECORDS))
     return life.settle()
+
+
+@pytest.mark.parametrize("looks", ["", "confirm step step forge:0 audit"], ids=["first look", "forged"])
+def test_retention_excuses_no_young_row_before_the_first_record_of_a_quiet_partition(looks: str) -> None:
+    history = f"write:0 send age:0 age:0 write:0 lose write:0 send {looks}"
+    assert list(after(history, serial_ids=False).positions(Outcome.UNKNOWN, reason=REMOVED_EARLY)) == [2]
 
 
 def test_an_older_record_proves_no_reused_id_though_nobody_saw_the_restart() -> None:

@@ -10,7 +10,7 @@ import pytest
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.findings import Severity
 from outbox_pipeline.reconciliation import Outcome, Unconfirmed
-from outbox_pipeline.reconciliation.checkpoint import BEFORE_FIRST_LOOK, EXPIRED_UNREAD
+from outbox_pipeline.reconciliation.checkpoint import BEFORE_FIRST_LOOK, EXPIRED_UNREAD, REMOVED_EARLY
 from outbox_pipeline.watch.output import document, stages
 from outbox_pipeline.watch.sources.sample import Sample
 from support.watch_samples import (
@@ -123,7 +123,11 @@ def test_without_a_proof_neither_healthy_nor_idle(
 @EITHER_PUBLISHER
 @pytest.mark.parametrize(
     ("reason", "step"),
-    [(BEFORE_FIRST_LOOK, "write-off --only-unknown"), (EXPIRED_UNREAD, "recover --include-unknown")],
+    [
+        (BEFORE_FIRST_LOOK, "write-off --only-unknown"),
+        (EXPIRED_UNREAD, "recover --include-unknown"),
+        (REMOVED_EARLY, "recover --include-unknown"),
+    ],
 )
 def test_unknown_events_are_a_warning(sample: Sample, reason: str, step: str) -> None:
     groups = (Unconfirmed(Outcome.UNKNOWN, TOPIC, reason, NOW, 7),)

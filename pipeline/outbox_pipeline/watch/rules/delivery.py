@@ -7,7 +7,7 @@ from itertools import pairwise
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
-from outbox_pipeline.reconciliation.checkpoint import EXPIRED_UNREAD
+from outbox_pipeline.reconciliation.checkpoint import EXPIRED_UNREAD, REMOVED_EARLY
 from outbox_pipeline.servers.gap_table import described
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.watch.estimates.facts import Facts, lasted, standing_since
@@ -116,9 +116,9 @@ def _bring_back(facts: Facts, standing: Standing) -> NextStep:
 
 
 def _decide_unknown(standing: Standing) -> NextStep:
-    """Publish what expired while nobody looked. What is older than the first look is only accepted."""
+    """Publish what may have been lost. Only what retention had removed before the first look is accepted."""
     reasons = {group.reason for group in _groups(standing, Outcome.UNKNOWN)}
-    return PUBLISH_UNKNOWN if EXPIRED_UNREAD in reasons else ACCEPT_UNKNOWN
+    return PUBLISH_UNKNOWN if reasons & {EXPIRED_UNREAD, REMOVED_EARLY} else ACCEPT_UNKNOWN
 
 
 @VerdictKind(
