@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from outbox_connectors.definition import MAX_SHARDS
-from outbox_connectors.errors import UsageError
+from outbox_connectors.errors import Unreachable, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, moment
 from outbox_pipeline.cli.output import CommandResult
@@ -65,7 +65,11 @@ def switch_(
             raise UsageError("--published requires --to relay, and excludes --delivered-until")
         return _from_poller(invocation, published, dry_run)
     with invocation.pipeline() as pipeline:
-        identity.refuse_copy(pipeline)
+        try:
+            identity.refuse_copy(pipeline)
+        except Unreachable:
+            switch.check_relay(pipeline)  # a pipeline that has never had a connector may have no Connect
+            raise
         if dry_run:
             (switch.check_to_relay if publisher == "relay" else switch.check_to_cdc)(pipeline)
             has_slot = slots.find_any(pipeline.conn, pipeline.definition) is not None

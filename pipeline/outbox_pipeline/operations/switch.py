@@ -111,7 +111,7 @@ def check_to_relay(pipeline: Pipeline) -> None:
     - Unreachable if a server does not respond.
     """
     definition = pipeline.definition
-    _check_relay(pipeline)
+    check_relay(pipeline)
     refuse_old_versions(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
     _preflight(pipeline)
@@ -137,7 +137,7 @@ def check_to_cdc(pipeline: Pipeline) -> None:
     Unreachable if a server does not respond.
     """
     definition = pipeline.definition
-    _check_relay(pipeline)
+    check_relay(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
     provision.check(pipeline, error=Refused)
     if publisher.read_current(pipeline.conn, definition) is Publisher.RELAY:
@@ -155,7 +155,8 @@ def _preflight(pipeline: Pipeline) -> None:
     preflight.before_cutover(pipeline, wanted)
 
 
-def _check_relay(pipeline: Pipeline) -> None:
+def check_relay(pipeline: Pipeline) -> None:
+    """Raise Failed or Refused if no relay can publish this outbox. Asks only PostgreSQL."""
     conn, definition, names = pipeline.conn, pipeline.definition, relay_names(pipeline.definition)
     cutover.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)
