@@ -258,7 +258,8 @@ def _whole_lines(letters: Iterable[dict[str, Any]]) -> Lines:
             yield f"{'header':>16}  {name}: {value if value is not None else '-'}"
         if letter["traceback"] is not None:
             yield f"{'traceback':>16}"
-            yield from letter["traceback"].split("\n")
+            for line in letter["traceback"].split("\n"):
+                yield f"  | {line}"  # the margin keeps foreign text from passing for a field
         yield ""
 
 
