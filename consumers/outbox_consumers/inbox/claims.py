@@ -316,6 +316,15 @@ class Inbox:
         values = self._values(events) | {"lowest": UUID(bytes=min(ids)), "highest": UUID(bytes=max(ids))}
         return {row[0] for row in statements.execute(self._sql["seen_events"], values)}
 
+    def renew(self, statements: Statements, duplicates: Iterable[bytes]) -> None:
+        """Count ids as received now, because Kafka may hold a newer copy of their events.
+
+        A UUIDv7 is left alone: once it is forgotten, its event is recognised as stale.
+        """
+        now = first_id(datetime.now(UTC)).bytes
+        if ids := [packed for packed in duplicates if not is_stale(packed, now)]:
+            statements.execute(self._sql["renew_ids"], {"consumer": self._consumer, "ids": PackedIds.of(ids)})
+
     def stale(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
         """Return those of some new events that the inbox may have forgotten."""
         if not _old([event.packed_id for event in events]):

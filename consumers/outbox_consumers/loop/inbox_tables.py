@@ -50,6 +50,7 @@ class InboxTables:
         """
         now, statements = time.monotonic(), OwnStatements(self.session.connection())
         duplicates = self.inbox.handled(statements, events)
+        self.inbox.renew(statements, duplicates)
         new = [event for event in events if event.packed_id not in duplicates] if duplicates else events
         for event in self.inbox.stale(statements, new):
             if not self.keep_stale(event):

@@ -27,6 +27,15 @@ FROM {inbox}
 GROUP BY consumer
 ORDER BY consumer
 
+-- name: renew_ids
+-- Count these claims as received now, unless they are recent. Waits for no other session that does the same.
+UPDATE {inbox} SET received_at = now()
+WHERE consumer = %(consumer)s AND event_id = ANY(ARRAY(
+    SELECT event_id FROM {inbox}
+    WHERE consumer = %(consumer)s AND event_id = ANY(%(ids)s::uuid[]) AND received_at < now() - interval '12 hours'
+    FOR UPDATE SKIP LOCKED
+))
+
 -- name: seen_events
 -- Return those of these events that this consumer has handled.
 -- The subquery hides the ids from the planner, which takes five times as long over a thousand as the search does.

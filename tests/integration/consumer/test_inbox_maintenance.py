@@ -129,6 +129,18 @@ def test_keep_ids_lengthens_the_window_and_never_shortens_it(
     assert ages(bench) == kept
 
 
+def test_an_id_without_a_time_is_kept_for_as_long_as_its_latest_copy(bench: Bench) -> None:
+    age_inbox(bench)
+    republished = bench.send({"n": 1}, id=uuid4())
+    bench.query("INSERT INTO inbox VALUES (%s, 'billing', %s) RETURNING 1", republished, NOW - 20 * DAY)
+    bench.flush()
+    with running(bench.applying(keep_ids="forever")) as app:
+        until(lambda: app.counters.duplicates == 1)
+    with running(bench.applying()):
+        until(lambda: ages(bench) == [10, 0])
+    assert bench.query("SELECT count(*) FROM inbox WHERE event_id = %s", republished) == [(1,)]
+
+
 def test_a_topic_that_another_process_of_the_same_name_reads_counts_too(bench: Bench) -> None:
     archive = f"{bench.topic}.archive"
     admin = administrator({"bootstrap.servers": bench.server.kafka})
