@@ -11,7 +11,7 @@ from outbox_pipeline.watch.rules.relay import relayed
 
 @VerdictKind(
     "other_database",
-    "outbox",
+    "table",
     "This is not the pipeline's database",
     Severity.CRITICAL,
     precedence=5,
