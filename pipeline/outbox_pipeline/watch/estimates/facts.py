@@ -171,10 +171,9 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     still_from = standing_since(points, lambda p: p.confirmed)
     flush_lag = _flush_lag(points, still_from, sender)
     offset_moved_at = _offset_moved_at(points, still_from)
-    progress_at = offset_moved_at or (still_from.at if still_from else None)
-    waiting = (
-        WaitingRows() if progress_at is None else waiting_rows(points, progress_at, flush_lag, thresholds)
-    )
+    waiting = WaitingRows()
+    if still_from is not None:
+        waiting = waiting_rows(points, offset_moved_at or still_from.at, flush_lag, thresholds)
     confirmed_still = sample.at - still_from.at if still_from else 0.0
     reserve = forecasts(history.buckets, points, sample, slot) if slot and postgres else ()
     wal_rate, drain_rate = rate(points, lambda p: p.wal), rate(points, lambda p: p.confirmed)
@@ -189,9 +188,6 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     eta = catch_up.catch_up_seconds(
         catch_up.by_positions(undelivered, drain_rate, wal_rate),
         catch_up.by_rows(points, unconfirmed, waiting.count, produced, fresh=fresh),
-    )
-    other = (
-        other_slot(points, _without_shards(postgres, sample.names), slot, thresholds) if postgres else None
     )
     return Facts(
         sample=sample,
@@ -219,7 +215,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         will_be_gone=_gone(points, slot, eta, left),
         left=left,
         pin=pin,
-        other=other,
+        other=postgres and other_slot(points, _without_shards(postgres, sample.names), slot, thresholds),
         reserve=reserve,
     )
 
