@@ -134,7 +134,7 @@ def list_(selection: _Selection) -> CommandResult:
 @_selecting
 @pass_invocation
 def show(invocation: Invocation, selection: _Selection) -> CommandResult:
-    """Show dead letters in full: record, error, payload, headers and traceback."""
+    """Show dead letters in full, with payload and traceback."""
     return selection.shown(invocation)
 
 
@@ -193,7 +193,7 @@ def list_parked(selection: _Selection) -> CommandResult:
 @_selecting
 @pass_invocation
 def show_parked(invocation: Invocation, selection: _Selection) -> CommandResult:
-    """Show parked events in full, with payload, headers and traceback."""
+    """Show parked events in full, with payload and traceback."""
     return selection.shown(invocation)
 
 
