@@ -166,7 +166,8 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     assert present.at == sample.at, "add the sample to the history before calling facts_of"
     points, notes = comparable(past, present)
     postgres = sample.postgres if isinstance(sample.postgres, PostgresSample) else None
-    slot = postgres.slot(sample.names.slot) if postgres else None
+    names = sample.names
+    slot = postgres.slot(names.slot) if postgres else None
     sender = slot.sender if slot else None
     still_from = standing_since(points, lambda p: p.confirmed)
     flush_lag = _flush_lag(points, still_from, sender)
@@ -215,7 +216,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         will_be_gone=_gone(points, slot, eta, left),
         left=left,
         pin=pin,
-        other=postgres and other_slot(points, _without_shards(postgres, sample.names), slot, thresholds),
+        other=other_slot(points, _without_shards(postgres, names), slot, thresholds) if postgres else None,
         reserve=reserve,
     )
 
