@@ -115,7 +115,9 @@ class Embedded:
                 self._ending = self._cancelling = True
                 # Closing the Kafka client and waiting for the lease's thread have time limits of their own.
                 if (await asyncio.wait(threads, timeout=6 * CANCEL_SECONDS))[1]:
-                    log.error("%s: a handler does not end; leaving its thread behind", self._name)
+                    log.error(
+                        "%s: a handler or a server does not answer; leaving its thread behind", self._name
+                    )
         if errors := [error for thread in threads if thread.done() and (error := thread.result())]:
             raise errors[0]
 
