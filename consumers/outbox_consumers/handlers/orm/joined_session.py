@@ -32,8 +32,11 @@ class SessionOwner(Protocol):
 
     coroutines: list[Coroutine[Any, Any, Any]]
 
-    def connection_for(self, bind: Engine | Connection) -> Connection:
+    def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
         """Return the connection for a statement that the session would send to `bind`."""
+
+    def note_connection(self, connection: Connection) -> None:
+        """The session has begun to use a connection, which may be of another engine."""
 
     def note_session_end(self) -> None:
         """The session's own transaction has ended, by its `commit`, `rollback` or `close`."""
@@ -50,7 +53,7 @@ class JoinedSession(Session):
     _queues: dict[object, object] | None = None  # at the last `commit`, unless they were emptied since
     _emptied: tuple[dict[object, object], ...] = ()
 
-    def get_bind(self, *arguments: Any, **options: Any) -> Connection:
+    def get_bind(self, *arguments: Any, **options: Any) -> Engine | Connection:
         return self.outbox_owner.connection_for(self.usual_bind(*arguments, **options))
 
     def usual_bind(self, *arguments: Any, **options: Any) -> Any:
@@ -113,6 +116,12 @@ class JoinedSession(Session):
 
     def close_for_good(self) -> None:
         super().close()
+
+
+@event.listens_for(JoinedSession, "after_begin")
+def _note_connection(session: JoinedSession, transaction: SessionTransaction, connection: Connection) -> None:
+    if transaction.parent is None:
+        session.outbox_owner.note_connection(connection)
 
 
 @event.listens_for(JoinedSession, "after_transaction_end")

@@ -81,7 +81,7 @@ class SessionTransaction(OrmTransaction):
 
     # -- For the session
 
-    def connection_for(self, bind: Engine | Connection) -> Connection:
+    def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
         if not self._running:
             raise used_afterwards("session")
         if self._beginning:
@@ -90,14 +90,28 @@ class SessionTransaction(OrmTransaction):
                 remedy="await one statement after the other",
             )
         if not self._is_ours(bind):
-            raise UsageError(
-                f"a handler's session uses another database ({bind.engine.url.database}) than the inbox",
-                remedy="use a session of its own for that database, and only to read",
-            )
+            return bind
         if not self._joined:
             self._join()
         connection: Connection = self._connection
         return connection
+
+    def note_connection(self, connection: Connection) -> None:
+        """Let the session only read on another engine, such as a replica: nothing is committed there."""
+        if connection is self._connection:
+            return
+        if connection.dialect.name == "postgresql":
+            connection.exec_driver_sql("SET TRANSACTION READ ONLY")
+        event.listen(connection, "before_cursor_execute", self._refuse_write)
+
+    def _refuse_write(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
+        if self._running and writes(statement):
+            self.refusal = UsageError(
+                f"a handler's session writes to another engine ({connection.engine.url.database}) than that "
+                "of its event's transaction",
+                remedy="only read there, and write from a job or another consumer",
+            )
+            raise self.refusal
 
     def note_session_end(self) -> None:
         if self._joined and self._connection is not None and self._running:
