@@ -320,6 +320,17 @@ def test_a_session_that_closes_without_a_decision_warns_of_its_event(
             assert caplog.text.count("was closed without a commit") == warnings
 
 
+def test_an_event_that_a_savepoint_takes_back_gets_no_warning(
+    shop: Database, caplog: pytest.LogCaptureFixture
+) -> None:
+    with application("Session on psycopg", shop.conninfo) as app, app.held as session:
+        savepoint = session.begin_nested()
+        with session.begin_nested():
+            outbox.add(session, {}, **FIELDS)
+        savepoint.rollback()
+    assert caplog.text == ""
+
+
 def test_an_exception_that_closes_a_session_is_a_rollback(
     shop: Database, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -34,7 +34,13 @@ log = logging.getLogger("outbox_connectors")
 
 # Keys of Session.info.
 _CALLS: Final = "outbox_calls"  # our coroutines of this transaction
-_UNCOMMITTED: Final = "outbox_uncommitted"  # the function that wrote in this transaction; None after its end
+_UNCOMMITTED: Final = "outbox_uncommitted"  # the first _Write of this transaction; None after its end
+
+
+@dataclass(frozen=True)
+class _Write:
+    caller: str
+    savepoint: SessionTransaction | None  # in which it was made
 
 
 @dataclass
@@ -151,27 +157,38 @@ def expect_commit(held: Any, caller: str) -> None:
     if session is None or isinstance(session.get_bind(), Connection):  # whose owner ends the transaction
         return
     if _UNCOMMITTED not in session.info:
-        event.listen(session, "after_commit", _note_decision)
-        event.listen(session, "after_rollback", _note_decision)
+        event.listen(session, "after_commit", _note_commit)
+        event.listen(session, "after_rollback", _note_rollback)
         event.listen(session, "after_transaction_end", _warn_if_undecided)
-    session.info[_UNCOMMITTED] = caller
+    if session.info.get(_UNCOMMITTED) is None:
+        session.info[_UNCOMMITTED] = _Write(caller, session.get_nested_transaction())
 
 
-def _note_decision(session: Session) -> None:
+def _note_commit(session: Session) -> None:
     if not session.in_nested_transaction():
         session.info[_UNCOMMITTED] = None
 
 
+def _note_rollback(session: Session) -> None:
+    """A savepoint that takes the first write back takes all later ones too."""
+    write, rolled_back = session.info.get(_UNCOMMITTED), session.get_nested_transaction()
+    enclosing = None if write is None else write.savepoint
+    while enclosing is not None and enclosing is not rolled_back:
+        enclosing = enclosing.parent
+    if enclosing is rolled_back:
+        session.info[_UNCOMMITTED] = None
+
+
 def _warn_if_undecided(session: Session, transaction: SessionTransaction) -> None:
-    caller = session.info.get(_UNCOMMITTED)
-    if transaction.parent is not None or caller is None:
+    write = session.info.get(_UNCOMMITTED)
+    if transaction.parent is not None or write is None:
         return
     session.info[_UNCOMMITTED] = None
     if sys.exception() is None:  # an exception that leaves the session's block is as good as a rollback
         log.warning(
             "what %s wrote is lost: its session was closed without a commit; call it before the commit "
             "of your data, or call rollback() if it is meant to be discarded",
-            caller,
+            write.caller,
         )
 
 
