@@ -273,6 +273,12 @@ def sets_the_role(conn: Conn, event: Event) -> None:
     conn.execute(WRITE, row(event, conn.execute("SELECT current_user").fetchone()))
 
 
+@case()
+def works_in_the_schema_of_a_tenant(conn: Conn, event: Event) -> None:
+    conn.execute("SET LOCAL search_path = pg_catalog")
+    inserts(conn, event)
+
+
 @case(needs_commit=True)
 def defers_a_trigger_in_a_role(conn: Conn, event: Event) -> None:
     conn.execute("SET LOCAL ROLE pg_monitor")

@@ -49,11 +49,12 @@ class TransactionSettings:
     idle_timeout: float = 0.0  # seconds after which the server ends an idle transaction; 0: never
 
 
+_RESTORED: Final = ("role", "search_path")  # in a test, where SET LOCAL would outlast its event
 IN_A_TEST: Final = TransactionSettings(
-    ("SELECT set_config('outbox.role', current_setting('role'), true)",),
+    tuple(f"SELECT set_config('outbox.{name}', current_setting('{name}'), true)" for name in _RESTORED),
     (  # a test never commits: fail as a commit would, and leave the constraints deferred
         f"SAVEPOINT outbox_check; {_RUN_DEFERRED}; ROLLBACK TO outbox_check",
-        "SELECT set_config('role', current_setting('outbox.role'), true)",
+        *(f"SELECT set_config('{name}', current_setting('outbox.{name}'), true)" for name in _RESTORED),
     ),
 )
 

@@ -55,9 +55,9 @@ def test_waiting_for_a_retry_holds_no_transaction(bench: Bench) -> None:
 
     bench.send_many(1)
     state = (
-        "SELECT state FROM pg_stat_activity WHERE datname = current_database()"
+        "SELECT DISTINCT state FROM pg_stat_activity WHERE datname = current_database()"
         " AND application_name LIKE 'outbox consumer%'"
     )
     with running(app):
         until(lambda: app.counters.failures == 1)
-        until(lambda: bench.query(state) == [("idle",)], "its session holds no transaction")  # for an hour
+        until(lambda: bench.query(state) == [("idle",)], "its sessions hold no transaction")  # for an hour
