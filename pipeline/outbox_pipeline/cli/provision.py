@@ -229,7 +229,7 @@ def ddl(invocation: Invocation) -> CommandResult:
     "--skip",
     type=click.Choice(destruction.SKIPPABLE),
     multiple=True,
-    help="Do not contact this system, and keep its objects. Repeatable.",
+    help="Keep the objects of this system, which need not answer. Repeatable.",
 )
 @pass_invocation
 def destroy(
@@ -243,7 +243,12 @@ def destroy(
     with systems(definition) as pipeline:
         removals = destruction.plan(pipeline, data=data, skip=skip)
         if _leaves_postgres(definition, skip):
-            identity.refuse_copy(pipeline, ask_connect=destruction.CONNECT not in skip)
+            try:
+                identity.refuse_copy(pipeline)  # if Connect answers after all, it may know of an original
+            except Unreachable:
+                if destruction.CONNECT not in skip:
+                    raise
+                identity.refuse_copy(pipeline, ask_connect=False)
         rows = [(removal.action, removal.kind, removal.name, removal.why) for removal in removals]
         invocation.show(CommandResult(None, output.table(rows, ("ACTION", "KIND", "NAME", "WHY"))))
         destruction.check(pipeline, removals)

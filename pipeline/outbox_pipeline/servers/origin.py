@@ -17,8 +17,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import psycopg
+from psycopg import sql
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, Say, auxiliary_tables
 
@@ -72,7 +74,7 @@ def read(conn: Connection, definition: Definition) -> Origin:
 def record(conn: Connection, definition: Definition) -> None:
     """Record this database as the pipeline's, replacing another. Needs to own the table, if that exists.
 
-    Raises psycopg.errors.InsufficientPrivilege.
+    Raises psycopg.errors.InsufficientPrivilege, and TableBusy.
     """
     origin = read(conn, definition)
     if origin.recorded != origin.current:
@@ -99,5 +101,6 @@ def forget(conn: Connection, definition: Definition) -> None:
 
 def _write(conn: Connection, definition: Definition, comment: str | None) -> None:
     table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
+    statement = statements.compose("identity_write", table=table, comment=comment)
     with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName):
-        conn.execute(statements.compose("identity_write", table=table, comment=comment))
+        table_locks.run(conn, [sql.Identifier(table.schema, table.name)], lambda: conn.execute(statement))

@@ -117,7 +117,12 @@ def test_a_copy_changes_nothing_of_the_original(production: Pipeline, staging: P
     assert staging.plan() == {f"database {staging.site.database.name}": "blocked"}
 
     staging.sql("COMMENT ON TABLE outbox_checkpoint IS NULL")  # as after pg_dump --no-comments
-    refuses(staging, ("recover",), ("destroy", "--yes"), because="reads another database")
+    refuses(
+        staging,
+        ("recover",),
+        ("destroy", "--yes", "--data", "--skip", "connect"),
+        because="reads another database",
+    )
     destroyed = staging.run("destroy", "--yes", "--data", "--skip", "connect", "--skip", "kafka")
     assert (destroyed.code, (destroyed.out + destroyed.err).count("public.outbox_dedup")) == (0, 1)
     assert sorted(deliver(production)) == sorted(on_kafka(production))
