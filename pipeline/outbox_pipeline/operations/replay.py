@@ -111,14 +111,16 @@ def replay(
             "outboxctl replay --since" if selection.since else "outboxctl replay --until", "occurred_at"
         )
     types = _preflight(conn, definition, names, selection)
-    if selection.until and (keyed := compacted(definition, map(definition.kafka.topic_of, types))):
+    keyed = compacted(definition, map(definition.kafka.topic_of, types))
+    if selection.until and keyed:
         pipeline.say(
             f"topic {keyed[0]} is compacted: later events are published too, so that no key goes back"
         )
         selection = replace(selection, until=None)
         _preflight(conn, definition, names, selection)
     wide_publications.refuse_new_tables(conn, definition.outbox.table, "replay")
-    found = _rows(conn, rows, names, selection)
+    by_time = bool(keyed) and compaction.is_ordered_by_time(conn, definition)
+    found = _rows(conn, rows, names, selection, by_time=by_time)
     if dry_run:
         return sum(len(chunk) for chunk in found)
     log = {"replay_log": names.qualified(f"{names.outbox}_replay")}
@@ -196,8 +198,10 @@ def _values(selection: Selection) -> dict[str, Any]:
     return asdict(replace(selection, ids=None)) | {"ids": ids}
 
 
-def _rows(conn: Connection, rows: RowFormat, names: RelayNames, selection: Selection) -> Iterator[list[Row]]:
-    values = _values(selection)
+def _rows(
+    conn: Connection, rows: RowFormat, names: RelayNames, selection: Selection, *, by_time: bool
+) -> Iterator[list[Row]]:
+    values = _values(selection) | {"by_time": by_time}
     for table in _tables_with_published_events(conn, rows.definition, names):
         places = rows.places(names.qualified(table))
         query = statements.compose("replay_read_rows", **places)

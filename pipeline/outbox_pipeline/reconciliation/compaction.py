@@ -79,6 +79,11 @@ def newest_of_keys(conn: Connection, definition: Definition, ids: Sequence[objec
     return _session(conn, definition).newest_of_keys(ids)
 
 
+def is_ordered_by_time(conn: Connection, definition: Definition) -> bool:
+    """Return whether the positions do not say which row is later, as after a restart of their sequence."""
+    return _session(conn, definition).state.sequence is None
+
+
 def _session(conn: Connection, definition: Definition) -> Rows:
     shape = outbox_shape.read(conn, definition.outbox)
     rows = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))

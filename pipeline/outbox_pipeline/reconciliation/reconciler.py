@@ -105,11 +105,13 @@ def stored_missing(conn: Connection, definition: Definition) -> int:
     try:
         query = statements.compose("checkpoint_read", table=name)
         with conn.transaction():
+            conn.execute("SET LOCAL lock_timeout = '2s'")
             row = conn.execute(query, {"version": None}).fetchone()
         return stored_form.parse(row[1]).standing(0.0).missing if row else 0
     except (
         psycopg.errors.UndefinedTable,
         psycopg.errors.InsufficientPrivilege,
+        psycopg.errors.LockNotAvailable,
         Refused,
         MalformedCheckpoint,
     ):
@@ -134,7 +136,7 @@ class Reconciler:
         self._version: UUID | None = None  # of the stored checkpoint from which this one descends
         self._saved: dict[str, Any] = {}
         self._obstacle: Obstacle | None = None
-        self._trusted = True
+        self._table_usable = True
         self._missing = _MissingRows(PositionSet())
         self._started_over: tuple[str, float] = ("", 0.0)  # why, and when
 
@@ -205,7 +207,7 @@ class Reconciler:
                     return False
                 self._checkpoint.learn(compared, found, rows.state.at)
                 if self._save(rows):
-                    return True
+                    return self._stores(rows.state)
 
     def note_pruned(self, count: int, verified: PositionSet) -> None:
         """Store that `count` rows were deleted, out of the positions that a comparison had `verified`."""
@@ -232,15 +234,18 @@ class Reconciler:
                 changed.write_off(outcomes, f"{reason} ({rows.state.role})", rows.state.at)
                 if changed == self._checkpoint:
                     return
-                if not self._stores(rows.state):
-                    raise Refused(
-                        f"role {rows.state.role} cannot store the checkpoint",
-                        where=f"table {auxiliary_tables.name(self._definition.outbox.table, 'checkpoint')}",
-                        remedy="run outboxctl apply, and use a role that may write to this table",
-                    )
-                self._checkpoint = changed
-                if self._save(rows):
+                before, self._checkpoint = self._checkpoint, changed
+                if not self._save(rows):
+                    continue
+                if self._stores(rows.state):
                     return
+                self._checkpoint = before
+                raise Refused(
+                    f"role {rows.state.role} cannot store the checkpoint",
+                    where=f"table {auxiliary_tables.name(self._definition.outbox.table, 'checkpoint')}",
+                    remedy="run outboxctl apply, use a role that may write to this table, and end any "
+                    "session that keeps it locked",
+                )
 
     def stored_checkpoint(self) -> Checkpoint | None:
         """Return the checkpoint, or None if it says nothing about the present rows."""
@@ -297,14 +302,17 @@ class Reconciler:
 
     def _load(self, rows: Rows) -> None:
         if "checkpoint" not in rows.state.readable:
-            self._version, self._saved, self._trusted = None, {}, False
+            self._version, self._saved, self._table_usable = None, {}, False
             return
         try:
             version, text = self._execute(rows, "checkpoint_read", {"version": self._version}) or (None, None)
         except Refused:  # another role's code would run, so the rows are compared in memory
-            self._trusted = False
+            self._table_usable = False
             return
-        self._trusted = True
+        except psycopg.errors.LockNotAvailable:
+            self._note_locked(rows)
+            return
+        self._table_usable = True
         if version == self._version:
             return
         self._version = version
@@ -317,8 +325,14 @@ class Reconciler:
             self._checkpoint = Checkpoint(first_look=False, started_over=why)
             self._saved = {}
 
+    def _note_locked(self, rows: Rows) -> None:
+        """Go on in memory: whoever may write the table may lock it, and must not stop a recovery that way."""
+        table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
+        self._table_usable = False
+        self._started_over = f"another session keeps table {table} locked", rows.state.at
+
     def _stores(self, state: ServerState) -> bool:
-        return self._store and self._trusted and "checkpoint" in state.writable
+        return self._store and self._table_usable and "checkpoint" in state.writable
 
     def _save(self, rows: Rows) -> bool:
         """Store the checkpoint if it has changed. Returns False if another process has stored one first."""
@@ -328,7 +342,11 @@ class Reconciler:
         if _substance(document) == self._saved:
             return True
         values = {"version": uuid4(), "expected": self._version, "state": Jsonb(document)}
-        stored = self._execute(rows, "checkpoint_write", values)
+        try:
+            stored = self._execute(rows, "checkpoint_write", values)
+        except psycopg.errors.LockNotAvailable:
+            self._note_locked(rows)
+            return True
         if stored:
             self._version, self._saved = stored[0], _substance(document)
         return bool(stored)

@@ -19,6 +19,7 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, TableName
+from outbox_connectors.errors import Failed
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, trust
@@ -203,4 +204,13 @@ def _execute(
     conn: Connection, definition: Definition, name: LiteralString, **values: object
 ) -> psycopg.Cursor[TupleRow]:
     query = statements.compose(name, gap=name_of(definition.outbox.table))
-    return conn.execute(query, {"slot": definition.postgres.slot, **values})
+    parameters = {"slot": definition.postgres.slot, **values}
+    if conn.info.transaction_status != psycopg.pq.TransactionStatus.IDLE:
+        return conn.execute(query, parameters)
+    try:
+        with conn.transaction():  # the monitoring role may lock the table
+            conn.execute("SET LOCAL lock_timeout = '10s'")
+            return conn.execute(query, parameters)
+    except psycopg.errors.LockNotAvailable:
+        where, remedy = f"table {definition.outbox.table}_gap", "end that session; pg_locks names it"
+        raise Failed("another session keeps it locked", where=where, remedy=remedy) from None

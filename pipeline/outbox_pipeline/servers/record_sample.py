@@ -94,7 +94,14 @@ def _rows_of(
     for arrived in sample:
         with suppress(UsageError):
             ids.append(rows.shape.parse_id((arrived.header("id") or "").replace("\0", "")))
-    wanted = {"ids": ids, "since": None, "until": None, "aggregate_type": None, "aggregate_id": None}
+    wanted = {
+        "ids": ids,
+        "since": None,
+        "until": None,
+        "aggregate_type": None,
+        "aggregate_id": None,
+        "by_time": False,
+    }
     query = sql.SQL(statements.get("replay_read_rows"))
     conn.execute(statements.get("replay_set_session"))
     with conn.cursor(row_factory=args_row(Row)) as cursor:

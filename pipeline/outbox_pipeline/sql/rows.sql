@@ -117,7 +117,7 @@ WHERE (%(ids)s::{id_type}[] IS NULL OR id = ANY (%(ids)s::{id_type}[]))
     AND (%(until)s::timestamptz IS NULL OR occurred_at < %(until)s::timestamptz)
     AND (%(aggregate_type)s::text IS NULL OR aggregate_type = %(aggregate_type)s)
     AND (%(aggregate_id)s::text IS NULL OR aggregate_id = %(aggregate_id)s)
-ORDER BY o.position, o.occurred_at
+ORDER BY CASE WHEN %(by_time)s THEN o.occurred_at END, o.position, o.occurred_at
 
 -- name: replay_set_session
 -- Set the output formats that Debezium uses.

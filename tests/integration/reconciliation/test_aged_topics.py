@@ -14,6 +14,7 @@ from outbox_connectors.record import partition_of
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit, missing_rows, prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, stored_form
+from outbox_pipeline.reconciliation.reconciler import stored_missing
 from support.hand_published import HandPublished, adopted, missing
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS
@@ -187,3 +188,13 @@ def test_without_times_a_row_is_missing_if_an_earlier_one_still_has_its_record(
     by_hand.run('DELETE FROM "Events" WHERE "Id" = 3')  # the oldest record that is left has no row
     written(0, 1)
     assert (missing(definition, Outcome.UNKNOWN), missing(definition)) == (["1", "2"], ["5", "6"])
+
+
+@pytest.mark.slow
+def test_a_locked_checkpoint_stops_no_audit(by_hand: HandPublished) -> None:
+    lost = write(by_hand, KEYS[0])
+    by_hand.decided()
+    with by_hand.relayed.connect() as conn, conn.transaction(), by_hand.relayed.site.admin() as own:
+        conn.execute("LOCK TABLE outbox_checkpoint")
+        assert stored_missing(own, by_hand.definition) == 0
+        assert audited(by_hand).missing_ids == lost

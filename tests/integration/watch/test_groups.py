@@ -154,3 +154,17 @@ def test_a_replay_by_id_never_sets_a_compacted_key_back(new_relayed: NewRelayed,
     *_, older, newest = watched.relayed.written
     assert watched.run("replay", "--id", older, "--reason", "test").code == 0
     assert [arrival(record).header("id") for record in watched.relayed.read()][-2:] == [older, newest]
+
+
+def test_a_replay_after_a_restart_of_the_sequence_ends_with_the_newest_event(
+    new_relayed: NewRelayed, pipeline_name: str
+) -> None:
+    watched = watched_by(new_relayed, pipeline_name, **{"cleanup.policy": "compact"})
+    watched.relayed.write(1, keys=1)
+    watched.relayed.carry(Mode.ARCHIVE)
+    with watched.relayed.connect() as conn:
+        conn.execute("TRUNCATE outbox RESTART IDENTITY")
+    watched.relayed.write(1, keys=1)
+    watched.relayed.carry(Mode.ARCHIVE)
+    assert watched.run("replay", "--aggregate", "order", "k0", "--reason", "test").code == 0
+    assert arrival(list(watched.relayed.read())[-1]).header("id") == list(watched.relayed.written)[-1]
