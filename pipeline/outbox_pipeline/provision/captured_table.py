@@ -116,7 +116,12 @@ def skipped(live: CapturedTables) -> tuple[SkippedTables, ...]:
 def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTables]:
     if not understands_filters(live.config) or any(key.startswith("publication.") for key in view.references):
         return []
-    results = [*_include_list(live, view), *_publication(live, view), *_partitions(live)]
+    results = [
+        *_include_list(live, view),
+        *_publication(live, view),
+        *_unlogged(live, view),
+        *_partitions(live),
+    ]
     explained = any(isinstance(result, SkippedTables) for result in results)
     sends = live.publication is None or live.publication_exists
     if live.tables and sends and not live.captured and not explained:
@@ -177,7 +182,7 @@ def _toast(live: CapturedTables) -> Iterator[Finding]:
 def _include_list(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTables]:
     for entry in view.names("table.include.list"):
         only_entry = {"table.include.list": entry}
-        if any(passes_filters(only_entry, one.name) for one in live.tables):
+        if any(passes_filters(only_entry, one.name) for one in (*live.tables, *live.unlogged)):
             continue
         step = NextStep("correct it: an entry is a regular expression for the whole of schema.table")
         meant = [one for one in live.tables if one.name.partition(".")[2].lower() == entry.lower()]
@@ -185,7 +190,7 @@ def _include_list(live: CapturedTables, view: View) -> Iterator[Finding | Skippe
             cause = f"table.include.list has {entry} without a schema: no change of {_names(meant)} arrives"
             yield _losing("no_such_table", cause, step, meant)
         else:
-            cause = f"table.include.list has {entry}, which matches no logged table"
+            cause = f"table.include.list has {entry}, which matches no table"
             yield Finding("no_such_table", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.STOPS)
 
 
@@ -236,6 +241,27 @@ def _unpublished(live: CapturedTables, view: View) -> list[SourceTable]:
     names = {one.name for one in absent}
     absent = [one for one in absent if one.root == one.name or one.root not in names]
     return sorted(absent, key=lambda one: not one.may_have_rows)[:_MOST_TABLES]
+
+
+def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
+    """Report unlogged tables that a list includes. One that it does not name may be unlogged on purpose."""
+    entries = view.names("table.include.list")
+    wanted = [one for one in live.unlogged if one.holds_rows and live.is_wanted(one)]
+    if not wanted or not (entries or view.get("schema.include.list")):
+        return
+    cause = f"the connector asks for {_names(wanted)}, but an unlogged table sends no change"
+    step = NextStep(
+        "run ALTER TABLE ... SET LOGGED, which rewrites it, and take a snapshot; or let the connector's "
+        "lists leave it out"
+    )
+    by_name = ",".join(entry for entry in entries if "*" not in entry and "+" not in entry)
+    if named := [
+        one for one in wanted if by_name and passes_filters({"table.include.list": by_name}, one.name)
+    ]:
+        yield _losing("unlogged_table", cause, step, named)
+    else:
+        kind = FindingKind.LOSES_EVENTS
+        yield SkippedTables(Finding("unlogged_table", Severity.WARNING, cause, step, _SOURCE, kind=kind), ())
 
 
 def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:

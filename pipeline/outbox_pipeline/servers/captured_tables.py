@@ -17,7 +17,7 @@ from outbox_pipeline.servers.postgres import read_rows
 
 @dataclass(frozen=True, slots=True)
 class SourceTable:
-    """A logged table of the database. `name` and `root`, its partition root or itself, are schema.table."""
+    """A table of the database. `name` and `root`, its partition root or itself, are schema.table."""
 
     oid: int
     name: str
@@ -29,11 +29,12 @@ class SourceTable:
     has_toasted_values: bool
     may_have_rows: bool  # False: by the statistics, no row was ever written
     published: bool
+    logged: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class CapturedTables:
-    """All tables of a database, and the connector's publication.
+    """All logged tables of a database, and the connector's publication.
 
     `publication` is None if the plug-in uses none. It then sends every change of every table.
     """
@@ -46,6 +47,7 @@ class CapturedTables:
     via_root: bool = False
     sends_old_rows: bool = True  # updates or deletes are published
     sends_inserts: bool = True
+    unlogged: tuple[SourceTable, ...] = ()  # these write no WAL, so no slot sends their changes
 
     def is_sent(self, table: SourceTable) -> bool:
         """Return whether the slot sends the table's changes."""
@@ -74,9 +76,13 @@ def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTa
     name = publication_of(config)
     live = catalog.read_publication(conn, name)
     schemas = list(live.schemas) if live else []
-    tables = tuple(read_rows(conn, SourceTable, "read_captured_tables", publication=name, schemas=schemas))
+    every = read_rows(conn, SourceTable, "read_captured_tables", publication=name, schemas=schemas)
+    tables = tuple(table for table in every if table.logged)
+    unlogged = tuple(table for table in every if not table.logged)
     if live is None:
-        return CapturedTables(config, tables, name)
+        return CapturedTables(config, tables, name, unlogged=unlogged)
     old_rows = "update" in live.operations or "delete" in live.operations
     inserts = "insert" in live.operations
-    return CapturedTables(config, tables, name, True, live.all_tables, live.via_root, old_rows, inserts)
+    return CapturedTables(
+        config, tables, name, True, live.all_tables, live.via_root, old_rows, inserts, unlogged
+    )

@@ -59,13 +59,14 @@ SELECT
             SELECT FROM pg_publication_rel AS m
             WHERE m.prpubid = p.oid AND (m.prrelid = c.oid OR m.prrelid IN (SELECT pg_partition_ancestors(c.oid)))
         )
-    ) OR n.nspname = ANY(%(schemas)s) OR rn.nspname = ANY(%(schemas)s) AS published
+    ) OR n.nspname = ANY(%(schemas)s) OR rn.nspname = ANY(%(schemas)s) AS published,
+    c.relpersistence = 'p' AS logged
 FROM pg_class AS c
 JOIN pg_namespace AS n ON n.oid = c.relnamespace
 JOIN pg_class AS r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid)
 JOIN pg_namespace AS rn ON rn.oid = r.relnamespace
 LEFT JOIN pg_class AS t ON t.oid = c.reltoastrelid
-WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname NOT IN ('pg_catalog', 'information_schema')
+WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND n.nspname NOT IN ('pg_catalog', 'information_schema')
 ORDER BY n.nspname, c.relname
 
 -- name: read_publication

@@ -61,6 +61,12 @@ ONE_SCHEMA = {"schema.include.list": "shop"}
         (captured({}, ORDERS, sends_inserts=False), {"not_published": ("shop.orders",)}),
         (captured({"table.include.list": "orders"}, ORDERS), {"no_such_table": ("shop.orders",)}),
         (captured({"table.include.list": "shop.log"}, *PARTITIONED), {"partition_root": ("shop.log_1",)}),
+        (
+            captured({"table.include.list": "shop.items"}, unlogged=(UNPUBLISHED,)),
+            {"unlogged_table": ("shop.items",)},
+        ),
+        (captured(ONE_SCHEMA, ORDERS, unlogged=(UNPUBLISHED,)), {"unlogged_table": ()}),
+        (captured({}, ORDERS, unlogged=(UNPUBLISHED,)), {}),
         (captured({}, UNPUBLISHED), {"nothing_captured": ()}),
         (captured({}, ORDERS, UNPUBLISHED), {}),  # the publication is the filter
         (captured({"skipped.operations": "c"}, ORDERS, sends_inserts=False), {}),

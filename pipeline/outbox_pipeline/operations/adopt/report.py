@@ -67,6 +67,7 @@ def build(
     left = [one for one in left if not re.fullmatch("no_row_trigger|contract_.*|.*_converter", one.code)]
     lossy = [one for one in left if one.kind in _HARMFUL]
     lossy += version_findings(client, definition)
+    lossy += _code_trusted_by_the_file(conn, survey)
     if positions.offset is not None:
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
     changes: dict[str, list[str]] = {}
@@ -92,6 +93,20 @@ def build(
         different=tuple(different),
         limits=limits,
     )
+
+
+def _code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator[Finding]:
+    """Yield the code that `--connector` does not run, but that commands on a definition file may."""
+    for untrusted in trust.find_untrusted_of_outbox(conn, survey.table_name, trust.NAMED_BY_CONNECTOR):
+        if untrusted.what:
+            yield Finding(
+                "foreign_code",
+                Severity.CRITICAL,
+                f"{untrusted.object}: {untrusted.what}, which belongs to role {untrusted.owner}; with this "
+                "file, even status may run that code with your rights",
+                NextStep("review it before you use the file, or use a login that is no superuser"),
+                kind=FindingKind.EXPOSES,
+            )
 
 
 def _left_to_service(planned: ObjectPlan, description: Description) -> Iterator[Finding]:
