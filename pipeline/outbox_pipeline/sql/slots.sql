@@ -144,6 +144,8 @@ ORDER BY seconds DESC
 
 -- name: read_slots
 -- Read every replication slot, its statistics and the process that holds it. Columns that only newer versions have are taken from the row as JSON.
+-- PostgreSQL derives safe_wal_size and wal_status from the WAL that it has written itself, which stands still on a standby
+-- (measured on 16 and 18). There they are computed by the formula of slotfuncs.c, from the WAL that was received.
 SELECT
     s.slot_name::text AS name,
     s.slot_type AS kind,
@@ -164,8 +166,8 @@ SELECT
     ) END AS sender,
     (s.restart_lsn - '0/0')::bigint AS restart_lsn,
     (s.confirmed_flush_lsn - '0/0')::bigint AS confirmed_lsn,
-    s.wal_status,
-    s.safe_wal_size AS safe_wal_bytes,
+    CASE WHEN standby.safe_bytes > 0 THEN 'reserved' WHEN standby.safe_bytes <= 0 THEN 'unreserved' ELSE s.wal_status END AS wal_status,
+    coalesce(standby.safe_bytes, s.safe_wal_size) AS safe_wal_bytes,
     age(s.xmin) AS xmin_age,
     age(s.catalog_xmin) AS catalog_xmin_age,
     s.catalog_xmin::text::bigint,
@@ -183,6 +185,16 @@ FROM pg_replication_slots AS s
 CROSS JOIN jsonb_to_record(to_jsonb(s)) AS newer (
     invalidation_reason text, conflicting boolean, inactive_since timestamptz, failover boolean, synced boolean
 )
+LEFT JOIN LATERAL (
+    SELECT (
+        (div(s.restart_lsn - '0/0', segment) + greatest(cap, keep) / segment + 1) * segment
+        - (greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0')
+    )::bigint AS safe_bytes
+    FROM pg_size_bytes(current_setting('wal_segment_size')) AS segment,
+        pg_size_bytes(current_setting('max_slot_wal_keep_size')) AS cap,
+        pg_size_bytes(current_setting('wal_keep_size')) AS keep
+    WHERE pg_is_in_recovery() AND cap >= 0 AND s.wal_status <> 'lost'
+) AS standby ON TRUE
 LEFT JOIN pg_stat_replication_slots AS d ON d.slot_name = s.slot_name
 LEFT JOIN pg_stat_activity AS a ON a.pid = s.active_pid
 LEFT JOIN pg_stat_replication AS r ON r.pid = s.active_pid

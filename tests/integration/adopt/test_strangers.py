@@ -136,6 +136,7 @@ def test_no_command_runs_the_code_of_a_captured_tables_owner(existing: ExistingO
         assert (
             "not trusted" in existing.run("--connector", existing.name, "audit", exits=ExitCode.REFUSED).err
         )
+        existing.sql("DROP VIEW outboxevent_gap")
         assert "calls public.trap()" in existing.run("adopt", "--connector", existing.name, "--dry-run").out
         assert f"LOG:  {role} ran" not in existing.database.server.log("postgres").read_text("utf-8")
     finally:

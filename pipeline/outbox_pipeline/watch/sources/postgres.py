@@ -29,7 +29,7 @@ from outbox_pipeline.servers import (
     trust,
 )
 from outbox_pipeline.servers.captured_tables import SkippedTables
-from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot, publication_statement
+from outbox_pipeline.servers.catalog import OpenTransaction, Publication, publication_statement
 from outbox_pipeline.servers.gap_table import read_gaps
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.positions import publication_of
@@ -278,28 +278,13 @@ def read(
     server = ServerSample(**document["server"], wal_dir_bytes=wal_dir_bytes, settings=settings)
     return PostgresSample(
         server=server,
-        slots=tuple(with_true_margin(catalog.slot_of(raw), server) for raw in document["slots"]),
+        slots=tuple(catalog.slot_of(raw) for raw in document["slots"]),
         transactions=tuple(OpenTransaction(**raw) for raw in document["transactions"]),
         outbox=OutboxSample(**outbox, oldest_seconds=age(oldest)) if outbox else None,
         publication=Publication(**publication) if publication else None,
         tickers=document["tickers"],
         other_origin=origin.parse(document["identity"]).difference,
     )
-
-
-def with_true_margin(slot: Slot, server: ServerSample) -> Slot:
-    """Return the slot with the `safe_wal_size` and `wal_status` that a standby gets wrong.
-
-    PostgreSQL derives both from the position up to which it has written WAL itself, which stands still on a
-    standby (measured on 16 and 18). This is the formula of slotfuncs.c, with the position that was received.
-    """
-    settings = server.settings
-    if not server.in_recovery or slot.lost or slot.restart_lsn is None or settings.slot_cap_bytes is None:
-        return slot
-    kept_segments = max(settings.slot_cap_bytes, settings.wal_keep_bytes) // settings.segment_bytes
-    limit = (slot.restart_lsn // settings.segment_bytes + kept_segments + 1) * settings.segment_bytes
-    safe_bytes = limit - server.wal_position
-    return replace(slot, safe_wal_bytes=safe_bytes, wal_status="reserved" if safe_bytes > 0 else "unreserved")
 
 
 def _settings(raw: Mapping[str, tuple[str, str | None]]) -> ServerSettings:
