@@ -142,9 +142,9 @@ def test_a_cutover_gives_each_row_to_one_slot(
             late.execute("INSERT INTO orders VALUES (1)")
             with early.transaction():
                 write(early, 3)
-                moved = aside.submit(reshard.cut_over, Pipeline(conn, old), new)
-                waits = "SELECT 1 FROM pg_locks WHERE pid = %s AND NOT granted"
-                until(lambda: early.execute(waits, [conn.info.backend_pid]).fetchall(), "the cutover waits")
+                said: list[str] = []
+                moved = aside.submit(reshard.cut_over, Pipeline(conn, old, said.append), new)
+                until(lambda: said, "the cutover waits")
                 write(early, 4)
             moved.result()
             write(late, 100)

@@ -347,6 +347,8 @@ class Sampler:
         """Close all connections, except those that another thread still uses: they must not be freed."""
         for name in filter(self._is_idle, self._sources):
             self._sources[name].close()
+        if "postgres" in self._sources and not self._is_idle("postgres"):
+            self._running["postgres"].add_done_callback(lambda _: self._sources["postgres"].close())
         if isinstance(self._disk, SizedDisk):
             self._disk.close()
 
