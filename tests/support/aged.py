@@ -41,7 +41,9 @@ def age(definition: Definition, conninfo: str) -> None:
     with psycopg.connect(conninfo, autocommit=True) as conn:
         restart = "SELECT setval(pg_get_serial_sequence(%s, 'position'), %s)"
         conn.execute(restart, (str(definition.outbox.table), PAST_EVENTS))
-    age_topics(dict(definition.kafka.client), (spec.name for spec in definition.kafka.aggregates.values()))
+    specs = definition.kafka.aggregates.values()
+    expiring = (spec.name for spec in specs if "delete" in spec.config.get("cleanup.policy", "delete"))
+    age_topics(dict(definition.kafka.client), expiring)
 
 
 def age_topics(client: dict[str, Any], topics: Iterable[str], *, kept: int = KEPT) -> None:
