@@ -59,7 +59,8 @@ def _node_values(instance: Instance, name: str) -> dict[str, object]:
         "kafka_port": ports[name],
         "controller_port": ports[controller_of(name)],
         "voters": ",".join(f"{node_id(one)}@{HOST}:{ports[controller_of(one)]}" for one in brokers),
-        "super_users": "User:ANONYMOUS" if instance.brokers > 1 else "",
+        # After a restart, the controller of Kafka 3.4 has loaded no ACLs when its own broker registers.
+        "super_users": "User:ANONYMOUS" if instance.brokers > 1 or instance.kafka == "3.4" else "",
         "replicas": instance.brokers,
         "min_insync": instance.brokers // 2 + 1,
     }
