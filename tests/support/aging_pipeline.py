@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final
 
@@ -175,7 +176,7 @@ class AgingPipeline(OperatedPipeline):
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{self._port}/status.json", timeout=5) as answer:
                 status = json.load(answer)
-        except OSError:
+        except (OSError, HTTPException):  # the watch is away, or was killed while it answered
             return
         if "at" in status and status["at"] != (self.watch_status or {}).get("at"):
             self.ledger.statuses.append(status)
