@@ -58,7 +58,8 @@ def test_consumers_see_no_difference(existing: ExistingOutbox, setup: StockSetup
     existing.run("relay", "--mode", "archive", "--until-empty", "--workers", "1")
     existing.await_delivery()
     existing.write(10)
-    assert existing.run("--json", "status", exits=None).document()["relay"]["stripes"] == 2
+    relay = until(lambda: existing.run("--json", "status", exits=None).document()["relay"], "a sample")
+    assert relay["stripes"] == 2
     with existing.writing():
         existing.run("switch", "--to", "cdc")
     existing.run("plan")

@@ -10,7 +10,7 @@ import pytest
 from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode
 
-pytestmark = [pytest.mark.aged, pytest.mark.usefixtures("quick_apply")]
+pytestmark = pytest.mark.usefixtures("quick_apply")
 
 
 @dataclass(frozen=True)
