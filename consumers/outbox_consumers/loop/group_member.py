@@ -122,6 +122,7 @@ class GroupMember:
         self._fetching = False  # stays true after an exception, which may have lost records
         self._fatal: Failed | None = None  # met in a callback, raised by the next fetch
         self._check_at = 0.0
+        self._deleted: set[str] = set()  # at the last check; their next records may be of a successor
         self._failed_checks = 0  # in a row
         self._first_topics: list[str] = []  # checked while no partition is assigned
         self._rejoin_at = math.inf
@@ -210,7 +211,7 @@ class GroupMember:
         last = dict(zip(places, messages, strict=True))
         self._unstored |= last
         self._fetching = False
-        if time.monotonic() >= self._check_at:
+        if time.monotonic() >= self._check_at or any(topic in self._deleted for topic, _ in last):
             self._check(client)
         if last.keys() <= self._next.keys():
             return messages
@@ -223,6 +224,7 @@ class GroupMember:
             assigned = {topic for topic, _ in self._next}
             topics = self._listing.described(assigned or self._first_topics[:1], CHECK_SECONDS * 2)
             self._failed_checks = 0
+            self._deleted = assigned - topics.keys()
             changed = {
                 name for name in assigned & topics.keys() if topics[name][0] != self._offsets.topic_ids[name]
             }
