@@ -48,7 +48,10 @@ def test_outboxctl_gets_the_file(file: str, environ: dict[str, str], printed: st
 
 @pytest.mark.parametrize(
     "admin",
-    ["postgresql://boss:hunter2@db:6543/other", "host=db port=6543 user=boss password=hunter2 sslpassword=x"],
+    [
+        "postgresql://boss:hunter2@db:6543/postgres",
+        "host=db port=6543 user=boss password=hunter2 sslpassword=x",
+    ],
 )
 def test_psql_gets_the_server_and_no_secret(admin: str) -> None:
     words = shlex.split(target_of("shop.yaml", ADMIN=admin).address(REPAIR).commands[0])
