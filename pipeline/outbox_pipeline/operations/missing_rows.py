@@ -69,9 +69,17 @@ def find(
 
 def publishable(pipeline: Pipeline, found: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
     """Return the rows of a comparison that a recovery publishes, in order."""
-    if not include_unknown:
-        return list(chain.from_iterable(found.rows(Outcome.MISSING)))
+    missing = list(chain.from_iterable(found.rows(Outcome.MISSING)))
+    if not found.standing.unknown:
+        return missing
     rows = list(chain.from_iterable(found.rows(Outcome.MISSING, Outcome.UNKNOWN)))
+    if not include_unknown:
+        # After a restart of the sequence a comparison cannot use the checkpoint, whose alarm would never end.
+        with Reconciler(pipeline.definition.whole, store=False) as reconciler:
+            alarmed = {row.id for row in chain(missing, *reconciler.rows(Outcome.MISSING))}
+        rows = [row for row in rows if row.id in alarmed]
+        if len(rows) == len(missing):
+            return missing
     held = set(compaction.followed_by_others(pipeline.conn, pipeline.definition, rows))
     if held:
         held.difference_update(chain.from_iterable(found.rows(Outcome.MISSING)))

@@ -198,3 +198,21 @@ def test_a_locked_checkpoint_stops_no_audit(by_hand: HandPublished) -> None:
         conn.execute("LOCK TABLE outbox_checkpoint")
         assert stored_missing(own, by_hand.definition) == 0
         assert audited(by_hand).missing_ids == lost
+
+
+def test_what_the_checkpoint_misses_is_published_although_a_row_is_ahead_of_the_sequence(
+    by_hand: HandPublished,
+) -> None:
+    lost = write(by_hand, KEYS[0], "15 days")
+    by_hand.publish(without=lost)
+    assert by_hand.decided().missing == 2
+    write(by_hand, KEYS[0])
+    by_hand.run(
+        "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, occurred_at,"
+        " position) OVERRIDING SYSTEM VALUE VALUES (gen_random_uuid(), 'order', %s, 'Placed', 1, now(), 999)",
+        KEYS[1],
+    )
+    by_hand.publish()
+    by_hand.trim("order", 1)
+    with by_hand.relayed.site.admin() as conn:
+        assert [str(row.id) for row in missing_rows.find(Pipeline(conn, by_hand.definition))] == lost
