@@ -13,6 +13,7 @@ from confluent_kafka import Consumer, KafkaException
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
+from support import aged
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -38,7 +39,7 @@ def test_a_record_that_a_group_does_not_get_past(watched: Scene) -> None:
             "enable.auto.commit": False,
         }
     )
-    stop, stands_at = threading.Event(), 5
+    stop, stands_at = threading.Event(), aged.EXPIRED + aged.KEPT + 5
 
     def read() -> None:
         """Commit up to a record, and fail at it for ever, as a consumer that retries does."""

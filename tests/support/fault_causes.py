@@ -129,16 +129,18 @@ def write_large(p: OperatedPipeline, aggregate_type: str = "order") -> None:
 
 @contextmanager
 def consumer_group(p: OperatedPipeline, group: str, working: threading.Event) -> Iterator[None]:
-    """Run a consumer that gets no further than offset 1 unless `working` is set."""
+    """Run a consumer that gets no further than the first record unless `working` is set."""
     stop = threading.Event()
     settings = {"group.id": group, "auto.offset.reset": "earliest", "enable.auto.commit": False}
 
     def read() -> None:
         with closing(Consumer({"bootstrap.servers": p.stack.kafka, **settings})) as consumer:
             consumer.subscribe([p.topic])
+            is_first = True
             while not stop.is_set():
                 for record in consumer.consume(1000, 0.2):
-                    if record.error() is None and (working.is_set() or record.offset() == 0):
+                    if record.error() is None and (working.is_set() or is_first):
+                        is_first = False
                         with suppress(KafkaException):
                             consumer.commit(message=record)
 
