@@ -166,6 +166,8 @@ class Reconciler:
 
         with self._loaded() as rows:
             if self._obstacle:
+                if self._checkpoint.started_over:  # the sign for it may be gone once the obstacle is
+                    self._save(rows)
                 return self._standing(rows)
             assert self._session is not None
             began, checkpoint, routing = rows.state.at, self._checkpoint, self._session[2]
@@ -268,13 +270,16 @@ class Reconciler:
 
     def _follow_sequence(self, rows: Rows) -> Obstacle | None:
         """Start over if positions were used again. Returns an obstacle if the sequence lags."""
-        checkpoint, state = self._checkpoint, rows.state
-        settled = state.always and checkpoint.numbering == list(state.numbering)
-        if not (settled and 0 < checkpoint.position <= (state.last or 0)) and rows.is_ahead_of_sequence():
-            why = f"rows have positions that sequence {state.sequence} has not reached"
+        doubt.follow_sequence(self._checkpoint, rows)
+        if not rows.is_ahead_of_sequence():
+            return None
+        why = f"rows have positions that sequence {rows.state.sequence} has not reached"
+        if not rows.state.always:
             return Obstacle(why, f"let only the sequence number the rows (setval); until then {_AUDIT}")
-        doubt.follow_sequence(checkpoint, rows)
-        return None
+        setval = sql.SQL("SELECT setval({0}, greatest(nextval({0}), {1}))")
+        statement = setval.format(rows.state.sequence, rows.last_number()).as_string(None)
+        remedy = "move the sequence past these rows; if a topic is compacted, recover missing events first"
+        return Obstacle(why, remedy, (psql(statement),))
 
     def _connected(self) -> Rows:
         definition = self._definition

@@ -229,6 +229,11 @@ class Rows:
         digest: str | None = self._one("reconcile_read_fingerprint", values)[0]
         return digest
 
+    def last_number(self) -> int:
+        """Read the highest number of a row. Reads the rows above the sequence."""
+        ahead = self.groups(self.last_position() + 1, EVERYTHING)
+        return max((group.numbers.last for group in ahead), default=1)
+
     def is_ahead_of_sequence(self) -> bool:
         beyond = self.first_after(self.last_position())
         return beyond is not None and beyond > self.last_position()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 from typing import LiteralString
 
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
+from psycopg.types.json import Jsonb
 
 from fixtures.relay import NewRelayed
 from outbox_connectors.errors import Refused
@@ -14,7 +16,10 @@ from outbox_connectors.record import partition_of
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit, missing_rows, prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, stored_form
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint
+from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import stored_missing
+from outbox_pipeline.reconciliation.rows import open_session, read_state
 from support.hand_published import HandPublished, adopted, missing
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS
@@ -216,3 +221,24 @@ def test_what_the_checkpoint_misses_is_published_although_a_row_is_ahead_of_the_
     by_hand.trim("order", 1)
     with by_hand.relayed.site.admin() as conn:
         assert [str(row.id) for row in missing_rows.find(Pipeline(conn, by_hand.definition))] == lost
+
+
+def test_a_sequence_that_restarts_during_a_step_is_named_with_its_repair(by_hand: HandPublished) -> None:
+    write(by_hand, KEYS[0], count=5)
+    by_hand.publish()
+    by_hand.run("DELETE FROM outbox WHERE position < 5; ALTER TABLE outbox ALTER position RESTART")
+    lost = write(by_hand, KEYS[0])
+    # What such a step leaves: it has started over, and has compared the new rows.
+    with by_hand.relayed.connect() as conn:
+        shape = open_session(conn, by_hand.definition, 100)
+        numbering = list(read_state(conn, by_hand.definition, shape).numbering)
+    stored = stored_form.document(
+        Checkpoint(position=1, in_flight=PositionSet.of([1]), numbering=numbering, surplus=99)
+    )
+    by_hand.run("INSERT INTO outbox_checkpoint VALUES (true, gen_random_uuid(), %s)", Jsonb(stored))
+    with Reconciler(by_hand.definition) as reconciler:
+        [repair] = reconciler.step().repair
+        with by_hand.relayed.connect() as conn:
+            conn.execute(shlex.split(repair)[-1].encode())
+        standing = by_hand.decided(reconciler)
+    assert (standing.unavailable, standing.delivered, standing.missing_ids) == ("", 1, tuple(lost))

@@ -137,6 +137,12 @@ def test_unknown_events_are_a_warning(sample: Sample, reason: str, step: str) ->
     assert step in answer.next_step.command_line
 
 
+def test_the_sequence_is_repaired_before_a_recovery() -> None:
+    groups = (Unconfirmed(Outcome.MISSING, TOPIC, "", NOW, 3),)
+    stopped = with_standing(HEALTHY, missing=3, groups=groups, unavailable="set back", repair=("psql -c x",))
+    assert verdict(stopped).next_step.commands == ("psql -c x", "outboxctl recover")
+
+
 @pytest.mark.parametrize(("without_row", "step"), [(2, "outboxctl recover"), (3, "outboxctl write-off")])
 def test_missing_events_without_rows_can_only_be_written_off(without_row: int, step: str) -> None:
     groups = (Unconfirmed(Outcome.MISSING, TOPIC, "", NOW, 3),)

@@ -108,6 +108,8 @@ def _bring_back(facts: Facts, standing: Standing) -> NextStep:
         return restore(facts, lost=True)
     if facts.slot and facts.kafka and facts.kafka.missing_topics:
         return RECREATE_TOPIC
+    if standing.repair:  # until then, the checkpoint cannot learn what a recovery has published
+        return NextStep(standing.remedy, (*standing.repair, RECOVER))
     if standing.missing > standing.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
         return RECOVERY
     if standing.unknown:  # or a write-off of the rest would accept these too
