@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.postgres,
     pytest.mark.kafka,
     pytest.mark.connect,
-    pytest.mark.timeout(900),
+    pytest.mark.timeout(1800),  # beside the storms of the slow tier, it has taken over 900 s
 ]
 
 
