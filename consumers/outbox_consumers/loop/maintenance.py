@@ -99,7 +99,8 @@ class InboxMaintenance:
             return
         pause = FIRST_RUN_SECONDS
         while not stopped.wait(pause):
-            pause = PAUSE_SECONDS * random.uniform(0.75, 1.25)
+            # Not the shared generator: this thread would disturb whoever has seeded it.
+            pause = PAUSE_SECONDS * random.SystemRandom().uniform(0.75, 1.25)
             try:
                 settings = database.connection_settings("outbox maintenance")
                 with psycopg.connect("", autocommit=True, prepare_threshold=None, **settings) as conn:
