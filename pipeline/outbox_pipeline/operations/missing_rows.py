@@ -96,7 +96,7 @@ def not_overtaken(
     topic is among them, the publisher is paused until the block ends, and the rows are compared once more.
     """
     definition = pipeline.definition
-    if not (rows and compaction.compacted_topics(definition, rows)):
+    if not (rows and compaction.compacted_topics(definition, (row.topic for row in rows))):
         yield rows
         return
     relayed = publisher.read_current(pipeline.conn, definition) is Publisher.RELAY

@@ -10,7 +10,7 @@ read as well.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
@@ -38,7 +38,6 @@ from outbox_pipeline.servers import (
     publisher,
     row_format,
     time_limits,
-    topics,
     wide_publications,
 )
 from outbox_pipeline.servers.destination import Fault
@@ -111,7 +110,7 @@ def replay(
             "outboxctl replay --since" if selection.since else "outboxctl replay --until", "occurred_at"
         )
     types = _preflight(conn, definition, names, selection)
-    keyed = compacted(definition, map(definition.kafka.topic_of, types))
+    keyed = compaction.compacted_topics(definition, map(definition.kafka.topic_of, types))
     if selection.until and keyed:
         pipeline.say(
             f"topic {keyed[0]} is compacted: later events are published too, so that no key goes back"
@@ -142,7 +141,7 @@ def keeping_keys(pipeline: Pipeline, selection: Selection) -> Selection:
     if not selection.ids:
         return selection
     types = _preflight(conn, definition, relay_names(definition), selection)
-    keyed = compacted(definition, map(definition.kafka.topic_of, types))
+    keyed = compaction.compacted_topics(definition, map(definition.kafka.topic_of, types))
     if not keyed:
         return selection
     newest = compaction.newest_of_keys(conn, definition, selection.ids)
@@ -177,12 +176,6 @@ def _preflight(conn: Connection, definition: Definition, names: RelayNames, sele
     types = [preflight.aggregate_types(conn, shape, names.qualified(table), **values) for table in retained]
     preflight.event_topics(definition, set().union(*types))
     return set().union(*types)
-
-
-def compacted(definition: Definition, names: Iterable[str]) -> list[str]:
-    """Return those of these topics that exist and are compacted. Raises Unreachable."""
-    found = topics.inspect(definition.kafka, names)
-    return [name for name, one in found.items() if one and "compact" in one.config.get("cleanup.policy", "")]
 
 
 def _tables_with_published_events(conn: Connection, definition: Definition, names: RelayNames) -> list[str]:

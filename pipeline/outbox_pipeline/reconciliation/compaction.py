@@ -25,10 +25,10 @@ Rank = Decimal | float  # see `Rows`
 Ranks = Callable[[Sequence[bytes]], Mapping[int, Rank]]  # by the index of each id that has a row
 
 
-def compacted_topics(definition: Definition, rows: Iterable[OutboxRow]) -> list[str]:
-    """Return those topics of the rows that exist and are compacted. Raises Unreachable."""
+def compacted_topics(definition: Definition, names: Iterable[str]) -> list[str]:
+    """Return those of these topics that exist and are compacted. Raises Unreachable."""
     with lender(definition)() as kafka:
-        described = kafka.describe({row.topic for row in rows})
+        described = kafka.describe(set(names))
         existing = (name for name, state in described.items() if state.id)
         return [name for name in existing if kafka.retention(name, required=True).may_compact]
 
@@ -42,7 +42,7 @@ def possibly_superseded(
     a record behind it in its partition is. Reads those topics once; raises Unreachable and Failed.
     """
     held: list[OutboxRow] = []
-    for name in compacted_topics(definition, rows):
+    for name in compacted_topics(definition, (row.topic for row in rows)):
         session = _session(conn, definition)
         ranked = _ranked(session, [row for row in rows if row.topic == name])
         keys = {(row.key or "").encode() for row, _ in ranked}
@@ -64,7 +64,7 @@ def followed_by_others(
 
     The later row may be a tombstone that Kafka has removed together with the key.
     """
-    compacted = compacted_topics(definition, rows)
+    compacted = compacted_topics(definition, (row.topic for row in rows))
     keyed = [row for row in rows if row.topic in compacted]
     if not keyed:
         return []
