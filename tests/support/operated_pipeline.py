@@ -102,7 +102,7 @@ class OperatedPipeline:
             self.run("relay", "--init", "--archive", "--stripes", "4")
             aged.age(self.definition, self.database.conninfo)
             self.start("relay --mode archive")
-            # Until its first worker has started, the outbox has no publisher, and the step is apply.
+            # Until its first worker has started, the outbox has no publisher.
             until(lambda: self.status()["publisher"] == "relay", "the relay publishes", pause_seconds=0.5)
         else:
             self.run("apply")

@@ -81,6 +81,13 @@ def test_without_a_stored_publisher_workers_show_that_the_relay_publishes() -> N
     assert verdict(with_relay(relayed(HEALTHY), nobody)).key == "slot_missing"
 
 
+def test_a_relay_that_has_never_run_is_to_be_started() -> None:
+    answer = verdict(with_relay(relayed(HEALTHY), replace(RELAY, stored=None, workers=0, held=frozenset())))
+    assert answer.severity is Severity.CRITICAL
+    assert answer.next_step is not None
+    assert answer.next_step.commands == ("outboxctl relay",)
+
+
 def test_a_stripe_without_worker_is_named_once_it_lasts() -> None:
     held = frozenset(range(6))
     assert verdict(relayed(HEALTHY, held=held)).key == "healthy"

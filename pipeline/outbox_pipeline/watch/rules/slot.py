@@ -79,6 +79,13 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     postgres, found = facts.postgres, position(facts, PositionCode.SLOT_MISSING)
     if postgres is None or found is None:
         return None
+    relay = postgres.relay
+    awaits_relay = relay is not None and relay.set_up and relay.stored is None and not relay.unreadable
+    if awaits_relay and found.next_step == SET_UP:
+        return Diagnosis(
+            "nothing publishes the outbox: a relay is set up but has never run, and there is no slot",
+            NextStep("start the relay; for a connector instead, run outboxctl apply", ("outboxctl relay",)),
+        )
     return Diagnosis(
         f"slot {facts.names.slot} does not exist on this server"
         + (", although it did a moment ago" if seen_before(facts) else "")
