@@ -120,6 +120,7 @@ def adopt(
     else:
         described, result = adoption.of_connector(access, choices, name, file, resolve, table)
     if not dry_run:
+        report.refuse_foreign_code(result)
         starting_file.write(invocation.file, described.text)
     if owner := described.definition.outbox.owner:
         output.warning(

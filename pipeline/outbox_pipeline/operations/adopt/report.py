@@ -25,6 +25,7 @@ from outbox_pipeline.servers import Connection, lsn, record_sample, row_format, 
 from outbox_pipeline.servers.outbox_shape import read_planned
 from outbox_pipeline.servers.plan import ObjectPlan, State
 
+FOREIGN_CODE = "foreign_code"
 _HARMFUL = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)
 
 
@@ -44,6 +45,13 @@ class AdoptionReport:
 
     def document(self) -> dict[str, object]:
         return {**asdict(self), "unsafe": [found.document() for found in self.unsafe]}
+
+
+def refuse_foreign_code(report: AdoptionReport) -> None:
+    """Raise Refused if a definition file would make commands run code that the connector's author chose."""
+    for finding in report.unsafe:
+        if finding.code == FOREIGN_CODE:
+            raise Refused(finding.cause, remedy=f"no file was written; {finding.next_step}")
 
 
 def changes_of(found: Finding) -> list[str]:
@@ -100,11 +108,13 @@ def _code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator[Find
     for untrusted in trust.find_untrusted_of_outbox(conn, survey.table_name, trust.NAMED_BY_CONNECTOR):
         if untrusted.what:
             yield Finding(
-                "foreign_code",
+                FOREIGN_CODE,
                 Severity.CRITICAL,
-                f"{untrusted.object}: {untrusted.what}, which belongs to role {untrusted.owner}; with this "
-                "file, even status may run that code with your rights",
-                NextStep("review it before you use the file, or use a login that is no superuser"),
+                f"{untrusted.object}: {untrusted.what}, which belongs to role {untrusted.owner}; with a "
+                "definition file, even status may run that code with your rights",
+                NextStep(
+                    "review it and make a superuser its owner, or adopt and operate with its owner's login"
+                ),
                 kind=FindingKind.EXPOSES,
             )
 
