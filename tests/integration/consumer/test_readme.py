@@ -19,7 +19,7 @@ from support.waiting import PATIENCE_SECONDS, until
 def test_the_twenty_lines_run_as_written(bench: Bench, tmp_path: Path) -> None:
     code = pages.code("how-to/consume", "python")[0]
     assert sum(1 for line in code.splitlines() if line.strip() and not line.startswith("#")) <= 20
-    (tmp_path / "billing.py").write_text(code.replace('"outbox.event.order"', f'"{bench.topic}"'))
+    (tmp_path / "billing.py").write_text(code.replace('"shop.event.order"', f'"{bench.topic}"'))
     bench.run("CREATE TABLE invoice (order_id text, total numeric)")
     for number, total in enumerate((5, 7, -1)):
         event_id = bench.send({"total": total}, kind="OrderPlaced", key=f"o{number}")
