@@ -8,7 +8,7 @@ from pathlib import Path
 
 from sphinx.application import Sphinx
 
-from docs_site import command_help, metric_tables, runbook_pages
+from docs_site import command_help, guide_groups, metric_tables, runbook_pages
 from outbox_connectors.definition_file import key_reference
 
 # What replaces `<!-- generated: NAME -->` on a page.
@@ -16,6 +16,7 @@ GENERATED = {
     "alerts": runbook_pages.alert_table,
     "commands": command_help.sections,
     "definition": key_reference.markdown_table,
+    "guides": guide_groups.toctrees,
     "metrics": metric_tables.sections,
     "verdicts": runbook_pages.verdict_table,
 }

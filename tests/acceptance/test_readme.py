@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -49,11 +50,17 @@ def shell_environment() -> Iterator[dict[str, str]]:
 @pytest.mark.postgres
 @pytest.mark.kafka
 @pytest.mark.connect
-def test_commands_run_as_written(shell_environment: dict[str, str]) -> None:
-    lines = [expecting(line) for line in unmarked_commands([*pages.READMES, *pages.SITE])]
+def test_commands_run_as_written(shell_environment: dict[str, str], tmp_path: Path) -> None:
+    """The READMEs run in the clone; the site in a folder that has nothing but definition files."""
+    (tmp_path / "pipelines").mkdir()
+    for copy in ("outbox.yaml", "pipelines/shop.yaml"):
+        shutil.copy(ROOT / "connectors/outbox.yaml", tmp_path / copy)
+    lines = [expecting(line) for line in unmarked_commands(pages.READMES)]
+    lines += [f"cd '{tmp_path}'", "outboxctl apply"]
+    lines += [expecting(line) for line in unmarked_commands(pages.SITE)]
     assert len(lines) > 5
     if LONG:
-        lines += ["export OUTBOX_FILE=connectors/outbox.yaml", "outboxctl inbox init --durable"]
+        lines += ["outboxctl inbox init --durable"]
         # The runbooks share most of their commands. These may find a warning, since no watch runs.
         lines += [expecting(f"{line} # exits 4") for line in dict.fromkeys(unmarked_commands(pages.RUNBOOKS))]
     script = "\n".join(['eval "$(scripts/stack env)"', "set -e", *lines])

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import pytest
 
-from docs_site import command_help, metric_tables, runbook_pages
+from docs_site import command_help, guide_groups, metric_tables, runbook_pages
 from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.rules import declared
 from support import pages
@@ -95,6 +95,13 @@ def test_links_work_in_the_repository() -> None:
         for target in re.findall(r"\]\((?!https?:)([^)#\s]+)", text)
         if not (ROOT / path.parent / target).exists()
     ] == []
+
+
+def test_every_guide_is_in_one_group() -> None:
+    """Give a new guide a line in docs/how-to/index.md."""
+    listed = [page for group in guide_groups.groups().values() for page in group]
+    guides = {f"how-to/{path.stem}" for path in pages.DOCS.glob("how-to/*.md")} - {"how-to/index"}
+    assert sorted(page for page in listed if page.startswith("how-to/")) == sorted(guides)
 
 
 def test_the_reference_has_every_metric_of_the_watch() -> None:
