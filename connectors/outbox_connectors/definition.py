@@ -421,7 +421,7 @@ class RabbitMQ:
         return f"RabbitMQ at {self.host}:{self.port}"
 
 
-# `name` is the value of `relay.destination`, and the name of the module in `outbox_pipeline.destinations`.
+# `name` is the value of `relay.destination`.
 DestinationSettings = Kafka | RabbitMQ
 DESTINATIONS: Final[Mapping[str, type[DestinationSettings]]] = {
     kind.name: kind for kind in get_args(DestinationSettings)

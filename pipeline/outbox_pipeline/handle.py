@@ -15,7 +15,8 @@ from outbox_connectors.errors import Failed, OutboxError
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.servers import Connection, Say, gap_table, postgres, time_limits
+from outbox_pipeline.servers import Connection, Say, postgres, time_limits
+from outbox_pipeline.servers.state import gap_table
 
 LOCK_SECONDS = 120.0
 POLL_SECONDS = 0.5

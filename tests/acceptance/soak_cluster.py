@@ -28,7 +28,7 @@ from fixtures.provision import PROGRAM, Pipeline, Site, overlaid, site_document
 from fixtures.stack import Database, Stack, run, running_stack
 from local_stack.cluster import BROKERS, WORKERS
 from local_stack.processes import descendants
-from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.servers.kafka.topic_reader import Reader
 from support.effect_ledger import EFFECT_TABLE, Ledger, Writer, read_effects
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until

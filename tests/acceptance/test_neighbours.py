@@ -26,9 +26,9 @@ from docs_site import command_help
 from fixtures.provision import Answer, Pipeline, Site, overlaid, run_outboxctl, site_document
 from fixtures.stack import Database, Stack
 from outbox_pipeline import outbox
-from outbox_pipeline.provision import event_topics
-from outbox_pipeline.servers import catalog, lsn
-from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.destinations.kafka import event_topics
+from outbox_pipeline.servers.kafka.topic_reader import Reader
+from outbox_pipeline.servers.postgres import catalog, lsn
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]

@@ -27,7 +27,7 @@ from outbox_pipeline import outbox
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.relay.health import MonitoredRelay, WorkerReport
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.state.relay_names import relay_names
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import document

@@ -15,7 +15,7 @@ import pytest
 
 from fixtures.provision import Pipeline
 from outbox_connectors.connector.router_records import RUN_ID
-from outbox_pipeline.servers.topic_reader import Arrival, Reader, arrivals
+from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader, arrivals
 from support.run_length import SEED
 from support.waiting import PATIENCE_SECONDS
 

@@ -23,7 +23,7 @@ from outbox_connectors.shared.text.escaping import json_text
 from outbox_consumers import Consumer, DeadLetterLimit, DurableInbox, Event, RetryStrategy
 from outbox_consumers.durable import steps
 from outbox_consumers.inbox import schema
-from outbox_pipeline.servers import topic_reader
+from outbox_pipeline.servers.kafka import topic_reader
 from support.raw_records import RawRecord, write_raw
 from support.waiting import until
 

@@ -20,8 +20,8 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations.kafka.producers import StripeProducer
 from outbox_pipeline.handle import open_pipeline
 from outbox_pipeline.operations import switch
-from outbox_pipeline.servers import publisher
-from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.state import publisher
+from outbox_pipeline.servers.state.publisher import Publisher
 
 # A point is behind a call of the switch: what it is called on, its name, and which call of it.
 POINTS: Final[dict[str, dict[str, tuple[Any, str, int]]]] = {

@@ -27,7 +27,7 @@ from local_stack.instance import load
 from local_stack.layout import Layout
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations.adopt.description import server_access
-from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.servers.kafka.topic_reader import Reader
 from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect]

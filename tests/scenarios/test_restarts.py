@@ -14,8 +14,8 @@ import pytest
 
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.connect import control
-from outbox_pipeline.servers import gap_table
-from outbox_pipeline.servers.gap_table import Gap
+from outbox_pipeline.servers.state import gap_table
+from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.watch.actions.restarts import ATTEMPTS, FailedTaskRestarts
 from outbox_pipeline.watch.estimates.facts import facts_of
 from support.waiting import PATIENCE_SECONDS, until

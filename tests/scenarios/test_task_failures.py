@@ -27,7 +27,7 @@ from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.client import ConnectorStatus
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.watch.rules.task_failures import FailureCause
 from support.kafka_admin import administrator
 from support.kafka_tools import kafka_tools

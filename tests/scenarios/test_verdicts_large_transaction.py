@@ -13,7 +13,7 @@ import pytest
 from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect import heartbeats
-from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.postgres import lsn
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample
 from outbox_pipeline.watch.sources.sampling import TICKER_NAME
 from outbox_pipeline.watch.verdict import Verdict

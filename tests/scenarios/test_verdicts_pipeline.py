@@ -21,7 +21,7 @@ from confluent_kafka import Consumer
 
 from fixtures.pipeline_under_watch import Scene, applied
 from fixtures.stack import _instance
-from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.postgres import lsn
 from outbox_pipeline.watch.past.history import History
 from outbox_pipeline.watch.sources.sample import KafkaSample, Sample
 from outbox_pipeline.watch.sources.sampling import Sampler

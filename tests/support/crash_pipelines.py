@@ -27,7 +27,8 @@ from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.servers import shard_layout, topics
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.state import shard_layout
 from support.waiting import PATIENCE_SECONDS, until
 
 SMALL_MESSAGES = {"max.message.bytes": "10000"}

@@ -15,7 +15,7 @@ import psycopg
 import yaml
 from confluent_kafka import Consumer, KafkaException
 
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.kafka import topics
 from support.operated_pipeline import Mode, OperatedPipeline
 from support.replication_client import Manner, ReplicationClient
 from support.waiting import until

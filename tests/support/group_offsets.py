@@ -8,7 +8,7 @@ from contextlib import closing
 from confluent_kafka import OFFSET_END, Consumer, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Kafka
-from outbox_pipeline.servers.offset_reader import OffsetReader
+from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

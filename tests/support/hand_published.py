@@ -14,7 +14,7 @@ from outbox_connectors.definition import Definition, OutboxColumns, TableName
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import missing_rows
 from outbox_pipeline.reconciliation import Outcome, Reconciler, Standing, compare
-from outbox_pipeline.servers import auxiliary_tables
+from outbox_pipeline.servers.postgres import auxiliary_tables
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

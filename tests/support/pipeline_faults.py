@@ -16,7 +16,7 @@ from psycopg import sql
 from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_pipeline import outbox
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.kafka import topics
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

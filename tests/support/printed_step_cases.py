@@ -16,7 +16,7 @@ import requests
 
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.relay.worker_session import RelaySession
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.watch.thresholds import MIB
 from support import group_offsets
 from support.fault_causes import (

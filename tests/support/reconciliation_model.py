@@ -26,7 +26,7 @@ from outbox_pipeline.reconciliation.records import (
     Topics,
 )
 from outbox_pipeline.reconciliation.rows import RowGroup, Rows, ServerState
-from outbox_pipeline.servers.offset_reader import Partition
+from outbox_pipeline.servers.kafka.offset_reader import Partition
 
 DEFINITION: Final = loads(
     """

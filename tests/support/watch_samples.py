@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from outbox_pipeline.reconciliation import Standing
-from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Sender, Slot
+from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, Sender, Slot
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.sample import (

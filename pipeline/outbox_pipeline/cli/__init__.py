@@ -180,7 +180,8 @@ class Invocation:
 
 
 def _refuse_unsupported(definition: Definition, what: str) -> None:
-    from outbox_pipeline.servers.destination import NEED_KAFKA, destination_of
+    from outbox_pipeline.destinations import destination_of
+    from outbox_pipeline.destinations.protocol import NEED_KAFKA
 
     if what in NEED_KAFKA and (remedy := destination_of(definition).unsupported.get(what)):
         raise definition.needs_kafka(what, remedy)
@@ -295,7 +296,7 @@ def cli(
         )
     ctx.obj = invocation = Invocation(files, as_json, debug, connector, url, command, slot, disk_sizes)
     if invocation.observes:
-        from outbox_pipeline.servers.shell_commands import WITHOUT_FILE
+        from outbox_pipeline.servers.postgres.shell_commands import WITHOUT_FILE
 
         if command not in WITHOUT_FILE:
             raise UsageError(f"{command} needs a definition file", remedy="write one with outboxctl adopt")

@@ -18,7 +18,8 @@ from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import audit_confirms
-from outbox_pipeline.servers import postgres, trust
+from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.postgres import trust
 
 SHOWN = 20
 _TOO_EARLY = "a transaction of that time is still open, or this role may not update table OUTBOX_gap"

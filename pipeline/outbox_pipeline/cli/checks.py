@@ -18,7 +18,7 @@ from outbox_pipeline.cli.secret_options import connection_string
 from outbox_pipeline.operations import failover_check as failover
 from outbox_pipeline.provision import doctor as examination
 from outbox_pipeline.provision.doctor import Report
-from outbox_pipeline.servers.shell_commands import CommandTarget
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 
 _COLOURS = {Severity.WARNING: "yellow", Severity.CRITICAL: "red", Severity.OK: "green"}
 

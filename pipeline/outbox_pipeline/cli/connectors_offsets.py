@@ -23,8 +23,8 @@ from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED, SourceOffset
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.offsets import OffsetChange, Positions, plan_reset, plan_set
 from outbox_pipeline.connect.transport import NotOffered
-from outbox_pipeline.servers import lsn
-from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.postgres.catalog import Slot
 
 accept_loss_option = click.option(
     "--accept-loss", is_flag=True, help="Continue even if events would or might be skipped."

@@ -20,7 +20,8 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.records.subscription import Subscription
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli.secret_options import connection_string
-from outbox_pipeline.servers import Connection, postgres, trust
+from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.postgres import trust
 
 table_option = click.option(
     "--table", default=DEFAULT_TABLE, show_default=True, help="Name of the inbox table."

@@ -10,7 +10,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, moment
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.operations import identity, reshard, switch, take_over
-from outbox_pipeline.servers import slots
+from outbox_pipeline.servers.postgres import slots
 
 _START_RELAY = "the relay is the publisher now: start outboxctl relay"
 _STEPS = {

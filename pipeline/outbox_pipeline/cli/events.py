@@ -22,9 +22,9 @@ from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import NOTHING, CommandResult, Lines
-from outbox_pipeline.servers import topic_reader
-from outbox_pipeline.servers.destination import destination_of
-from outbox_pipeline.servers.relay_names import internal_topics
+from outbox_pipeline.destinations import destination_of
+from outbox_pipeline.servers.kafka import topic_reader
+from outbox_pipeline.servers.state.relay_names import internal_topics
 
 _MAX_INPUT_BYTES = 5_000_000  # well above the limit of a payload, since JSON may be indented
 

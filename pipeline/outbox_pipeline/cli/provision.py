@@ -24,9 +24,10 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pip
 from outbox_pipeline.cli.options import yes_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.operations import identity
-from outbox_pipeline.provision import auxiliary, delivery_check, event_topics, external_connector
+from outbox_pipeline.provision import auxiliary, delivery_check, external_connector
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits

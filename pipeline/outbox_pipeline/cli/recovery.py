@@ -9,6 +9,7 @@ import click
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, UsageError
+from outbox_connectors.shared.text.formatting import count
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import audit_lines, id_lines
 from outbox_pipeline.cli.cutover import delivered_until_option
@@ -16,9 +17,8 @@ from outbox_pipeline.cli.options import FiniteRange, dry_run_option, moment, mov
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.operations import missing_rows, recover
 from outbox_pipeline.operations.audit import MAX_LISTED
-from outbox_pipeline.servers.gap_table import Gap
+from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.watch.past.gap_files import GapFiles
-from outbox_pipeline.watch.rules.formatting import count
 
 
 @click.command("recover")

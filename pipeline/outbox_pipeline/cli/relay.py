@@ -20,9 +20,10 @@ from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.health import RelayCounters
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, DEFAULT_STRIPES, MAX_BATCH, MAX_STRIPES
 from outbox_pipeline.relay.wakeup import Waiter
-from outbox_pipeline.servers import origin, postgres
+from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import Plan, State
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.state import origin
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 
 @click.command("relay")

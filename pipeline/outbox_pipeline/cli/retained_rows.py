@@ -11,9 +11,10 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.operations import identity, prune, replay
-from outbox_pipeline.servers import outbox_shape, publisher
-from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
-from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.postgres.outbox_shape import EventId, OutboxShape
+from outbox_pipeline.servers.state import publisher
+from outbox_pipeline.servers.state.publisher import Publisher
 
 
 @click.command("replay")

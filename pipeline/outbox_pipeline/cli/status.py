@@ -16,10 +16,11 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Unreachable, UsageError
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped, excerpt
+from outbox_connectors.shared.text.formatting import duration, size, span
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
-from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.assessment import Assessment, assess_all, remarks
 from outbox_pipeline.watch.estimates import pins
 from outbox_pipeline.watch.estimates.facts import rate
@@ -30,7 +31,6 @@ from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.points import point_of
 from outbox_pipeline.watch.rules import without_disk_size
-from outbox_pipeline.watch.rules.formatting import duration, size, span
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.run.one_shot import FIRST_SECONDS, look
 from outbox_pipeline.watch.run.turns import Turns

@@ -11,6 +11,7 @@ import click
 
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.shared.text.escaping import excerpt
+from outbox_connectors.shared.text.formatting import count, duration
 from outbox_consumers.failures import administration
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
@@ -18,9 +19,9 @@ from outbox_pipeline.cli.options import FiniteRange, moment
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.operations.trace import Trace, Wanted, trace
 from outbox_pipeline.reconciliation import Outcome
-from outbox_pipeline.servers import outbox_shape, postgres
-from outbox_pipeline.servers.topic_reader import text
-from outbox_pipeline.watch.rules.formatting import count, duration
+from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.kafka.topic_reader import text
+from outbox_pipeline.servers.postgres import outbox_shape
 
 Document = dict[str, Any]
 _READ = {True: "read", False: "not read yet", None: "not read: it has committed nothing in this topic"}

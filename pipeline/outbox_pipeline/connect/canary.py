@@ -22,9 +22,10 @@ from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.connect.transport import NotOffered
-from outbox_pipeline.servers import Connection, Say, catalog, lsn, time_limits
-from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.servers import Connection, Say, time_limits
+from outbox_pipeline.servers.kafka.topic_reader import Reader
+from outbox_pipeline.servers.postgres import catalog, lsn
+from outbox_pipeline.servers.postgres.catalog import Slot
 
 READ_SECONDS = 0.1
 

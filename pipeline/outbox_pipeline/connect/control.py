@@ -14,8 +14,9 @@ from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect import identity, offsets, registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import OffsetChange, Positions
-from outbox_pipeline.servers import Say, gap_table, postgres
-from outbox_pipeline.servers.gap_table import OFFSET_MOVED, Gap
+from outbox_pipeline.servers import Say, postgres
+from outbox_pipeline.servers.state import gap_table
+from outbox_pipeline.servers.state.gap_table import OFFSET_MOVED, Gap
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,9 @@ from outbox_connectors.errors import OutboxError
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.servers import lsn, time_limits, topics
+from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.postgres import lsn
 
 
 @dataclass(frozen=True, slots=True)

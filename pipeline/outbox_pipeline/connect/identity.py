@@ -30,10 +30,12 @@ from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.servers import Connection, catalog, origin, publisher, time_limits
-from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.servers import Connection, time_limits
+from outbox_pipeline.servers.kafka.topic_reader import Reader
+from outbox_pipeline.servers.postgres import catalog
+from outbox_pipeline.servers.postgres.catalog import Slot
+from outbox_pipeline.servers.state import origin, publisher
+from outbox_pipeline.servers.state.publisher import Publisher
 
 ADDRESS: Final = ("database.hostname", "database.port", "database.dbname")
 GUIDE: Final = "docs/how-to/copy-a-database.md"

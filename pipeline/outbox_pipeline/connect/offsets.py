@@ -29,9 +29,10 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.transport import NotOffered
-from outbox_pipeline.servers import catalog, lsn, time_limits
-from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.servers.positions import (
+from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.postgres import catalog, lsn, read_rows, server_major
+from outbox_pipeline.servers.postgres.catalog import Slot
+from outbox_pipeline.servers.postgres.positions import (
     PLUGIN,
     HolderKind,
     LogMark,
@@ -43,8 +44,7 @@ from outbox_pipeline.servers.positions import (
     holder_kind,
     judge,
 )
-from outbox_pipeline.servers.postgres import read_rows, server_major
-from outbox_pipeline.servers.shell_commands import CommandTarget
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 
 CLOCK_SECONDS = 2.0  # the clocks of a server and of its replacement may differ by this much
 
@@ -231,7 +231,7 @@ def verdicts(positions: Positions) -> tuple[Finding, ...]:
 
 
 def state_of(positions: Positions) -> SlotAndOffset:
-    """Convert `positions` to the input of `servers.positions.judge`, which compares offset and slot."""
+    """Convert `positions` to the input of `positions.judge`, which compares offset and slot."""
     slot, offset, config = positions.slot, positions.offset, positions.config
     return SlotAndOffset(
         positions.slot_name,

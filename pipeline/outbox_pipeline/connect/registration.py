@@ -32,7 +32,7 @@ from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, FieldError
-from outbox_pipeline.servers.row_format import ONLY_THE_CONNECTOR
+from outbox_pipeline.servers.postgres.row_format import ONLY_THE_CONNECTOR
 
 POLL_SECONDS = 0.5
 RESTART_SECONDS = 5.0  # time allowed for a restart to appear in Connect's status

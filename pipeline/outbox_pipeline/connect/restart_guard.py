@@ -30,10 +30,9 @@ from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text import shell
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.connect.transport import NotOffered
-from outbox_pipeline.servers import lsn
-from outbox_pipeline.servers.catalog import OpenTransaction
-from outbox_pipeline.servers.positions import publication_of
-from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.postgres import lsn, read_rows
+from outbox_pipeline.servers.postgres.catalog import OpenTransaction
+from outbox_pipeline.servers.postgres.positions import publication_of
 
 DROPS_SLOT = "with slot.drop.on.stop=true the task drops its slot whenever it stops"
 

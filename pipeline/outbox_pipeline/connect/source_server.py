@@ -24,7 +24,9 @@ from outbox_pipeline import sql
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.offsets import Positions
-from outbox_pipeline.servers import Connection, local_state, logins, time_limits
+from outbox_pipeline.servers import Connection, time_limits
+from outbox_pipeline.servers.postgres import logins
+from outbox_pipeline.servers.state import local_state
 
 _LOOPBACK: Final = frozenset({"127.0.0.1", "::1"})
 _DEFAULTS: Final = {"database.port": "5432", "slot.name": "debezium"}

@@ -1,1 +1,18 @@
-"""The implementations of `outbox_pipeline.servers.destination`, which finds each by its name."""
+"""What the relay publishes to: the protocol, and an implementation for each `relay.destination`."""
+
+from __future__ import annotations
+
+from outbox_connectors.definition import Definition, RabbitMQ
+from outbox_pipeline.destinations.protocol import Destination
+
+
+def destination_of(definition: Definition) -> Destination:
+    """Return the destination of a definition. Only its own client library is loaded."""
+    if isinstance(definition.destination, RabbitMQ):
+        from outbox_pipeline.destinations.rabbitmq import RabbitMQDestination
+
+        return RabbitMQDestination(definition)
+
+    from outbox_pipeline.destinations.kafka import KafkaDestination
+
+    return KafkaDestination(definition)

@@ -19,8 +19,8 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import dotted_types, indexes, tables
-from outbox_pipeline.servers import auxiliary_tables
 from outbox_pipeline.servers.plan import text_of
+from outbox_pipeline.servers.postgres import auxiliary_tables
 
 
 def outbox_script(definition: Definition) -> str:

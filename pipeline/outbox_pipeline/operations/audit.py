@@ -19,6 +19,7 @@ from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_connectors.record import time_text
+from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, spool
 from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, temporary_spool
@@ -27,12 +28,13 @@ from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, compare
 from outbox_pipeline.reconciliation.records import RecordIds
 from outbox_pipeline.relay import dead_letters, relay_objects
-from outbox_pipeline.servers import Connection, gap_table, outbox_shape, publisher
-from outbox_pipeline.servers.destination import destination_of
-from outbox_pipeline.servers.gap_table import EVENTS_MISSING, Gap
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka import administrator
-from outbox_pipeline.servers.outbox_shape import HeaderNames, IdKind, OutboxShape
-from outbox_pipeline.servers.relay_names import internal_topics, relay_names
+from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames, IdKind, OutboxShape
+from outbox_pipeline.servers.state import gap_table, publisher
+from outbox_pipeline.servers.state.gap_table import EVENTS_MISSING, Gap
+from outbox_pipeline.servers.state.relay_names import internal_topics, relay_names
 
 POLL_SECONDS = 0.5
 _MAY_NOT_WRITE = (psycopg.errors.InsufficientPrivilege, psycopg.errors.ReadOnlySqlTransaction)

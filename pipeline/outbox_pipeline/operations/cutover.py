@@ -22,24 +22,15 @@ from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.transport import NoConnectApi
 from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.operations.adopt import record_sample
 from outbox_pipeline.provision import captured_table, delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.worker_session import highest_position
-from outbox_pipeline.servers import (
-    Connection,
-    Say,
-    catalog,
-    open_writers,
-    outbox_shape,
-    postgres,
-    record_sample,
-    row_format,
-    slots,
-    time_limits,
-)
-from outbox_pipeline.servers.relay_names import relay_names
-from outbox_pipeline.servers.topic_reader import topic_pattern
+from outbox_pipeline.servers import Connection, Say, postgres, time_limits
+from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
+from outbox_pipeline.servers.postgres import catalog, open_writers, outbox_shape, row_format, slots
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 POLL_SECONDS = 0.1
 

@@ -16,7 +16,8 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, Standing
 from outbox_pipeline.reconciliation.standing import CATCHING_UP
-from outbox_pipeline.servers import Connection, Say, catalog
+from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers.postgres import catalog
 
 DELETABLE: Final = (Outcome.DELIVERED, Outcome.SUPERSEDED, Outcome.WRITTEN_OFF)
 STEP_SECONDS = 5.0  # between two lines of progress

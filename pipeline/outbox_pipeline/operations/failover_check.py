@@ -18,9 +18,9 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.transport import NotOffered
-from outbox_pipeline.servers import Connection, catalog, postgres
-from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.postgres import catalog, read_rows
+from outbox_pipeline.servers.postgres.catalog import Slot
 
 SYNCS_SLOTS = 17  # the first major version that copies slots to a standby
 

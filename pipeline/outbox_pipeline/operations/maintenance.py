@@ -13,8 +13,9 @@ from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.pipeline import execute_sql
-from outbox_pipeline.servers import Connection, Say, catalog
+from outbox_pipeline.servers import Connection, Say
 from outbox_pipeline.servers.plan import ChangeKind, State
+from outbox_pipeline.servers.postgres import catalog
 
 APPLICATION_NAME = "outboxctl watch maintenance"
 

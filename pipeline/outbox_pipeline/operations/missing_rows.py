@@ -18,19 +18,13 @@ from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.reconciliation import Comparison, OutboxRow, Outcome, Reconciler, compaction, compare
 from outbox_pipeline.reconciliation.standing import UNRESOLVED
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import (
-    Say,
-    auxiliary_tables,
-    gap_table,
-    outbox_shape,
-    publisher,
-    time_limits,
-    topics,
-)
-from outbox_pipeline.servers.gap_table import Gap
-from outbox_pipeline.servers.kafka import administrator
-from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers import Say, time_limits
+from outbox_pipeline.servers.kafka import administrator, topics
+from outbox_pipeline.servers.postgres import auxiliary_tables, outbox_shape
+from outbox_pipeline.servers.state import gap_table, publisher
+from outbox_pipeline.servers.state.gap_table import Gap
+from outbox_pipeline.servers.state.publisher import Publisher
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 RATE = 5000.0  # events per second
 POLL_SECONDS = 0.1

@@ -39,25 +39,16 @@ from outbox_pipeline.provision import auxiliary, debezium_connector, preflight, 
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import compare
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import (
-    Connection,
-    Say,
-    gap_table,
-    origin,
-    outbox_shape,
-    publisher,
-    row_format,
-    shard_layout,
-    slot_events,
-    slots,
-)
-from outbox_pipeline.servers.gap_table import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
-from outbox_pipeline.servers.open_writers import TransactionStaysOpen
-from outbox_pipeline.servers.outbox_shape import EventId
+from outbox_pipeline.servers import Connection, Say
 from outbox_pipeline.servers.plan import ObjectPlan
-from outbox_pipeline.servers.positions import RECOVER, RECOVERABLE
-from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.postgres import outbox_shape, row_format, slot_events, slots
+from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
+from outbox_pipeline.servers.postgres.outbox_shape import EventId
+from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERABLE
+from outbox_pipeline.servers.state import gap_table, origin, publisher, shard_layout
+from outbox_pipeline.servers.state.gap_table import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
+from outbox_pipeline.servers.state.publisher import Publisher
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 # A working connector confirms within this time: Connect stores offsets, and then Debezium confirms them,
 # every offset.flush.interval.ms, which is 60 s by default.

@@ -22,9 +22,9 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover
 from outbox_pipeline.provision import external_connector
 from outbox_pipeline.reconciliation import OutboxRow
-from outbox_pipeline.servers import catalog, slot_events, slots
-from outbox_pipeline.servers.open_writers import TransactionStaysOpen
-from outbox_pipeline.servers.positions import PositionCode
+from outbox_pipeline.servers.postgres import catalog, slot_events, slots
+from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
+from outbox_pipeline.servers.postgres.positions import PositionCode
 
 # A connector that is restarting is back within this time; by default, Debezium pauses for 10 s.
 READER_SECONDS = 15.0

@@ -28,25 +28,20 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations.kafka.producers import fault_of, producer_config
+from outbox_pipeline.destinations.protocol import Fault
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.reconciliation import compaction
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import (
-    Connection,
-    outbox_shape,
-    publisher,
-    row_format,
-    time_limits,
-    wide_publications,
-)
-from outbox_pipeline.servers.destination import Fault
+from outbox_pipeline.servers import Connection, time_limits
 from outbox_pipeline.servers.kafka import administrator, new_client
-from outbox_pipeline.servers.outbox_shape import EventId
-from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.relay_names import RelayNames, relay_names
-from outbox_pipeline.servers.row_format import RowFormat
-from outbox_pipeline.servers.topics import TopicNames
+from outbox_pipeline.servers.kafka.topics import TopicNames
+from outbox_pipeline.servers.postgres import outbox_shape, row_format, wide_publications
+from outbox_pipeline.servers.postgres.outbox_shape import EventId
+from outbox_pipeline.servers.postgres.row_format import RowFormat
+from outbox_pipeline.servers.state import publisher
+from outbox_pipeline.servers.state.publisher import Publisher
+from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 Undeliverable = Callable[[str, str], None]  # takes a row's id, and why it cannot be published
 CHUNK = 500

@@ -7,7 +7,7 @@
 3. Drain: wait until the old connectors have delivered all their rows, then remove them.
 4. Start the new connectors. Starting them sooner could deliver an aggregate's events out of order.
 
-An interrupted reshard can be resumed by running it again. `servers.shard_layout` detects the completed steps.
+An interrupted reshard can be resumed by running it again. `shard_layout` detects the completed steps.
 """
 
 from __future__ import annotations
@@ -46,21 +46,14 @@ from outbox_pipeline.provision import (
 )
 from outbox_pipeline.provision.debezium_connector import refuse_old_versions
 from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
-from outbox_pipeline.servers import (
-    Connection,
-    catalog,
-    gap_table,
-    lsn,
-    postgres,
-    publisher,
-    shard_layout,
-    slots,
-)
-from outbox_pipeline.servers.open_writers import TransactionStaysOpen
+from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.plan import State
-from outbox_pipeline.servers.positions import APPLY, RECOVER
-from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.shard_layout import ShardPhase
+from outbox_pipeline.servers.postgres import catalog, lsn, slots
+from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
+from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER
+from outbox_pipeline.servers.state import gap_table, publisher, shard_layout
+from outbox_pipeline.servers.state.publisher import Publisher
+from outbox_pipeline.servers.state.shard_layout import ShardPhase
 
 LOCK_SECONDS = 3.0  # time allowed for the session of a killed command to close
 OFFSET_SECONDS = 60.0  # time allowed for a stopped task to store its last offset

@@ -11,8 +11,8 @@ from outbox_pipeline import outbox
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.outbox_table import OutboxTable, parameters
 from outbox_pipeline.provision import tables
-from outbox_pipeline.servers import outbox_shape
-from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
+from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.postgres.outbox_shape import IdKind, OutboxShape
 
 
 def write(pipeline: Pipeline, event: OutboxEvent, table: OutboxTable | None = None) -> None:

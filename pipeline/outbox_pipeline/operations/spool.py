@@ -20,7 +20,7 @@ from psycopg import sql
 from outbox_connectors.errors import Failed
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 
 BUCKETS: Final = 128
 ID_BYTES: Final = 16

@@ -37,25 +37,17 @@ from outbox_pipeline.operations import cutover, delivery
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.debezium_connector import refuse_old_versions
-from outbox_pipeline.reconciliation import Comparison, Outcome, compare
+from outbox_pipeline.reconciliation import Comparison, Outcome, compare, in_outbox
 from outbox_pipeline.relay import Mode, RelaySettings, admission, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
-from outbox_pipeline.servers import (
-    Connection,
-    catalog,
-    gap_table,
-    outbox_shape,
-    publisher,
-    row_format,
-    shard_layout,
-    slot_events,
-    slots,
-)
-from outbox_pipeline.servers.open_writers import TransactionStaysOpen
-from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
-from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.relay_names import RelayNames, relay_names
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import catalog, outbox_shape, row_format, slot_events, slots
+from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
+from outbox_pipeline.servers.postgres.outbox_shape import EventId, OutboxShape
+from outbox_pipeline.servers.state import gap_table, publisher, shard_layout
+from outbox_pipeline.servers.state.publisher import Publisher
+from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 BATCH_ROWS = 5000
 WORKERS_EXIT_SECONDS = 180.0
@@ -232,7 +224,7 @@ def _archive_published(pipeline: Pipeline, *, refuses: bool) -> int:
 
 
 def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -> None:
-    rows = admission.in_outbox(pipeline.conn, pipeline.definition, found.rows(Outcome.UNKNOWN))
+    rows = in_outbox(pipeline.conn, pipeline.definition, found.rows(Outcome.UNKNOWN))
     if positions := [row.position for row in rows]:
         raise Refused(
             f"{len(positions):,} rows (column {shape.columns['position']}: {positions[0]} to "

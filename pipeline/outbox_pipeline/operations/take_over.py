@@ -21,11 +21,13 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.settings import LAST_POSITION
-from outbox_pipeline.servers import Connection, outbox_shape, publisher, trust, wide_publications
-from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import on_one_line
-from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.postgres import outbox_shape, trust, wide_publications
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
+from outbox_pipeline.servers.state import publisher
+from outbox_pipeline.servers.state.publisher import Publisher
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 BATCH_ROWS = 5000
 QUIET_SECONDS = 5.0  # how long the table is watched for a poller that still runs

@@ -24,11 +24,9 @@ from outbox_connectors.errors import Unreachable
 from outbox_connectors.record import partition_of
 from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_pipeline.reconciliation import Outcome, Reconciler
-from outbox_pipeline.servers import Connection, outbox_shape
-from outbox_pipeline.servers.offset_reader import OffsetReader, Partition
-from outbox_pipeline.servers.outbox_shape import EventId, HeaderNames, IdKind, OutboxShape, packed_id
-from outbox_pipeline.servers.relay_names import relay_names
-from outbox_pipeline.servers.topic_reader import (
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.kafka.offset_reader import OffsetReader, Partition
+from outbox_pipeline.servers.kafka.topic_reader import (
     Arrival,
     RecordSearch,
     arrival,
@@ -36,6 +34,9 @@ from outbox_pipeline.servers.topic_reader import (
     text,
     topic_pattern,
 )
+from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.postgres.outbox_shape import EventId, HeaderNames, IdKind, OutboxShape, packed_id
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 # By how much the writer's clock may be ahead of the publisher's: usually, and at most.
 USUAL_SKEW: Final = timedelta(seconds=2)

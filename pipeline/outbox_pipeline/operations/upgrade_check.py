@@ -31,12 +31,13 @@ from outbox_pipeline.connect import identity, offsets, registration
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, recover
 from outbox_pipeline.provision import captured_table, message_rights
-from outbox_pipeline.servers import Connection, lsn, origin, publisher, shard_layout, slots
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import on_one_line
-from outbox_pipeline.servers.positions import APPLY, SlotAndOffset, judge
-from outbox_pipeline.servers.postgres import read_rows
-from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.servers.postgres import lsn, read_rows, slots
+from outbox_pipeline.servers.postgres.positions import APPLY, SlotAndOffset, judge
+from outbox_pipeline.servers.postgres.shell_commands import psql
+from outbox_pipeline.servers.state import origin, publisher, shard_layout
+from outbox_pipeline.servers.state.publisher import Publisher
 
 _BEYOND_EVERY_COMMIT = 2**63 - 1
 KEEPS_SLOTS = 17  # the oldest major version whose logical slots pg_upgrade keeps

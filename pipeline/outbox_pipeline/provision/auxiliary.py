@@ -25,19 +25,13 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.provision.tables import Change, LiveTable
 from outbox_pipeline.reconciliation.reconciler import stored_missing
-from outbox_pipeline.servers import (
-    Connection,
-    auxiliary_tables,
-    catalog,
-    gap_table,
-    publisher,
-    trust,
-    wide_publications,
-)
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.kafka.topic_reader import aggregate_type_of
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
-from outbox_pipeline.servers.positions import RECOVER
-from outbox_pipeline.servers.relay_names import relay_names
-from outbox_pipeline.servers.topic_reader import aggregate_type_of
+from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, trust, wide_publications
+from outbox_pipeline.servers.postgres.positions import RECOVER
+from outbox_pipeline.servers.state import gap_table, publisher
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 HEARTBEAT, DEDUP, CHECKPOINT = "heartbeat", "dedup", "checkpoint"  # kinds of objects, and suffixes
 KEPT_AT_LEAST: Final = timedelta(days=1)

@@ -23,10 +23,11 @@ from outbox_connectors.shared.text.masking import holds_reference
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import tables
-from outbox_pipeline.servers import Connection, catalog
-from outbox_pipeline.servers.captured_tables import CapturedTables, SkippedTables, SourceTable
-from outbox_pipeline.servers.positions import publication_of
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import catalog
+from outbox_pipeline.servers.postgres.captured_tables import CapturedTables, SkippedTables, SourceTable
+from outbox_pipeline.servers.postgres.positions import publication_of
+from outbox_pipeline.servers.postgres.shell_commands import psql
 
 HEARTBEAT: Final = "public.debezium_heartbeat"
 _SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE

@@ -45,7 +45,7 @@ from outbox_pipeline.provision import external_connector
 from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
-from outbox_pipeline.servers.positions import never_started
+from outbox_pipeline.servers.postgres.positions import never_started
 
 KIND = external_connector.KIND
 ABSENT = "absent"

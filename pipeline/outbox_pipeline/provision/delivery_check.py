@@ -20,8 +20,10 @@ from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import debezium_connector
-from outbox_pipeline.servers import catalog, gap_table, time_limits
+from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.plan import Plan, State
+from outbox_pipeline.servers.postgres import catalog
+from outbox_pipeline.servers.state import gap_table
 
 STEADY_SECONDS = 15.0
 TIMEOUT_SECONDS = 120.0

@@ -20,11 +20,12 @@ from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
+from outbox_pipeline.destinations import destination_of
+from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline, silent
 from outbox_pipeline.provision import (
     auxiliary,
     debezium_connector,
-    event_topics,
     external_connector,
     monitoring,
     preflight,
@@ -32,20 +33,12 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import (
-    Connection,
-    Say,
-    catalog,
-    origin,
-    publisher,
-    shard_layout,
-    slots,
-    wide_publications,
-)
-from outbox_pipeline.servers.destination import destination_of
+from outbox_pipeline.servers import Connection, Say
 from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
-from outbox_pipeline.servers.positions import PLUGIN
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.postgres import catalog, slots, wide_publications
+from outbox_pipeline.servers.postgres.positions import PLUGIN
+from outbox_pipeline.servers.state import origin, publisher, shard_layout
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 CONNECT = "connect"
 SKIPPABLE = (CONNECT, *DESTINATIONS)

@@ -19,12 +19,13 @@ from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeats, offsets, registration
 from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED, ConnectClient, ConnectorStatus
+from outbox_pipeline.destinations import destination_of
+from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     auxiliary,
     captured_table,
     debezium_connector,
-    event_topics,
     external_connector,
     message_rights,
     patroni,
@@ -32,21 +33,13 @@ from outbox_pipeline.provision import (
     role_reach,
     server,
 )
-from outbox_pipeline.servers import (
-    Connection,
-    captured_tables,
-    catalog,
-    postgres,
-    publisher,
-    shard_layout,
-    slots,
-)
-from outbox_pipeline.servers.destination import destination_of
-from outbox_pipeline.servers.gap_table import EVENTS_MISSING
+from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
-from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
-from outbox_pipeline.servers.postgres import server_major
-from outbox_pipeline.servers.shell_commands import CommandTarget
+from outbox_pipeline.servers.postgres import captured_tables, catalog, server_major, slots
+from outbox_pipeline.servers.postgres.positions import APPLY, RECOVERY, PositionCode
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
+from outbox_pipeline.servers.state import publisher, shard_layout
+from outbox_pipeline.servers.state.gap_table import EVENTS_MISSING
 
 # Kinds of objects for which any difference can lose rows or stop the pipeline.
 _VITAL = frozenset({server.KIND, publications.KIND, slots.KIND, debezium_connector.KIND})

@@ -18,9 +18,11 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import captured_table
-from outbox_pipeline.servers import catalog, gap_table, postgres
+from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import ObjectPlan, Removal, State
-from outbox_pipeline.servers.positions import RECOVER, RECOVERY, PositionCode
+from outbox_pipeline.servers.postgres import catalog
+from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERY, PositionCode
+from outbox_pipeline.servers.state import gap_table
 
 KIND: Final = "connector"
 _NOT_CHECKED: Final = "its state, configuration, version and stored offset cannot be read"

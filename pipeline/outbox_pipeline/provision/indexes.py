@@ -16,9 +16,9 @@ from psycopg import sql
 
 from outbox_connectors.definition import Outbox, TableName
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, auxiliary_tables
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, text_of
-from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.postgres import auxiliary_tables, read_rows
 
 KIND = "index"
 

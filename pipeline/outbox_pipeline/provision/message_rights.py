@@ -17,9 +17,9 @@ from outbox_connectors.checks import Finding, Severity
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import FindingKind, NextStep
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, catalog
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, on_one_line, text_of
-from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.postgres import catalog, read_rows
 
 KIND = "function"
 NAME = "pg_logical_emit_message"

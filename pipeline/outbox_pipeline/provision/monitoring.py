@@ -15,10 +15,10 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import roles
-from outbox_pipeline.servers import Connection, auxiliary_tables, catalog
-from outbox_pipeline.servers.catalog import Rights
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
-from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, read_rows
+from outbox_pipeline.servers.postgres.catalog import Rights
 
 COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
 # The tables beside the outbox, by suffix.

@@ -16,7 +16,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import server
 from outbox_pipeline.provision.server import LiveServer
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.postgres.catalog import Slot
 
 _GUIDE: Final = "docs/how-to/fail-over.md"
 _ASK_A_STANDBY: Final = "ask each standby, with outboxctl failover-check"

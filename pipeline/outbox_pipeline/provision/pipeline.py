@@ -18,12 +18,12 @@ from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import identity
+from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     auxiliary,
     debezium_connector,
     dotted_types,
-    event_topics,
     indexes,
     message_rights,
     monitoring,
@@ -32,21 +32,12 @@ from outbox_pipeline.provision import (
     server,
     tables,
 )
-from outbox_pipeline.servers import (
-    Connection,
-    Say,
-    catalog,
-    open_writers,
-    origin,
-    publisher,
-    shard_layout,
-    slots,
-    topics,
-    trust,
-    wide_publications,
-)
+from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, ProvisioningStep, State, blocked
-from outbox_pipeline.servers.topics import TopicState
+from outbox_pipeline.servers.postgres import catalog, open_writers, slots, trust, wide_publications
+from outbox_pipeline.servers.state import origin, publisher, shard_layout
 
 # The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)

@@ -22,11 +22,12 @@ from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision.tables import identifier
-from outbox_pipeline.servers import Connection, catalog, outbox_shape, topic_reader, wide_publications
-from outbox_pipeline.servers.kafka import Administrator, administrator
-from outbox_pipeline.servers.offset_reader import OffsetReader
-from outbox_pipeline.servers.outbox_shape import OutboxShape
-from outbox_pipeline.servers.topics import TopicNames
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.kafka import Administrator, administrator, topic_reader
+from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
+from outbox_pipeline.servers.kafka.topics import TopicNames
+from outbox_pipeline.servers.postgres import catalog, outbox_shape, wide_publications
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 
 ANSWER_SECONDS: Final = 15.0
 ID_BYTES: Final = 16

@@ -20,10 +20,10 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, catalog
-from outbox_pipeline.servers.catalog import Rights
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, quoted, text_of
-from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.postgres import catalog, read_rows
+from outbox_pipeline.servers.postgres.catalog import Rights
 
 KIND = "role"
 GRANTS = "grants"

@@ -27,11 +27,11 @@ from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.catalog import Publication, Rights
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.postgres import read_rows
-from outbox_pipeline.servers.relay_names import relay_names
-from outbox_pipeline.servers.trust import Untrusted
+from outbox_pipeline.servers.postgres.catalog import Publication, Rights
+from outbox_pipeline.servers.postgres.trust import Untrusted
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 Change = tuple[FieldChange, sql.Composed]  # a difference, and the statement that removes it
 KIND = "table"

@@ -5,6 +5,16 @@
 
 from outbox_pipeline.reconciliation.comparison import Comparison, compare
 from outbox_pipeline.reconciliation.reconciler import Reconciler
+from outbox_pipeline.reconciliation.rows import in_outbox
 from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing, Unconfirmed
 
-__all__ = ["Comparison", "OutboxRow", "Outcome", "Reconciler", "Standing", "Unconfirmed", "compare"]
+__all__ = [
+    "Comparison",
+    "OutboxRow",
+    "Outcome",
+    "Reconciler",
+    "Standing",
+    "Unconfirmed",
+    "compare",
+    "in_outbox",
+]

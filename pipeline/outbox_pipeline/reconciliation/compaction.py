@@ -18,8 +18,9 @@ from outbox_pipeline.reconciliation.records import RecordForm, RecordIds, Topics
 from outbox_pipeline.reconciliation.rounds import Routing, lender
 from outbox_pipeline.reconciliation.rows import Rows, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow
-from outbox_pipeline.servers import Connection, outbox_shape
-from outbox_pipeline.servers.offset_reader import Partition
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.kafka.offset_reader import Partition
+from outbox_pipeline.servers.postgres import outbox_shape
 
 Rank = Decimal | float  # see `Rows`
 Ranks = Callable[[Sequence[bytes]], Mapping[int, Rank]]  # by the index of each id that has a row

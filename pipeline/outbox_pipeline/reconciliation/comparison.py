@@ -37,8 +37,9 @@ from outbox_pipeline.reconciliation.records import OnRecords, RecordIds, Topics
 from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing
-from outbox_pipeline.servers import Connection, postgres, shard_layout
-from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters
+from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape, beside_parameters
+from outbox_pipeline.servers.state import shard_layout
 
 # Records are looked for from this long before the oldest row, and before that only if some are not found.
 MARGIN_SECONDS: Final = 600.0

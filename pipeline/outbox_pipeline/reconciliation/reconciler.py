@@ -29,9 +29,10 @@ from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
 from outbox_pipeline.reconciliation.standing import PUBLISHER, OutboxRow, Outcome, Standing
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
-from outbox_pipeline.servers import Connection, auxiliary_tables, postgres
-from outbox_pipeline.servers.outbox_shape import OutboxShape
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.postgres import auxiliary_tables
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
+from outbox_pipeline.servers.postgres.shell_commands import psql
 
 APPLICATION: Final = "outboxctl reconciliation"
 STATEMENT_SECONDS: Final = 120.0

@@ -34,15 +34,16 @@ from outbox_connectors.shared.clients.record_headers import (
     read_headers,
 )
 from outbox_pipeline.reconciliation.expiry import RecordDigest
-from outbox_pipeline.servers import time_limits, topics
+from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
     TO_THE_END,
     administrator,
     groupless_consumer,
+    topics,
     unreachable,
 )
-from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
-from outbox_pipeline.servers.outbox_shape import (
+from outbox_pipeline.servers.kafka.offset_reader import GONE, OffsetReader, Partition
+from outbox_pipeline.servers.postgres.outbox_shape import (
     HeaderNames,
     IdKind,
     header_id_text,

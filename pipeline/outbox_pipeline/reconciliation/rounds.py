@@ -45,8 +45,8 @@ from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
 from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import ClientPool, PerCluster
-from outbox_pipeline.servers.offset_reader import GONE, Partition
-from outbox_pipeline.servers.outbox_shape import HeaderNames, IdKind, OutboxShape
+from outbox_pipeline.servers.kafka.offset_reader import GONE, Partition
+from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames, IdKind, OutboxShape
 
 WINDOW: Final = 250_000  # positions for each query
 POLL_SECONDS: Final = 0.1

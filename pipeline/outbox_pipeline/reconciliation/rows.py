@@ -8,7 +8,7 @@ order, else its time.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from itertools import islice
@@ -24,9 +24,10 @@ from outbox_pipeline.reconciliation.expiry import RowPlace
 from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.standing import OutboxRow
-from outbox_pipeline.servers import Connection, auxiliary_tables, catalog, outbox_shape
-from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, outbox_shape
+from outbox_pipeline.servers.postgres.outbox_shape import IdKind, OutboxShape
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 BATCH_ROWS: Final = 5000
 # Key columns whose text in PostgreSQL is also the text in the record.
@@ -450,3 +451,13 @@ def unreadable(state: ServerState, definition: Definition) -> str:
         name for suffix, name in tables.items() if suffix in state.present and suffix not in state.readable
     )
     return str(next(hidden, ""))
+
+
+def in_outbox(
+    conn: Connection, definition: Definition, batches: Iterable[list[OutboxRow]]
+) -> Iterator[OutboxRow]:
+    """Yield those of the rows that are in the outbox, and not in the relay's history."""
+    query = outbox_shape.read(conn, definition.outbox).statement("ids_find")
+    for rows in batches:
+        present = {event_id for (event_id,) in conn.execute(query, {"ids": [row.id for row in rows]})}
+        yield from (row for row in rows if row.id in present)

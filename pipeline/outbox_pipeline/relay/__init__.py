@@ -29,7 +29,8 @@ from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_processes import supervise
 from outbox_pipeline.relay.worker_session import highest_position
-from outbox_pipeline.servers import Say, outbox_shape, postgres
+from outbox_pipeline.servers import Say, postgres
+from outbox_pipeline.servers.postgres import outbox_shape
 
 __all__ = ["Mode", "OnPoison", "RelayCounters", "RelaySettings", "run"]
 

@@ -11,7 +11,7 @@ relay's tables were recreated.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from threading import Event
 from typing import Final
@@ -21,26 +21,18 @@ from outbox_connectors.errors import Failed, OutboxError, Refused
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import identity
+from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.provision import tables
-from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.settings import Mode, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
-from outbox_pipeline.servers import (
-    Connection,
-    catalog,
-    gap_table,
-    origin,
-    outbox_shape,
-    postgres,
-    publisher,
-    row_format,
-)
-from outbox_pipeline.servers.destination import destination_of
+from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.plan import ChangeKind, State
-from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.servers.relay_names import RelayNames, relay_names
+from outbox_pipeline.servers.postgres import catalog, row_format
+from outbox_pipeline.servers.state import gap_table, origin, publisher
+from outbox_pipeline.servers.state.publisher import Publisher
+from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a switch locks out the workers
 START_TIMEOUT_SECONDS: Final = 30.0  # Kafka timeout at relay startup
@@ -285,20 +277,3 @@ def _prove_unpublished(
         why = "; a restore or failover rewound the database" if restored else ""
         problem = f"{count:,} rows are in the topics already{why}. The relay would publish them again"
         raise Refused(problem, where=table, remedy=TO_RELAY)
-
-
-def count_published(conn: Connection, definition: Definition) -> int:
-    """Count the outbox rows that have reached Kafka, or that a compacted topic has superseded."""
-    with compare(definition, final=True, lock_holder=conn.info.backend_pid) as found:
-        rows = in_outbox(conn, definition, found.rows(Outcome.DELIVERED, Outcome.SUPERSEDED))
-        return sum(1 for _ in rows)
-
-
-def in_outbox(
-    conn: Connection, definition: Definition, batches: Iterable[list[OutboxRow]]
-) -> Iterator[OutboxRow]:
-    """Yield those of the rows that are in the outbox, and not in the relay's history."""
-    query = outbox_shape.read(conn, definition.outbox).statement("ids_find")
-    for rows in batches:
-        there = {one for (one,) in conn.execute(query, {"ids": [row.id for row in rows]})}
-        yield from (row for row in rows if row.id in there)

@@ -16,9 +16,10 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay.settings import DEFAULT_STRIPES
 from outbox_pipeline.relay.worker_session import identifiers
-from outbox_pipeline.servers import Connection, outbox_shape
-from outbox_pipeline.servers.relay_names import relay_names
-from outbox_pipeline.servers.row_format import RowFormat
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.postgres.row_format import RowFormat
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 
 def add(conn: Connection, definition: Definition, event_id: str, cause: str) -> None:

@@ -9,8 +9,8 @@ from typing import Final
 from outbox_connectors.errors import Failed
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
+from outbox_pipeline.destinations.protocol import UNROUTABLE, BrokenRows, Fault, RefusedBatch
 from outbox_pipeline.relay.settings import OnPoison
-from outbox_pipeline.servers.destination import UNROUTABLE, BrokenRows, Fault, RefusedBatch
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
+from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import auxiliary, indexes, tables
 from outbox_pipeline.provision.pipeline import (
@@ -31,17 +32,7 @@ from outbox_pipeline.provision.pipeline import (
 )
 from outbox_pipeline.relay.settings import DEFAULT_STRIPES
 from outbox_pipeline.relay.worker_session import identifiers, index_key
-from outbox_pipeline.servers import (
-    Connection,
-    Say,
-    origin,
-    outbox_shape,
-    publisher,
-    row_format,
-    wide_publications,
-)
-from outbox_pipeline.servers.destination import destination_of
-from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers import Connection, Say
 from outbox_pipeline.servers.plan import (
     FieldChange,
     ObjectPlan,
@@ -51,8 +42,11 @@ from outbox_pipeline.servers.plan import (
     blocked,
     text_of,
 )
-from outbox_pipeline.servers.relay_names import RelayNames, relay_names
-from outbox_pipeline.servers.row_format import RowFormat
+from outbox_pipeline.servers.postgres import outbox_shape, row_format, wide_publications
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
+from outbox_pipeline.servers.postgres.row_format import RowFormat
+from outbox_pipeline.servers.state import origin, publisher
+from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 KIND = "relay"
 

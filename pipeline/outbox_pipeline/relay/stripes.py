@@ -23,8 +23,8 @@ from enum import StrEnum
 
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
+from outbox_pipeline.destinations.protocol import Producer
 from outbox_pipeline.relay.refusals import Search
-from outbox_pipeline.servers.destination import Producer
 
 
 @dataclass(frozen=True, slots=True)

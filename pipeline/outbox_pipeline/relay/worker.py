@@ -22,6 +22,8 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, Failed, Unreachable
 from outbox_connectors.shared.service import backoff
+from outbox_pipeline.destinations import destination_of
+from outbox_pipeline.destinations.protocol import Abandoned, Fenced, RefusedBatch, UnconfirmedBatch
 from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.health import RelayCounters, WorkerReport
 from outbox_pipeline.relay.refusals import UnwritableTopics
@@ -29,14 +31,8 @@ from outbox_pipeline.relay.settings import RelaySettings
 from outbox_pipeline.relay.stripes import Phase, Progress, StripePublisher, moves, resume
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
-from outbox_pipeline.servers import Say, postgres, publisher
-from outbox_pipeline.servers.destination import (
-    Abandoned,
-    Fenced,
-    RefusedBatch,
-    UnconfirmedBatch,
-    destination_of,
-)
+from outbox_pipeline.servers import Say, postgres
+from outbox_pipeline.servers.state import publisher
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers
 START_SECONDS: Final = 5.0  # startup period in which all configured workers are assumed to be running

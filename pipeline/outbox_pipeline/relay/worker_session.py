@@ -22,15 +22,16 @@ from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import IDLE_SESSION_MS, LAST_POSITION, MAX_BATCH_BYTES, Mode
-from outbox_pipeline.servers import Connection, postgres, row_format
-from outbox_pipeline.servers.outbox_shape import (
+from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.postgres import row_format
+from outbox_pipeline.servers.postgres.outbox_shape import (
     OutboxShape,
     beside_parameters,
     column_list,
     without_parameters,
 )
-from outbox_pipeline.servers.relay_names import RelayNames, relay_names, stripe_of
-from outbox_pipeline.servers.row_format import RowFormat
+from outbox_pipeline.servers.postgres.row_format import RowFormat
+from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names, stripe_of
 
 
 @dataclass(frozen=True, slots=True)

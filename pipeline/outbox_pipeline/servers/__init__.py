@@ -1,4 +1,4 @@
-"""Access to PostgreSQL and Kafka: sessions, slots, topics, WAL positions, rights, trust, and plans."""
+"""Access to the servers: `postgres`, `kafka`, and the `state` that a pipeline stores about itself."""
 
 from collections.abc import Callable
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.text.formatting import duration, number, size
 from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
@@ -28,7 +29,6 @@ from outbox_pipeline.watch.rules import (
     waiting,
     without_disk_size,
 )
-from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Unseen, Verdict, rank

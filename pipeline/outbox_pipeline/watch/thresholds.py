@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from outbox_connectors.definition import WatchSection
-from outbox_pipeline.servers.catalog import PINNED_SECONDS
+from outbox_pipeline.servers.postgres.catalog import PINNED_SECONDS
 
 MIB = 1024 * 1024
 

@@ -21,7 +21,7 @@ from outbox_consumers import RecordLayout
 from outbox_consumers.identity import USUAL
 from outbox_consumers.records.mapped_event import read_event
 from outbox_pipeline.connect import registration
-from outbox_pipeline.servers.topic_reader import Arrival
+from outbox_pipeline.servers.kafka.topic_reader import Arrival
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

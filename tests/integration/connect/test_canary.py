@@ -19,7 +19,7 @@ from conformance.publishers import TEMPLATE, ConnectedPipeline, connected_pipeli
 from fixtures.stack import Database, Stack
 from outbox_connectors.errors import Failed
 from outbox_pipeline.connect import canary, heartbeats
-from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.postgres import lsn
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

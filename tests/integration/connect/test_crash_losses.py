@@ -23,7 +23,8 @@ from local_stack.layout import Layout
 from outbox_connectors.definition import Connect, ConnectAuth
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
-from outbox_pipeline.servers import catalog, topics
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.postgres import catalog
 from support.crash_pipelines import (
     ALL_MESSAGES,
     CrashPipelines,

@@ -13,7 +13,7 @@ from fixtures.provision import NewSite, Pipeline
 from fixtures.stack import Stack, run, running_stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.provision.debezium_connector import forbidden_id
-from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.servers.kafka.topic_reader import Reader
 from support.loaded_pipeline import Writer
 from support.waiting import until
 

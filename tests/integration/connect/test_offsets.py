@@ -10,7 +10,7 @@ import requests
 
 from fixtures.connector import NewPipeline, Pipeline
 from outbox_pipeline.connect import restart_guard
-from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.postgres import lsn
 from support.crash_pipelines import delivered
 
 

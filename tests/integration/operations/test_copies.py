@@ -14,7 +14,7 @@ from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.registration import is_working
-from outbox_pipeline.servers.topic_reader import arrival
+from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support.database_copies import at, from_template, physical_copy
 from support.pages import code
 from support.waiting import PATIENCE_SECONDS, until

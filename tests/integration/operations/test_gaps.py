@@ -19,8 +19,8 @@ from outbox_connectors.findings import NextStep
 from outbox_pipeline import handle, outbox
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.servers import gap_table
-from outbox_pipeline.servers.gap_table import Gap
+from outbox_pipeline.servers.state import gap_table
+from outbox_pipeline.servers.state.gap_table import Gap
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(600)]

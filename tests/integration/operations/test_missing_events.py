@@ -17,8 +17,8 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline import handle, outbox
 from outbox_pipeline.operations import audit, missing_rows
 from outbox_pipeline.relay import Mode
-from outbox_pipeline.servers import topics
-from outbox_pipeline.servers.topic_reader import arrival
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support import aged
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until

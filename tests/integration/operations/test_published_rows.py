@@ -13,11 +13,12 @@ from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline import provision, relay
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import recover
 from outbox_pipeline.relay import admission
-from outbox_pipeline.servers import publisher
-from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.state import publisher
+from outbox_pipeline.servers.state.publisher import Publisher
 from support.waiting import PATIENCE_SECONDS
 
 SETTINGS = relay.RelaySettings(until_empty=True)
@@ -180,10 +181,10 @@ def test_what_somebody_else_wrote_into_the_topics_is_no_proof(relayed: Relayed) 
     assert producer.flush(30) == 0
     relayed.write(7)
     with relayed.site.admin() as conn:
-        assert admission.count_published(conn, relayed.definition) == 0
+        assert destination_of(relayed.definition).count_published(conn) == 0
     assert start(relayed) == 7
     with relayed.site.admin() as conn:
-        assert admission.count_published(conn, relayed.definition) == 0
+        assert destination_of(relayed.definition).count_published(conn) == 0
 
 
 def test_the_guard_says_what_is_missing_before_it_asks_for_proof(relayed: Relayed) -> None:

@@ -17,8 +17,8 @@ from outbox_pipeline import handle, outbox
 from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.operations import audit, cutover, missing_rows, recover
 from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.servers import topics
-from outbox_pipeline.servers.topic_reader import arrival
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support import aged
 from support.lost_slot import lose_slot
 from support.waiting import PATIENCE_SECONDS, until

@@ -12,7 +12,7 @@ from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline import outbox
 from outbox_pipeline.operations import missing_rows, recover_external
-from outbox_pipeline.servers import catalog, slots
+from outbox_pipeline.servers.postgres import catalog, slots
 from support.connector_service import ConnectorService, connector_service
 from support.waiting import until
 

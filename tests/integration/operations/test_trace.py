@@ -14,7 +14,7 @@ from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.record import partition_of
 from outbox_consumers.sql import PARKED_SUFFIX
 from outbox_pipeline.relay import Mode
-from outbox_pipeline.servers.topic_reader import arrival
+from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support.aged import PAST_EVENTS
 from support.group_offsets import commit
 from support.hand_published import HandPublished

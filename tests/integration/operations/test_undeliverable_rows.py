@@ -16,8 +16,8 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import missing_rows
 from outbox_pipeline.provision.dotted_types import CHECK
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import topics
-from outbox_pipeline.servers.topic_reader import arrival
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.kafka.topic_reader import arrival
 
 INSERT = (
     "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, occurred_at) "

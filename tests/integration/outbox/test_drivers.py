@@ -34,7 +34,7 @@ from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import tables
-from outbox_pipeline.servers import auxiliary_tables
+from outbox_pipeline.servers.postgres import auxiliary_tables
 from support.user_transactions import (
     CONNECTIONS,
     DJANGO,

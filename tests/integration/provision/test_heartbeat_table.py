@@ -13,10 +13,12 @@ from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.errors import Refused
 from outbox_pipeline import handle, outbox, provision
 from outbox_pipeline.connect import canary, heartbeats, offsets
-from outbox_pipeline.provision import auxiliary, event_topics
+from outbox_pipeline.destinations.kafka import event_topics
+from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import catalog, lsn, topics, wide_publications
+from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.plan import ObjectPlan, State
+from outbox_pipeline.servers.postgres import catalog, lsn, wide_publications
 from support.waiting import PATIENCE_SECONDS, until
 
 CHANGES = """

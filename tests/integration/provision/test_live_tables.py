@@ -26,8 +26,8 @@ from outbox_pipeline.operations import cutover, maintenance
 from outbox_pipeline.provision import indexes, pipeline
 from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.relay import RelaySettings, admission, relay_objects
-from outbox_pipeline.servers import open_writers
 from outbox_pipeline.servers.plan import State
+from outbox_pipeline.servers.postgres import open_writers
 from support.waiting import until
 
 Connection = psycopg.Connection[Any]

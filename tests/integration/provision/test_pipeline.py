@@ -18,7 +18,7 @@ from fixtures.stack import Stack
 from outbox_pipeline import handle
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.provision import doctor
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.kafka import topics
 from support.waiting import PATIENCE_SECONDS, until
 
 

@@ -18,8 +18,8 @@ from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations.maintenance import create_partitions
 from outbox_pipeline.provision import tables
-from outbox_pipeline.servers import catalog, slots
 from outbox_pipeline.servers.plan import State, text_of
+from outbox_pipeline.servers.postgres import catalog, slots
 from outbox_pipeline.watch.rules import next_steps
 
 pytestmark = pytest.mark.matrix

@@ -11,7 +11,7 @@ from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from support.waiting import until
 
 pytestmark = pytest.mark.slow

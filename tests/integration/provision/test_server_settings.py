@@ -21,8 +21,8 @@ from outbox_connectors.errors import Failed
 from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import server
-from outbox_pipeline.servers import open_writers
 from outbox_pipeline.servers.plan import State
+from outbox_pipeline.servers.postgres import open_writers
 
 
 @pytest.fixture(scope="module")

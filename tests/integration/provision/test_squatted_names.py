@@ -12,7 +12,7 @@ from fixtures.provision import PASSWORD, Pipeline
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import handle
 from outbox_pipeline.provision import pipeline as provisioning
-from outbox_pipeline.servers import trust
+from outbox_pipeline.servers.postgres import trust
 from support.secret_files import from_file
 
 ATTACK: LiteralString = """

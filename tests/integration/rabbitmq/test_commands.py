@@ -24,7 +24,7 @@ from outbox_pipeline import handle, outbox
 from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.relay.worker_session import RelaySession
-from outbox_pipeline.servers import publisher
+from outbox_pipeline.servers.state import publisher
 from support import pages
 from support.waiting import PATIENCE_SECONDS, until
 

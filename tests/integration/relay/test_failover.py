@@ -15,7 +15,7 @@ from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode, Unreachable
 from outbox_pipeline import relay
 from outbox_pipeline.destinations.kafka import progress
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.state.relay_names import relay_names
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -12,7 +12,7 @@ import pytest
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.record import OutboxEvent
 from outbox_pipeline import outbox, relay
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.kafka import topics
 
 SMALL = {"defaults": {"config": {"max.message.bytes": "2000"}}}
 

@@ -11,8 +11,8 @@ from fixtures.stack import Stack
 from outbox_connectors.definition import TopicSpec
 from outbox_connectors.definition_file import loading
 from outbox_pipeline.destinations.kafka import progress
-from outbox_pipeline.servers import topics
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.state.relay_names import relay_names
 from support.waiting import PATIENCE_SECONDS
 
 EXAMPLE = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})

@@ -15,8 +15,8 @@ from fixtures.stack import Database, Stack
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.operations import take_over
-from outbox_pipeline.servers import topics
-from outbox_pipeline.servers.topic_reader import Arrival, Reader
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader
 from support.waiting import until
 
 

@@ -16,7 +16,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.relay.worker_session import RelaySession
-from outbox_pipeline.servers.topic_reader import arrival
+from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.slow

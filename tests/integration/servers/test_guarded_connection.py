@@ -13,7 +13,8 @@ from psycopg import sql
 from fixtures.stack import Database
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.servers import Connection, postgres, trust
+from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.postgres import trust
 
 TRAP: LiteralString = """
 CREATE FUNCTION app.trap() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RAISE 'the code ran'; END $$

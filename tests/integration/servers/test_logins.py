@@ -14,8 +14,9 @@ import pytest
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.errors import DefinitionError, OutboxError, UsageError
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.servers import logins, postgres
-from outbox_pipeline.servers.logins import LoginSource
+from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.postgres import logins
+from outbox_pipeline.servers.postgres.logins import LoginSource
 from support.strangers_host import StrangersHost
 
 OPERATORS = "the operator's password"

@@ -7,8 +7,8 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_END
 
 from fixtures.stack import Stack
 from outbox_connectors.definition import Kafka, TopicSpec
-from outbox_pipeline.servers import topics
-from outbox_pipeline.servers.offset_reader import OffsetReader
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 
 pytestmark = pytest.mark.stack
 

@@ -25,7 +25,8 @@ from outbox_consumers.handlers.session import ConsumerSession, Database
 from outbox_pipeline import outbox
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover
-from outbox_pipeline.servers import catalog, postgres
+from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.postgres import catalog
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from support.durable_workers import JobDatabase, finish, new_inbox, write_effect

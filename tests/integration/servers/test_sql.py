@@ -30,11 +30,10 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.relay import Mode, relay_objects
 from outbox_pipeline.relay.worker_session import identifiers
-from outbox_pipeline.servers import auxiliary_tables, catalog, outbox_shape, row_format
-from outbox_pipeline.servers.outbox_shape import EVERY_ROW, IdKind, OutboxShape
-from outbox_pipeline.servers.postgres import server_major
-from outbox_pipeline.servers.relay_names import relay_names
-from outbox_pipeline.servers.row_format import RowFormat
+from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, outbox_shape, row_format, server_major
+from outbox_pipeline.servers.postgres.outbox_shape import EVERY_ROW, IdKind, OutboxShape
+from outbox_pipeline.servers.postgres.row_format import RowFormat
+from outbox_pipeline.servers.state.relay_names import relay_names
 from outbox_pipeline.sql import inserts
 
 pytestmark = pytest.mark.matrix

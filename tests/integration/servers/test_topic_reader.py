@@ -8,8 +8,8 @@ from confluent_kafka import Producer, TopicPartition
 
 from fixtures.stack import Stack
 from outbox_connectors.definition import Kafka, TopicSpec
-from outbox_pipeline.servers import topics
-from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.kafka.topic_reader import Reader
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS
 

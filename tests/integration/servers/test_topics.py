@@ -13,7 +13,7 @@ import pytest
 from fixtures.stack import Stack
 from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_connectors.errors import DefinitionError, Failed, Unreachable
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.kafka import topics
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -12,7 +12,7 @@ from fixtures.provision import Answer, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from outbox_pipeline import outbox
 from outbox_pipeline.relay import Mode
-from outbox_pipeline.servers.topic_reader import arrival
+from outbox_pipeline.servers.kafka.topic_reader import arrival
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from support.group_offsets import commit, ends, expire
 from support.waiting import PATIENCE_SECONDS, until

@@ -24,7 +24,7 @@ from local_stack.instance import load
 from local_stack.layout import Layout
 from outbox_connectors.definition_file import loading
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.postgres import lsn
 from outbox_pipeline.watch.actions import ticker as heartbeat
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -16,7 +16,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Topi
 from fixtures.stack import Stack, in_use, run, running_stack
 from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_connectors.errors import Unreachable
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.sample import KafkaSample
 from support.kafka_admin import administrator

@@ -11,7 +11,7 @@ from outbox_pipeline.cli import output
 from outbox_pipeline.cli.audit import audit_lines
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.spool import temporary_spool
-from outbox_pipeline.servers.gap_table import Gap, described
+from outbox_pipeline.servers.state.gap_table import Gap, described
 
 
 def ids(*numbers: int) -> list[bytes]:

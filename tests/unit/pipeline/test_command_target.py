@@ -10,7 +10,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from outbox_connectors.definition_file import loading
 from outbox_connectors.findings import NextStep
-from outbox_pipeline.servers.shell_commands import CommandTarget, psql
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, psql
 
 DEFINITION = """
 pipeline: shop

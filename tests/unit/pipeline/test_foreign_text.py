@@ -26,8 +26,8 @@ from outbox_pipeline.cli.consume import JsonLines
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.operations.adopt import description
-from outbox_pipeline.servers import topic_reader
-from outbox_pipeline.servers.shell_commands import CommandTarget, psql
+from outbox_pipeline.servers.kafka import topic_reader
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, psql
 from outbox_pipeline.watch.assessment import Assessment, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import notify, page, view

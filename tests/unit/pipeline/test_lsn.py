@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox_connectors.errors import UsageError
-from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.postgres import lsn
 
 
 @pytest.mark.parametrize(

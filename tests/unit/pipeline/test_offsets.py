@@ -19,7 +19,7 @@ from outbox_pipeline.connect.offsets import (
     refuse_unsafe_start,
     verdicts,
 )
-from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.postgres.catalog import Slot
 from support import watch_samples
 from support.watch_samples import SENDER
 

@@ -16,12 +16,13 @@ from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.client import ConnectorStatus, TaskStatus
-from outbox_pipeline.provision import debezium_connector, event_topics, publications, roles, server, tables
+from outbox_pipeline.destinations.kafka import event_topics
+from outbox_pipeline.provision import debezium_connector, publications, roles, server, tables
 from outbox_pipeline.provision.server import LiveServer
-from outbox_pipeline.servers import slots
-from outbox_pipeline.servers.catalog import Publication, Rights, Slot
+from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, Plan, State, blocked, text_of
-from outbox_pipeline.servers.topics import TopicState
+from outbox_pipeline.servers.postgres import slots
+from outbox_pipeline.servers.postgres.catalog import Publication, Rights, Slot
 from outbox_pipeline.watch.rules import declared
 from support.watch_samples import PUBLICATION, SENDER, SLOT
 

@@ -15,16 +15,16 @@ from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskStatus
 from outbox_pipeline.connect.offsets import Positions, plan_reset, refuse_unsafe_start
 from outbox_pipeline.provision import doctor
-from outbox_pipeline.servers import slots
-from outbox_pipeline.servers.catalog import Rights, Slot
-from outbox_pipeline.servers.gap_table import Gap
 from outbox_pipeline.servers.plan import ObjectPlan, State
-from outbox_pipeline.servers.positions import (
+from outbox_pipeline.servers.postgres import slots
+from outbox_pipeline.servers.postgres.catalog import Rights, Slot
+from outbox_pipeline.servers.postgres.positions import (
     APPLY,
     RECOVER,
     RECOVERABLE,
     PositionCode,
 )
+from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.rules import Setup, declared, rules_in
 from outbox_pipeline.watch.sources.sample import Sample

@@ -17,8 +17,9 @@ from outbox_connectors.shared.clients.secret_reference import resolve
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import cli
+from outbox_pipeline.destinations import destination_of
+from outbox_pipeline.destinations.protocol import NEED_KAFKA
 from outbox_pipeline.destinations.rabbitmq.message import rounds
-from outbox_pipeline.servers.destination import NEED_KAFKA, destination_of
 
 REFUSED = (
     "render",

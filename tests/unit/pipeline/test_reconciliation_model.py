@@ -19,7 +19,7 @@ from outbox_pipeline.reconciliation.comparison import Run
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm
 from outbox_pipeline.reconciliation.rounds import SKEW_SECONDS, Round, Routing
-from outbox_pipeline.servers.outbox_shape import HeaderNames
+from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames
 from support.reconciliation_model import (
     DEFINITION,
     RETENTION,

@@ -9,11 +9,11 @@ from confluent_kafka import KafkaError
 
 from outbox_connectors.record import Record, Row
 from outbox_pipeline.destinations.kafka.producers import fault_of, size_of
+from outbox_pipeline.destinations.protocol import Fault
 from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Search, UnwritableTopics
 from outbox_pipeline.relay.stripes import Progress, moves, resume
 from outbox_pipeline.relay.wakeup import PollingDelay
-from outbox_pipeline.servers.destination import Fault
-from outbox_pipeline.servers.row_format import RowFormat
+from outbox_pipeline.servers.postgres.row_format import RowFormat
 
 ROW = Row("id", "order", "42", "OrderPlaced", "1", "{}", "2026-11-29 12:00:00+00", None, None, None, None)
 

@@ -7,7 +7,7 @@ import pytest
 from outbox_connectors.connector.versions import Version
 from outbox_pipeline.connect.client import SourceOffset
 from outbox_pipeline.connect.restart_guard import reason_to_wait, risky_types, step_back
-from outbox_pipeline.servers.catalog import OpenTransaction
+from outbox_pipeline.servers.postgres.catalog import OpenTransaction
 
 V36, V370, V371 = (Version.parse(text) for text in ("3.6.3.Final", "3.7.0.Final", "3.7.1.Final"))
 WRITER = OpenTransaction(4711, None, "shop_app", "import", 12.3)

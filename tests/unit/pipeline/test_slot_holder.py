@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from outbox_pipeline.servers.catalog import Sender
-from outbox_pipeline.servers.positions import HolderKind, holder_kind
+from outbox_pipeline.servers.postgres.catalog import Sender
+from outbox_pipeline.servers.postgres.positions import HolderKind, holder_kind
 from support.watch_samples import SENDER
 
 LIVE = {"database.user": "their_cdc"}

@@ -9,7 +9,7 @@ import pytest
 from outbox_pipeline.connect.client import SourceOffset
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.connect.source_server import Address, address_doubt, rival_of, slot_doubt
-from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.postgres.catalog import Slot
 from support.watch_samples import SENDER, SLOT, WAL
 
 

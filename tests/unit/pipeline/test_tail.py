@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 from outbox_connectors.shared.text.escaping import json_text
-from outbox_pipeline.servers import topic_reader
+from outbox_pipeline.servers.kafka import topic_reader
 
 WHEN = datetime(2026, 11, 29, 12, 0, 0, 5000, tzinfo=UTC)
 ID = b"01a2298c-83fe-7433-9df3-79db46703dab"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from outbox_pipeline.connect.answers import exceptions
-from outbox_pipeline.servers.positions import APPLY, RECOVER
+from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER
 from outbox_pipeline.watch.rules.task_failures import RESTART, FailureCause, FailureContext, cause_of, explain
 from outbox_pipeline.watch.sources.sample import WatchedNames
 

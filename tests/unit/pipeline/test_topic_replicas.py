@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_pipeline.provision.event_topics import ClusterTopics, replica_findings
-from outbox_pipeline.servers.topics import TopicState
+from outbox_pipeline.destinations.kafka.event_topics import ClusterTopics, replica_findings
+from outbox_pipeline.servers.kafka.topics import TopicState
 
 
 def topic(replicas: int, insync: int) -> TopicState:

@@ -13,7 +13,7 @@ from outbox_pipeline.operations.upgrade_check import (
     connector_before,
     server_before,
 )
-from outbox_pipeline.servers.positions import RECOVER, SlotAndOffset, StoredOffset
+from outbox_pipeline.servers.postgres.positions import RECOVER, SlotAndOffset, StoredOffset
 from support import watch_samples
 
 SERVER = UpgradeServer(16, "shop", 0x300, [], 0, [], False, [], [])

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.estimates.forecast import (

@@ -11,9 +11,9 @@ import pytest
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.definition_file import loading
 from outbox_connectors.findings import Finding, Severity
-from outbox_pipeline.servers.captured_tables import SkippedTables
-from outbox_pipeline.servers.positions import LogMark, contradicts
-from outbox_pipeline.servers.shell_commands import CommandTarget
+from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
+from outbox_pipeline.servers.postgres.positions import LogMark, contradicts
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.gap_files import GapFiles

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.servers.catalog import OpenTransaction, Slot
+from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.estimates.pins import standing_limit, usual_step
 from outbox_pipeline.watch.past.history import History, remember

@@ -17,6 +17,7 @@ from rich.console import Console
 
 from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.shared.service.http_port import listen_address
+from outbox_connectors.shared.text import formatting
 from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.assessment import Assessment, Assessor, Remarks, remarks, verdict_of
@@ -25,7 +26,7 @@ from outbox_pipeline.watch.output import document, page, stages, view
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.points import Point, point_of
-from outbox_pipeline.watch.rules import declared, formatting
+from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Unseen

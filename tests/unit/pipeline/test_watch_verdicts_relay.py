@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.servers.publisher import SWITCH_TO_RELAY, slot_seen
+from outbox_pipeline.servers.state.publisher import SWITCH_TO_RELAY, slot_seen
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import stages
 from outbox_pipeline.watch.sources.sample import RelaySample, Sample, StoredPublisher

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.servers.catalog import Publication
+from outbox_pipeline.servers.postgres.catalog import Publication
 from outbox_pipeline.watch.sources.sample import ConnectSample, TaskSample
 from support.watch_samples import (
     CONNECT_GONE,

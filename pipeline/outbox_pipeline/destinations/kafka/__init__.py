@@ -17,11 +17,11 @@ from confluent_kafka.admin import AclOperation
 from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.record import OutboxEvent
-from outbox_pipeline.destinations.kafka import progress
+from outbox_pipeline.destinations.kafka import event_topics, progress
 from outbox_pipeline.destinations.kafka.producers import PlainProducer, StripeProducer, TopicLimits
-from outbox_pipeline.servers import Connection, Say, time_limits, topics
-from outbox_pipeline.servers.destination import Destination, DestinationNames, NewProducer
-from outbox_pipeline.servers.kafka import administrator
+from outbox_pipeline.destinations.protocol import Destination, DestinationNames, NewProducer
+from outbox_pipeline.servers import Connection, Say, time_limits
+from outbox_pipeline.servers.kafka import administrator, topics
 from outbox_pipeline.servers.plan import (
     HOLDS_EVENTS,
     ObjectPlan,
@@ -31,7 +31,7 @@ from outbox_pipeline.servers.plan import (
     State,
     removal_of,
 )
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 # The progress topic is compacted, because only the newest number is needed.
 _PROGRESS_CONFIG = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
@@ -43,8 +43,6 @@ class KafkaDestination(Destination):
     unsupported: ClassVar[Mapping[str, str]] = {}
 
     def steps(self, stripes: int) -> Iterator[ProvisioningStep]:
-        from outbox_pipeline.provision import event_topics
-
         kafka, name = self.definition.kafka, relay_names(self.definition).progress_topic
         own = TopicSpec(name, stripes, kafka.defaults.replication_factor, _PROGRESS_CONFIG)
 
@@ -60,8 +58,6 @@ class KafkaDestination(Destination):
             yield ProvisioningStep(event_topics.KIND, spec.name, partial(plan, spec), change)
 
     def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterator[tuple[str, str, RemovalStep]]:
-        from outbox_pipeline.provision import event_topics
-
         def plan(name: str) -> Removal:
             live = topics.inspect(self.definition.kafka, [name])[name]
             return removal_of(event_topics.KIND, name, live is not None, "" if data else HOLDS_EVENTS)
@@ -89,9 +85,12 @@ class KafkaDestination(Destination):
         return progress.last_published(self.definition, stripes, seconds) if transactions else {}
 
     def count_published(self, conn: Connection) -> int:
-        from outbox_pipeline.relay import admission
+        """Count the outbox rows that have reached Kafka, or that a compacted topic has superseded."""
+        from outbox_pipeline.reconciliation import Outcome, compare, in_outbox
 
-        return admission.count_published(conn, self.definition)
+        with compare(self.definition, final=True, lock_holder=conn.info.backend_pid) as comparison:
+            published = comparison.rows(Outcome.DELIVERED, Outcome.SUPERSEDED)
+            return sum(1 for _ in in_outbox(conn, self.definition, published))
 
     def producers(self, say: Say, *, transactions: bool) -> AbstractContextManager[NewProducer]:
         kind = StripeProducer if transactions else PlainProducer
@@ -102,9 +101,6 @@ class KafkaDestination(Destination):
 
     def names(self) -> DestinationNames:
         return DestinationNames()
-
-
-DESTINATION = KafkaDestination
 
 
 def _check_rights(definition: Definition, topic: str) -> None:

@@ -18,6 +18,7 @@ from outbox_connectors.connector.router_records import NoRecord
 from outbox_connectors.definition import Definition, Kafka
 from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES, MAX_TOPIC, Record, Row
+from outbox_pipeline.destinations import protocol
 from outbox_pipeline.destinations.kafka.progress import (
     CALL_SECONDS,
     RECONNECT_MS,
@@ -25,11 +26,10 @@ from outbox_pipeline.destinations.kafka.progress import (
     progress_config,
     read_number,
 )
-from outbox_pipeline.servers import destination, topics
-from outbox_pipeline.servers.destination import Abandoned, Fault, Fenced, RefusedBatch
-from outbox_pipeline.servers.kafka import client_settings, new_client
-from outbox_pipeline.servers.relay_names import relay_names
-from outbox_pipeline.servers.row_format import RowFormat
+from outbox_pipeline.destinations.protocol import Abandoned, Fault, Fenced, RefusedBatch
+from outbox_pipeline.servers.kafka import client_settings, new_client, topics
+from outbox_pipeline.servers.postgres.row_format import RowFormat
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 # A call that has not returned after this time is abandoned. Each call has a time-out of CALL_SECONDS, so
 # this is for calls that never return; it is long enough for a machine that is merely busy.
@@ -193,7 +193,7 @@ def _check_size(at: int, made: Record, limit: int | None) -> None:
         raise RefusedBatch(Fault.ROW, cause, at)
 
 
-class StripeProducer(destination.Producer):
+class StripeProducer(protocol.Producer):
     """The transactional Kafka producer of one stripe."""
 
     def __init__(self, stripe: int, row_format: RowFormat, limits: TopicLimits) -> None:
@@ -308,7 +308,7 @@ class StripeProducer(destination.Producer):
         raise Abandoned("the worker has stopped waiting")
 
 
-class PlainProducer(destination.Producer):
+class PlainProducer(protocol.Producer):
     """The at-least-once Kafka producer that is used with `--transactions off`."""
 
     survives_refusal = False

@@ -20,9 +20,9 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, Unreachable
 from outbox_connectors.shared.clients.watermarks import watermarks
-from outbox_pipeline.servers.destination import Abandoned
+from outbox_pipeline.destinations.protocol import Abandoned
 from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS, client_settings, new_client, unreachable
-from outbox_pipeline.servers.relay_names import relay_names
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 # The longest pause between two attempts to reach a broker; the client's default of 10 s would extend outages.
 RECONNECT_MS: Final = 1000

@@ -21,12 +21,12 @@ from outbox_connectors.definition import RabbitMQ
 from outbox_connectors.errors import AccessDenied, DefinitionError, LoginFailed, Unreachable
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.clients import secret_reference
+from outbox_connectors.shared.text.formatting import count
 from outbox_pipeline.connect.transport import TimedSession, limited_content
+from outbox_pipeline.destinations.protocol import DestinationSample, Gauge, Part
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.destination import DestinationSample, Gauge, Part
 from outbox_pipeline.servers.plan import ObjectPlan, Removal, State, StillUsed, blocked, removal_of
-from outbox_pipeline.servers.positions import APPLY
-from outbox_pipeline.watch.rules.formatting import count
+from outbox_pipeline.servers.postgres.positions import APPLY
 
 CLIENT_ERRORS: Final = (exceptions.AMQPError, AMQPConnectorException, OSError)
 

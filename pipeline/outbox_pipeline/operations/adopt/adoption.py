@@ -20,8 +20,9 @@ from outbox_pipeline.operations.adopt.description import (
 )
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import Connection, logins, postgres
-from outbox_pipeline.servers.logins import ADMIN_VARIABLE
+from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.postgres import logins
+from outbox_pipeline.servers.postgres.logins import ADMIN_VARIABLE
 
 
 def of_connector(

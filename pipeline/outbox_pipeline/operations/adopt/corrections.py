@@ -21,7 +21,7 @@ from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, FindingKind
 from outbox_pipeline.operations.adopt.survey import Survey
-from outbox_pipeline.servers.auxiliary_tables import SUFFIXES
+from outbox_pipeline.servers.postgres.auxiliary_tables import SUFFIXES
 
 _DELEGATE: Final = "value.converter.delegate.converter.type"
 _PREDICATE: Final = "isNoHeartbeat"

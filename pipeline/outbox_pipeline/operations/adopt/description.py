@@ -44,9 +44,9 @@ from outbox_connectors.shared.text.masking import (
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.corrections import Correction
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, Survey
-from outbox_pipeline.servers import logins
-from outbox_pipeline.servers.logins import ADMIN_VARIABLE
-from outbox_pipeline.servers.topic_reader import topic_pattern
+from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
+from outbox_pipeline.servers.postgres import logins
+from outbox_pipeline.servers.postgres.logins import ADMIN_VARIABLE
 
 Tree = dict[str, Any]
 

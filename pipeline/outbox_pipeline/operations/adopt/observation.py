@@ -33,9 +33,10 @@ from outbox_pipeline.operations.adopt.description import (
     pipeline_name,
 )
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import Connection, Say, catalog, logins, postgres, time_limits
-from outbox_pipeline.servers.logins import ADMIN_VARIABLE, LoginSource
-from outbox_pipeline.servers.shell_commands import POSSIBLE
+from outbox_pipeline.servers import Connection, Say, postgres, time_limits
+from outbox_pipeline.servers.postgres import catalog, logins
+from outbox_pipeline.servers.postgres.logins import ADMIN_VARIABLE, LoginSource
+from outbox_pipeline.servers.postgres.shell_commands import POSSIBLE
 
 # These verify the server again at each sample, or do not look at it.
 _WORK_ON_ANY_SERVER: Final = ("status", "watch", "slots", "alerts", "runbook", "write-off")

@@ -28,9 +28,10 @@ from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, untrusted_owner
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import Connection, outbox_shape
-from outbox_pipeline.servers.logins import ADMIN_VARIABLE
-from outbox_pipeline.servers.topic_reader import Reader, topic_pattern
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.kafka.topic_reader import Reader, topic_pattern
+from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.postgres.logins import ADMIN_VARIABLE
 
 GUIDE: Final = "docs/how-to/replace-a-poller.md"
 

@@ -15,15 +15,17 @@ from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations.adopt import corrections
+from outbox_pipeline.operations.adopt import corrections, record_sample
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
-from outbox_pipeline.provision import auxiliary, event_topics, external_connector, publications, tables
+from outbox_pipeline.provision import auxiliary, external_connector, publications, tables
 from outbox_pipeline.provision.debezium_connector import version_findings
-from outbox_pipeline.servers import Connection, lsn, record_sample, row_format, trust
-from outbox_pipeline.servers.outbox_shape import read_planned
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan, State
+from outbox_pipeline.servers.postgres import lsn, row_format, trust
+from outbox_pipeline.servers.postgres.outbox_shape import read_planned
 
 FOREIGN_CODE = "foreign_code"
 _HARMFUL = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)

@@ -15,12 +15,14 @@ from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.operations.adopt import record_sample
 from outbox_pipeline.provision import captured_table
-from outbox_pipeline.servers import Connection, catalog, outbox_shape, record_sample, topics, trust
-from outbox_pipeline.servers.catalog import Publication
-from outbox_pipeline.servers.postgres import server_major
-from outbox_pipeline.servers.topic_reader import Arrival, Reader, topic_pattern
-from outbox_pipeline.servers.topics import TopicState
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.kafka import topics
+from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader, topic_pattern
+from outbox_pipeline.servers.kafka.topics import TopicState
+from outbox_pipeline.servers.postgres import catalog, outbox_shape, server_major, trust
+from outbox_pipeline.servers.postgres.catalog import Publication
 
 ANY_TOPIC: Final = "{aggregate_type}"
 _DEBEZIUM_DEFAULTS: Final = {

@@ -13,7 +13,7 @@ from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import AccessDenied, OutboxError
 from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.servers.kafka import PerCluster
-from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.servers.kafka.topic_reader import Reader
 
 MAX_IN_FLIGHT = 32  # remember at most this many ticks in flight; older ones count as lost
 READ_SECONDS = 0.2

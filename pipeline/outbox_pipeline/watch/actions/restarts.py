@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service import backoff
+from outbox_connectors.shared.text.formatting import duration
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules.formatting import duration
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.task_failures import is_too_large
 

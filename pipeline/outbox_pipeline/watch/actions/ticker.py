@@ -22,7 +22,8 @@ from outbox_connectors.errors import Failed, Refused, Unreachable
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.connect.heartbeats import Heartbeat
-from outbox_pipeline.servers import lsn, postgres, slots
+from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.postgres import lsn, slots
 
 APPLICATION_NAME = slots.TICKER_APPLICATION  # in pg_stat_activity, where others find tickers
 FIRST_PAUSE_SECONDS = 0.5

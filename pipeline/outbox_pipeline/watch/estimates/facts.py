@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from itertools import pairwise, takewhile
 
 from outbox_connectors.definition import Capture, CaptureShard
-from outbox_pipeline.servers.catalog import OpenTransaction, Sender, Slot
-from outbox_pipeline.servers.destination import DestinationSample
-from outbox_pipeline.servers.unread_records import COUNTED, Unread
+from outbox_pipeline.destinations.protocol import DestinationSample
+from outbox_pipeline.servers.kafka.unread_records import COUNTED, Unread
+from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Sender, Slot
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.estimates.pins import left_of, other_slot, pin_of, standing_seconds

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
 
-from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.wal_pattern import WalPattern, interpolated, period_of
 from outbox_pipeline.watch.past.history import (

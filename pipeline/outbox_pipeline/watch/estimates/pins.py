@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from statistics import median
 
-from outbox_pipeline.servers.catalog import OpenTransaction, Slot
+from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import Thresholds

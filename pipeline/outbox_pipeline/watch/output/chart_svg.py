@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from outbox_connectors.shared.text.formatting import duration, size
 from outbox_pipeline.watch.output.charts import Chart, ChartForecast, Segment
-from outbox_pipeline.watch.rules.formatting import duration, size
 
 # Minimum and maximum width of the forecast area. Within these bounds it uses the time scale of the history.
 FORECAST_PERCENT = (35.0, 45.0)

@@ -9,12 +9,12 @@ from statistics import median_low
 from typing import TypeAlias
 
 from outbox_connectors.findings import Severity
+from outbox_connectors.shared.text.formatting import count, number, size, span
 from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.estimates.facts import Facts, rate
 from outbox_pipeline.watch.estimates.forecast import wal_room
 from outbox_pipeline.watch.past.trend import HOURS, MINUTES, TrendPeriod, TrendPoint, merged
 from outbox_pipeline.watch.rules import FAR_SECONDS, severity_by_time
-from outbox_pipeline.watch.rules.formatting import count, number, size, span
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.verdict import End
 

@@ -10,8 +10,8 @@ from dataclasses import asdict
 from typing import Any
 
 from outbox_connectors.definition import DESTINATIONS, Kafka
-from outbox_pipeline.servers import lsn
-from outbox_pipeline.servers.catalog import Slot
+from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unconfirmed_bytes
 from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed

@@ -9,9 +9,9 @@ from typing import Any
 
 from outbox_connectors.errors import OutboxError, error_documents
 from outbox_connectors.findings import Severity
+from outbox_connectors.shared.text.formatting import count, duration, size
 from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.output import document
-from outbox_pipeline.watch.rules.formatting import count, duration, size
 from outbox_pipeline.watch.verdict import rank
 
 HEADER = ("PIPELINE", "SEVERITY", "VERDICT", "WAL KEPT", "TIME LEFT", "CAUSE")

@@ -15,13 +15,13 @@ from importlib import resources
 
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped
+from outbox_connectors.shared.text.formatting import duration
 from outbox_pipeline.watch.assessment import Assessment, VerdictChange, remarks
 from outbox_pipeline.watch.output import chart_svg, runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, charts_of, forecast_of
 from outbox_pipeline.watch.output.stages import Stage
 from outbox_pipeline.watch.past.trend import HOURS, MINUTES
 from outbox_pipeline.watch.rules import declared
-from outbox_pipeline.watch.rules.formatting import duration
 from outbox_pipeline.watch.verdict import Verdict
 
 REFRESH_SECONDS = 3

@@ -10,13 +10,13 @@ from rich.cells import cell_len, chop_cells
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped
-from outbox_pipeline.servers import lsn
-from outbox_pipeline.servers.catalog import Slot
+from outbox_connectors.shared.text.formatting import count, duration, number, size, span
+from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts
 from outbox_pipeline.watch.estimates.pins import nearest
 from outbox_pipeline.watch.rules import declared, delivery, severity_by_time
-from outbox_pipeline.watch.rules.formatting import count, duration, number, size, span
 from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, records_expired
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session

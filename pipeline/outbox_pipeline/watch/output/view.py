@@ -11,12 +11,12 @@ from rich.text import Text
 
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped, excerpt
+from outbox_connectors.shared.text.formatting import duration, size
 from outbox_pipeline.watch.assessment import Assessment, VerdictChange, remarks
 from outbox_pipeline.watch.output import runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
 from outbox_pipeline.watch.output.stages import padded, shortened
 from outbox_pipeline.watch.rules import declared
-from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.verdict import Verdict
 
 STYLES = {Severity.OK: "green", Severity.WARNING: "yellow", Severity.CRITICAL: "bold red"}

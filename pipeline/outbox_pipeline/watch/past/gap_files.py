@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Self
 
 from outbox_connectors.definition import Definition
-from outbox_pipeline.servers import local_state
-from outbox_pipeline.servers.gap_table import Gap
+from outbox_pipeline.servers.state import local_state
+from outbox_pipeline.servers.state.gap_table import Gap
 
 _WRITE_OFFS = "write-offs.log"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from outbox_connectors.definition import CaptureShard
-from outbox_pipeline.servers import local_state
+from outbox_pipeline.servers.state import local_state
 from outbox_pipeline.watch.past.points import GroupPoint, Point, point_of
 from outbox_pipeline.watch.past.trend import TrendPoint, restored
 from outbox_pipeline.watch.sources.sample import Sample

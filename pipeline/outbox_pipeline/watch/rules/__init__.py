@@ -10,12 +10,10 @@ from functools import cache
 from importlib import import_module
 from typing import TypeAlias
 
-from outbox_connectors.definition import DESTINATIONS
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.servers.destination import implementation
+from outbox_connectors.shared.text.formatting import duration, size, span
+from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules.formatting import duration, size, span
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft, rank
@@ -125,11 +123,9 @@ def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
 
 @cache
 def declared() -> Mapping[str, VerdictKind]:
-    """Return the verdicts of this package and the destinations by key, in the order of their precedence."""
+    """Return the verdicts of this package by key, in the order of their precedence."""
     for module in pkgutil.iter_modules(__path__, f"{__name__}."):
         import_module(module.name)
-    for name in DESTINATIONS:
-        implementation(name)
     return {kind.key: kind for kind in sorted(_KINDS.values(), key=lambda kind: kind.precedence)}
 
 

@@ -6,7 +6,8 @@ from itertools import pairwise
 
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep, Severity
-from outbox_pipeline.servers.positions import SET_UP, HolderKind, PositionCode
+from outbox_connectors.shared.text.formatting import count, duration, size
+from outbox_pipeline.servers.postgres.positions import SET_UP, HolderKind, PositionCode
 from outbox_pipeline.watch.estimates.facts import Facts, unchanged_seconds
 from outbox_pipeline.watch.estimates.replies import silence_of
 from outbox_pipeline.watch.past.points import restarts_of
@@ -23,7 +24,6 @@ from outbox_pipeline.watch.rules import (
     time_left,
     waiting,
 )
-from outbox_pipeline.watch.rules.formatting import count, duration, size
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, change_setting, look_at_connector
 from outbox_pipeline.watch.rules.server import still_delivers
 from outbox_pipeline.watch.rules.slot_and_offset import (

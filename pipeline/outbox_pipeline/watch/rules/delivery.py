@@ -6,13 +6,13 @@ from itertools import pairwise
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.formatting import count, duration
 from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
 from outbox_pipeline.reconciliation.checkpoint import EXPIRED_UNREAD, REMOVED_EARLY
-from outbox_pipeline.servers.gap_table import described
-from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
+from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, RECOVERY
+from outbox_pipeline.servers.state.gap_table import described
 from outbox_pipeline.watch.estimates.facts import Facts, lasted, standing_since
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind, slot
-from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.rules.slot_and_offset import remembered
 

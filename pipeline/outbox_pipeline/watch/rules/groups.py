@@ -6,10 +6,10 @@ from datetime import UTC, datetime
 
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text import shell
-from outbox_pipeline.servers.gap_table import ExpiredRecords
+from outbox_connectors.shared.text.formatting import count, duration
+from outbox_pipeline.servers.state.gap_table import ExpiredRecords
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartition
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
-from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.rules.slot_and_offset import open_gaps
 
 GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.servers.catalog import Slot
+from outbox_connectors.shared.text.formatting import duration, size
+from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes
 from outbox_pipeline.watch.rules import (
     Diagnosis,
@@ -19,7 +20,6 @@ from outbox_pipeline.watch.rules import (
     urgency,
     worded,
 )
-from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.rules.next_steps import look_at, look_at_connector, look_at_slot
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 from outbox_pipeline.watch.verdict import End, SecondsLeft, rank

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.formatting import count, duration, number
 from outbox_pipeline.watch.estimates.facts import SECOND_LOOK_SECONDS, Facts, rate
 from outbox_pipeline.watch.rules import Diagnosis, Effect, Setup, VerdictKind, delivery, rule_of, since
-from outbox_pipeline.watch.rules.formatting import count, duration, number
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, RelaySample
 
 START = "outboxctl relay"

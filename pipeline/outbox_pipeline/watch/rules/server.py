@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from outbox_connectors.findings import NextStep, Severity
-from outbox_pipeline.servers import catalog
-from outbox_pipeline.servers.catalog import OpenTransaction, Slot
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_connectors.shared.text.formatting import count, duration, number, size
+from outbox_pipeline.servers.postgres import catalog
+from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
+from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes
 from outbox_pipeline.watch.rules import (
     NO_KAFKA,
@@ -18,7 +19,6 @@ from outbox_pipeline.watch.rules import (
     time_left,
     waiting,
 )
-from outbox_pipeline.watch.rules.formatting import count, duration, number, size
 from outbox_pipeline.watch.rules.next_steps import (
     change_setting,
     identifier,

@@ -8,9 +8,9 @@ from outbox_connectors import checks
 from outbox_connectors.connector.config_view import passes_filters, understands_filters
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
-from outbox_pipeline.servers.gap_table import described
-from outbox_pipeline.servers.positions import RECOVER
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.servers.postgres.positions import RECOVER
+from outbox_pipeline.servers.postgres.shell_commands import psql
+from outbox_pipeline.servers.state.gap_table import described
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import Diagnosis, Setup, rule_of, slot
 from outbox_pipeline.watch.rules.next_steps import identifier

@@ -5,14 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.servers import lsn, shard_layout
-from outbox_pipeline.servers.catalog import Slot
-from outbox_pipeline.servers.positions import APPLY, RECOVER, SET_UP, PositionCode
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_connectors.shared.text.formatting import duration, size
+from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.postgres.catalog import Slot
+from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, SET_UP, PositionCode
+from outbox_pipeline.servers.postgres.shell_commands import psql
+from outbox_pipeline.servers.state import shard_layout
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind, time_left
-from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.rules.next_steps import add_table, change_setting, identifier, quoted, table
 from outbox_pipeline.watch.rules.slot_and_offset import confirmed_before, position, seen_before
 from outbox_pipeline.watch.sources.sample import PostgresSample, ServerSettings, WatchedNames

@@ -1,4 +1,4 @@
-"""Check that the slot and Connect's stored offset are consistent, using the rules in `servers.positions`.
+"""Check that the slot and Connect's stored offset are consistent, using the rules in `positions.py`.
 
 A sample reads PostgreSQL and Connect at slightly different moments, so the slot could falsely seem to be
 ahead of the offset. The offset is therefore compared with the slot's position from the previous sample.
@@ -14,9 +14,8 @@ from itertools import pairwise
 
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding
-from outbox_pipeline.servers.catalog import DEBEZIUM, OpenTransaction, Slot
-from outbox_pipeline.servers.gap_table import ExpiredRecords, Gap
-from outbox_pipeline.servers.positions import (
+from outbox_pipeline.servers.postgres.catalog import DEBEZIUM, OpenTransaction, Slot
+from outbox_pipeline.servers.postgres.positions import (
     HolderKind,
     LogMark,
     PositionCode,
@@ -27,6 +26,7 @@ from outbox_pipeline.servers.positions import (
     holder_kind,
     judge,
 )
+from outbox_pipeline.servers.state.gap_table import ExpiredRecords, Gap
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample

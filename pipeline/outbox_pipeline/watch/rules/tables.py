@@ -6,8 +6,9 @@ from dataclasses import replace
 from functools import partial
 
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.servers.positions import show_slot
-from outbox_pipeline.servers.shell_commands import NEW_SNAPSHOT
+from outbox_connectors.shared.text.formatting import duration, number, size
+from outbox_pipeline.servers.postgres.positions import show_slot
+from outbox_pipeline.servers.postgres.shell_commands import NEW_SNAPSHOT
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import (
     Diagnosis,
@@ -20,7 +21,6 @@ from outbox_pipeline.watch.rules import (
     time_left,
     waiting,
 )
-from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 
 

@@ -16,8 +16,8 @@ from enum import StrEnum
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.text import shell
-from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, RECOVERY
+from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.rules.next_steps import add_table, identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
 

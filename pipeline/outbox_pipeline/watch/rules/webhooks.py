@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.escaping import excerpt
+from outbox_connectors.shared.text.formatting import count, duration
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
-from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.sources.sample import EndpointSample, WebhooksSample
 
 _STOPPED = {

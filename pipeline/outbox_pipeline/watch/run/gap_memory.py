@@ -2,7 +2,7 @@
 
 A repaired slot or publication shows no trace of the rows that it skipped. Where there are no rows to compare,
 without an outbox or with `keep=False`, the fault itself is therefore stored as a gap: beside the outbox (see
-`servers.gap_table`), or on this machine if nothing may be written there (see `past.gap_files`).
+`servers.state.gap_table`), or on this machine if nothing may be written there (see `past.gap_files`).
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ import psycopg
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import Finding, Severity
-from outbox_pipeline.servers import gap_table, lsn, postgres
-from outbox_pipeline.servers.gap_table import ExpiredRecords, Gap
+from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.state import gap_table
+from outbox_pipeline.servers.state.gap_table import ExpiredRecords, Gap
 from outbox_pipeline.watch.assessment import findings_of
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.gap_files import GapFiles

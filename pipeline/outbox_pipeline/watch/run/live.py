@@ -19,8 +19,9 @@ from outbox_connectors.shared.service.http_port import listen_address
 from outbox_pipeline.connect import control
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.heartbeats import HeartbeatCheck
-from outbox_pipeline.servers import postgres, publisher
-from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.state import publisher
+from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.watch.actions import ticker as heartbeat
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.actions.restarts import FailedTaskRestarts

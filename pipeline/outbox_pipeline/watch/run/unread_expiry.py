@@ -12,9 +12,9 @@ from math import inf
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline.reconciliation.rounds import SKEW_SECONDS
-from outbox_pipeline.servers.gap_table import ExpiredRecords, Gap
-from outbox_pipeline.servers.offset_reader import Partition
-from outbox_pipeline.servers.topic_reader import aggregate_type_of
+from outbox_pipeline.servers.kafka.offset_reader import Partition
+from outbox_pipeline.servers.kafka.topic_reader import aggregate_type_of
+from outbox_pipeline.servers.state.gap_table import ExpiredRecords, Gap
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, PostgresSample, Sample
 
 

@@ -14,9 +14,9 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaExcep
 from outbox_connectors.definition import Kafka
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import Administrator, ClientPool, PerCluster, administrator
-from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
-from outbox_pipeline.servers.topic_reader import topic_pattern
-from outbox_pipeline.servers.unread_records import UnreadRecords
+from outbox_pipeline.servers.kafka.offset_reader import GONE, OffsetReader, Partition
+from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
+from outbox_pipeline.servers.kafka.unread_records import UnreadRecords
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample
 
 TOPICS_SECONDS = 5.0  # new topics and partitions may be noticed this late

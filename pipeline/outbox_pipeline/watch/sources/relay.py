@@ -12,9 +12,9 @@ import psycopg
 from psycopg import sql as composed
 
 from outbox_pipeline import sql
-from outbox_pipeline.servers.destination import UNROUTABLE
-from outbox_pipeline.servers.outbox_shape import OutboxShape
-from outbox_pipeline.servers.relay_names import RelayNames, stripe_of
+from outbox_pipeline.destinations.protocol import UNROUTABLE
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
+from outbox_pipeline.servers.state.relay_names import RelayNames, stripe_of
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, RelaySample, StoredPublisher
 
 _OLDEST = "watch_relay_oldest"

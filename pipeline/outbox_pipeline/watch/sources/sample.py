@@ -11,15 +11,15 @@ from dataclasses import dataclass, field
 
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
+from outbox_pipeline.destinations.protocol import DestinationNames, DestinationSample
 from outbox_pipeline.reconciliation import Standing
-from outbox_pipeline.servers.captured_tables import SkippedTables
-from outbox_pipeline.servers.catalog import OpenTransaction, Publication, Slot
-from outbox_pipeline.servers.destination import DestinationNames, DestinationSample
-from outbox_pipeline.servers.gap_table import Gap
-from outbox_pipeline.servers.publisher import SWITCH_TO_RELAY, Publisher, slot_seen
-from outbox_pipeline.servers.shard_layout import ShardLayout
-from outbox_pipeline.servers.shell_commands import CommandTarget
-from outbox_pipeline.servers.unread_records import Unread
+from outbox_pipeline.servers.kafka.unread_records import Unread
+from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
+from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, Slot
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
+from outbox_pipeline.servers.state.gap_table import Gap
+from outbox_pipeline.servers.state.publisher import SWITCH_TO_RELAY, Publisher, slot_seen
+from outbox_pipeline.servers.state.shard_layout import ShardLayout
 from outbox_pipeline.watch.verdict import Unseen
 
 DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have grown for months
@@ -175,7 +175,7 @@ class OutboxSample:
 
 @dataclass(frozen=True, slots=True)
 class GapTable:
-    """The table of gaps (see `servers.gap_table`), and those of the slot that are open."""
+    """The table of gaps (see `servers.state.gap_table`), and those of the slot that are open."""
 
     writable: bool = False
     open: tuple[Gap, ...] = ()
@@ -218,7 +218,7 @@ class PostgresSample:
         """Return whether the relay publishes the outbox: never while `slot` exists, even if it is lost.
 
         If the stored publisher cannot be read, running workers decide. That guess is good enough only for
-        monitoring, so commands that make changes use `servers.publisher` instead.
+        monitoring, so commands that make changes use `servers.state.publisher` instead.
         """
         relay = self.relay
         if relay is None or self.slot(slot) is not None:

@@ -23,10 +23,13 @@ from outbox_pipeline.connect import registration, source_server
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.source_server import UnknownServer
 from outbox_pipeline.connect.transport import NotKafkaConnect, NotOffered
-from outbox_pipeline.servers import Connection, postgres, shard_layout, slots, time_limits
-from outbox_pipeline.servers.destination import DestinationSample, destination_of
-from outbox_pipeline.servers.shell_commands import CommandTarget
-from outbox_pipeline.servers.trust import TrustPolicy
+from outbox_pipeline.destinations import destination_of
+from outbox_pipeline.destinations.protocol import DestinationSample
+from outbox_pipeline.servers import Connection, postgres, time_limits
+from outbox_pipeline.servers.postgres import slots
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
+from outbox_pipeline.servers.postgres.trust import TrustPolicy
+from outbox_pipeline.servers.state import shard_layout
 from outbox_pipeline.watch.sources.disk import SizedDisk, of_path
 from outbox_pipeline.watch.sources.identity import IdentitySource
 from outbox_pipeline.watch.sources.kafka import KafkaSource

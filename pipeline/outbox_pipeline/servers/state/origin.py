@@ -22,7 +22,8 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, Say, auxiliary_tables
+from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers.postgres import auxiliary_tables
 
 _COMMENT: Final = re.compile(r"outboxctl: set up on database ([0-9]{1,10}) of server (-?[0-9]{1,20})")
 

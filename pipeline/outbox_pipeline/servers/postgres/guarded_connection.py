@@ -19,7 +19,7 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.errors import Refused
-from outbox_pipeline.servers import trust
+from outbox_pipeline.servers.postgres import trust
 
 # Only a trusted role, or one that it has granted TRIGGER, can change a table that has passed the check.
 RECHECK_SECONDS: Final = 10.0

@@ -10,9 +10,10 @@ from collections.abc import Iterable, Iterator
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, catalog, outbox_shape
-from outbox_pipeline.servers.outbox_shape import EventId
-from outbox_pipeline.servers.positions import PLUGIN
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import catalog, outbox_shape
+from outbox_pipeline.servers.postgres.outbox_shape import EventId
+from outbox_pipeline.servers.postgres.positions import PLUGIN
 
 
 def held_ids(conn: Connection, definition: Definition) -> set[EventId]:

@@ -20,8 +20,9 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, slots, trust
-from outbox_pipeline.servers.relay_names import RelayNames, relay_names
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import slots, trust
+from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 # The reason during and after a switch. It is stored and compared later, so it must not be reworded.
 SWITCH_TO_RELAY = "switch to relay"

@@ -10,9 +10,8 @@ import psycopg
 
 from outbox_connectors.connector.config_view import passes_filters
 from outbox_connectors.findings import Finding
-from outbox_pipeline.servers import catalog
-from outbox_pipeline.servers.positions import publication_of
-from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.postgres import catalog, read_rows
+from outbox_pipeline.servers.postgres.positions import publication_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,9 @@ from outbox_connectors.connector.router_records import RouterRecords
 from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.errors import Refused
 from outbox_connectors.record import AGGREGATE_TYPE_PATTERN, Record, Row, row_record
-from outbox_pipeline.servers import Connection, outbox_shape
-from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 
 ONLY_THE_CONNECTOR = "nothing was changed; only the connector itself can publish events in this format"
 _AGGREGATE_TYPE: Final = re.compile(AGGREGATE_TYPE_PATTERN)

@@ -20,8 +20,8 @@ from outbox_connectors.errors import UsageError
 from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.row_format import RowFormat
-from outbox_pipeline.servers.topic_reader import Arrival, Reader
+from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader
+from outbox_pipeline.servers.postgres.row_format import RowFormat
 
 PER_PARTITION: Final = 5
 MAX_RECORDS: Final = 100

@@ -15,7 +15,7 @@ from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
 from outbox_connectors.definition import Kafka
 from outbox_pipeline.servers.kafka import TO_THE_END, groupless_consumer
-from outbox_pipeline.servers.offset_reader import Partition
+from outbox_pipeline.servers.kafka.offset_reader import Partition
 
 COUNTED: Final = 100  # records that are read in a partition; each later offset is taken for a record
 READ_SECONDS: Final = 1.0  # for one group; the next call goes on where this one stopped

@@ -1,9 +1,4 @@
-"""The protocol of a destination: the broker, or whatever else the relay publishes to.
-
-The implementation for `relay.destination: NAME` is `DESTINATION` in the module
-`outbox_pipeline.destinations.NAME`. It is found by that name, so it may use the relay and the watch. It
-declares its verdicts as the modules of `watch.rules` do.
-"""
+"""The protocol of a destination: the broker, or whatever else the relay publishes to."""
 
 from __future__ import annotations
 
@@ -12,7 +7,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from enum import StrEnum
-from importlib import import_module
 from threading import Event
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol
 
@@ -24,7 +18,7 @@ from outbox_connectors.record import OutboxEvent, Row
 if TYPE_CHECKING:
     from outbox_pipeline.servers import Connection, Say
     from outbox_pipeline.servers.plan import ProvisioningStep, RemovalStep
-    from outbox_pipeline.servers.row_format import RowFormat
+    from outbox_pipeline.servers.postgres.row_format import RowFormat
 
 # If the broker returns a message because no queue takes it, the dead letter's cause starts with this word.
 UNROUTABLE: Final = "unroutable"
@@ -245,14 +239,3 @@ class Destination(ABC):
 
 
 NewProducer = Callable[[int, "RowFormat"], Producer]
-
-
-def implementation(name: str) -> type[Destination]:
-    """Import the implementation of a destination."""
-    kind: type[Destination] = import_module(f"outbox_pipeline.destinations.{name}").DESTINATION
-    return kind
-
-
-def destination_of(definition: Definition) -> Destination:
-    """Return the destination of a definition."""
-    return implementation(definition.destination.name)(definition)

@@ -22,7 +22,8 @@ from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.errors import Failed
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, trust
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import trust
 
 POLL_SECONDS = 0.1
 # Codes are stored. Most are the key of the verdict that saw the loss.

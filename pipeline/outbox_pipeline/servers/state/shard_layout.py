@@ -32,7 +32,7 @@ from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers.catalog import Slot, read_slots
+from outbox_pipeline.servers.postgres.catalog import Slot, read_slots
 
 KIND: Final = "shards"
 SHARDS_DIFFER: Final = "shards_differ"

@@ -15,10 +15,10 @@ from psycopg import sql
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import holds_reference
-from outbox_pipeline.servers import lsn
-from outbox_pipeline.servers.catalog import Sender, Slot
 from outbox_pipeline.servers.plan import FieldChange
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.postgres.catalog import Sender, Slot
+from outbox_pipeline.servers.postgres.shell_commands import psql
 
 PLUGIN = "pgoutput"
 # recover stops the connector first: nothing may read the slot while slot and offset are rebuilt.

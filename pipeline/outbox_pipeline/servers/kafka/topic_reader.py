@@ -44,7 +44,7 @@ from outbox_pipeline.servers.kafka import (
     readable_topics,
     unreachable,
 )
-from outbox_pipeline.servers.offset_reader import OffsetReader, Partition
+from outbox_pipeline.servers.kafka.offset_reader import OffsetReader, Partition
 
 BATCH = 1000
 READ_SECONDS = 0.2

@@ -22,12 +22,12 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.quantities import some_of
-from outbox_pipeline.servers import time_limits, topics
-from outbox_pipeline.servers.kafka import administrator
+from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.kafka import administrator, topics
+from outbox_pipeline.servers.kafka.topic_reader import Reader, topic_pattern
+from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
-from outbox_pipeline.servers.relay_names import RelayNames
-from outbox_pipeline.servers.topic_reader import Reader, topic_pattern
-from outbox_pipeline.servers.topics import TopicState
+from outbox_pipeline.servers.state.relay_names import RelayNames
 
 KIND = "topic"
 # Lowering one of these settings deletes stored events, or makes Kafka refuse events that it used to accept.

@@ -22,7 +22,7 @@ from psycopg.rows import class_row, tuple_row
 from outbox_connectors.definition import Definition, Outbox, TableName
 from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers.auxiliary_tables import SUFFIXES
+from outbox_pipeline.servers.postgres.auxiliary_tables import SUFFIXES
 
 
 @dataclass(frozen=True, slots=True)

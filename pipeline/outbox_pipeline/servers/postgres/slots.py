@@ -21,10 +21,11 @@ from outbox_connectors.findings import Finding
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, lsn, postgres, shard_layout, time_limits
-from outbox_pipeline.servers.catalog import Rights, Sender, Slot, read_slot
+from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
-from outbox_pipeline.servers.positions import (
+from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.postgres.catalog import Rights, Sender, Slot, read_slot
+from outbox_pipeline.servers.postgres.positions import (
     PLUGIN,
     HolderKind,
     PositionCode,
@@ -32,6 +33,7 @@ from outbox_pipeline.servers.positions import (
     differences,
     judge,
 )
+from outbox_pipeline.servers.state import shard_layout
 
 KIND = "slot"
 _STOP_FIRST = "stop the connector, run outboxctl apply, and resume the connector"

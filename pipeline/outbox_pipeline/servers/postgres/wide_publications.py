@@ -17,8 +17,8 @@ from psycopg.rows import class_row
 
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import Refused
-from outbox_pipeline.servers.catalog import DEBEZIUM, publication_statement
 from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.postgres.catalog import DEBEZIUM, publication_statement
 
 _HIDDEN: Final = "<insufficient privilege>"
 REMEDY: Final = (

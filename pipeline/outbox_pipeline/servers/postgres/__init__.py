@@ -17,8 +17,9 @@ from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, Outb
 from outbox_connectors.shared.clients.postgres_connection import kept_alive, shares_sessions, unreachable
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, time_limits, trust
-from outbox_pipeline.servers.guarded_connection import GuardedConnection
+from outbox_pipeline.servers import Connection, time_limits
+from outbox_pipeline.servers.postgres import trust
+from outbox_pipeline.servers.postgres.guarded_connection import GuardedConnection
 
 # SQLSTATEs of a session terminated by a shutdown, administrator or time-out (PostgreSQL docs, appendix A).
 _SESSION_ENDED: Final = frozenset({"25P03", "25P04", "57P01", "57P02", "57P03", "57P05"})

@@ -16,8 +16,8 @@ from outbox_connectors.definition import TableName
 from outbox_connectors.errors import Failed
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.servers import Connection, Say
-from outbox_pipeline.servers.catalog import OpenTransaction
 from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.postgres.catalog import OpenTransaction
 
 PATIENCE_SECONDS = 120.0  # also for a new slot and a concurrent index, for which PostgreSQL waits itself
 POLL_SECONDS: Final = 0.1

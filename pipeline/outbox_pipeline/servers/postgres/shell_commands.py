@@ -13,7 +13,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.text import shell
-from outbox_pipeline.servers import logins
+from outbox_pipeline.servers.postgres import logins
 
 # The commands of outboxctl that work with --connector instead of a definition file.
 WITHOUT_FILE: Final = (

@@ -1,0 +1,103 @@
+"""Find the faults of a relay that publishes to RabbitMQ."""
+
+from __future__ import annotations
+
+from outbox_connectors.definition import RabbitMQ
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.formatting import count
+from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.rules import (
+    RELAY_WAITS,
+    Diagnosis,
+    Effect,
+    Setup,
+    VerdictKind,
+    relay,
+    rule_of,
+    since,
+)
+from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
+
+
+@VerdictKind(
+    "rabbitmq_unreachable",
+    "exchange",
+    "RabbitMQ cannot be reached",
+    Severity.WARNING,
+    precedence=422,  # no relay can start without the broker and the exchange
+    setups=Setup.RELAY,
+    alerts=("OutboxRelayStopped",),
+    effect=Effect.NO_PROOF,
+    explains=RELAY_WAITS,
+)
+def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
+    """Report that the broker does not answer or rejects the login."""
+    unseen = facts.unreachable("rabbitmq")
+    if unseen is None:
+        return None
+    cause = unseen.reason + since(facts.unseen_seconds("rabbitmq"))
+    return relay.while_rows_wait(facts, cause, NextStep(unseen.remedy))
+
+
+@VerdictKind(
+    "rabbitmq_blocked",
+    "exchange",
+    "A RabbitMQ alarm blocks the relay",
+    Severity.WARNING,
+    precedence=426,
+    setups=Setup.RELAY,
+    alerts=("OutboxRelayStopped",),
+    effect=Effect.NO_PROOF,
+    explains=RELAY_WAITS,
+)
+def rabbitmq_blocked(facts: Facts) -> Diagnosis | None:
+    """Report that the broker has stopped reading from publishers."""
+    return relay.destination_fault(facts, "rabbitmq_blocked")
+
+
+@VerdictKind(
+    "exchange_unwritable",
+    "exchange",
+    "The relay cannot publish to the exchange",
+    Severity.WARNING,
+    precedence=424,
+    setups=Setup.RELAY,
+    alerts=("OutboxRelayStopped",),
+    effect=Effect.NO_PROOF,
+    explains=RELAY_WAITS,
+)
+def exchange_unwritable(facts: Facts) -> Diagnosis | None:
+    """Report that the exchange, the permission to publish to it, or a queue of `relay.queues` is missing."""
+    return relay.destination_fault(facts, "exchange_unwritable")
+
+
+@rule_of("events_unroutable", Setup.RELAY)
+def queue_unbound(facts: Facts) -> Finding | None:
+    """Report a queue of `relay.queues` that is not bound to the exchange."""
+    return next((one for one in facts.destination.faults if one.code == "events_unroutable"), None)
+
+
+@VerdictKind(
+    "events_unroutable",
+    "exchange",
+    "Some events have reached no queue",
+    Severity.WARNING,
+    precedence=428,
+    setups=Setup.RELAY,
+    alerts=("OutboxRelayDeadLetters",),
+)
+def events_unroutable(facts: Facts) -> Diagnosis | None:
+    """Report events that became dead letters because RabbitMQ could not route them to any queue."""
+    found, names = relay.seen(facts), facts.names.destination
+    if found is None or not found.unroutable or names.name != RabbitMQ.name:
+        return None
+    more = "at least " if found.dead_letters == DEAD_LETTERS_COUNTED else ""
+    return Diagnosis(
+        f"RabbitMQ returned {more}{count(found.unroutable, 'event')}: no queue was bound to exchange "
+        f"{dict(names.parts)['exchange']} for the routing key",
+        NextStep(
+            "bind a queue for the routing keys in the list, then requeue the events",
+            (relay.LIST_DEAD_LETTERS,),
+        ),
+        evidence={"unroutable": found.unroutable},
+    )
