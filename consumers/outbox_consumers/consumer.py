@@ -22,6 +22,7 @@ from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.process_crashes import ProcessCrashes
 from outbox_consumers.handlers.attempt import Attempts
+from outbox_consumers.handlers.database import BookkeepingConnection, Database, connect, located
 from outbox_consumers.handlers.executor import Executor
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import check_handler, dsn_of, handler_transactions, orm_of
@@ -41,7 +42,6 @@ from outbox_consumers.handlers.routes import (
     Untyped,
     type_name,
 )
-from outbox_consumers.handlers.session import ConsumerSession, Database, connect, located
 from outbox_consumers.handlers.transaction import NewTransaction
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
@@ -52,7 +52,7 @@ from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.inbox_tables import InboxTables
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import FINISH_SECONDS, Loop
-from outbox_consumers.loop.maintenance import InboxMaintenance, KeepIds
+from outbox_consumers.loop.maintenance import IdRetention, InboxMaintenance
 from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.trial import Result, Trial
@@ -133,7 +133,7 @@ class Consumer:
       table next to the inbox.
 
     While it runs, the consumer removes the ids from the inbox whose events Kafka can no longer deliver.
-    `keep_ids` asks to keep them longer: at least for that timedelta, or "forever".
+    `id_retention` asks to keep them longer: at least for that timedelta, or "forever".
 
     Records of a third-party outbox:
 
@@ -164,7 +164,7 @@ class Consumer:
         concurrency: int = 1,
         pool_size: int = 10,
         table: str = DEFAULT_TABLE,
-        keep_ids: KeepIds = None,
+        id_retention: IdRetention = None,
         start: Start = "earliest",
         expired: Expired = "stop",
         ignore: Sequence[str | type] = (),
@@ -202,12 +202,12 @@ class Consumer:
         self._batch_size = batch_size
         self._retry = retry or RetryStrategy()
         self._routes = Routes(unknown, stale, untyped, ignore)
-        self._naming = IdentityRules({} if id_scope is None else id_scope)
+        self._id_rules = IdentityRules({} if id_scope is None else id_scope)
         self._layout = foreign_layout(record)
         self._commit_timeout = commit_timeout
         self._limit = dead_letter_limit or DeadLetterLimit()
         self._dead_letter_topic = dead_letter
-        self._maintenance = InboxMaintenance(name, self._settings, self.topics, keep_ids)
+        self._maintenance = InboxMaintenance(name, self._settings, self.topics, id_retention)
         self._stop = StopRequest()
         self._state = ProcessState()
 
@@ -307,11 +307,11 @@ class Consumer:
             raise UsageError(f"workers={workers}: at least one worker is needed")
         with self._stop.run():
             if workers == 1:
-                fill(self.role(), self.name, listen)
+                fill(self._role(), self.name, listen)
                 return
             if self._orm is not None:
                 self._orm.before_fork()
-            roles = {f"{self.name}-{number}": self.role() for number in range(1, workers + 1)}
+            roles = {f"{self.name}-{number}": self._role() for number in range(1, workers + 1)}
             Fleet(roles, lambda name: None, STOP_SECONDS, listen).run(self._stop)
 
     async def run_async(self) -> None:
@@ -338,9 +338,9 @@ class Consumer:
         async with self._embedded().running():
             yield
 
-    def role(self) -> Role:
+    def _role(self) -> Role:
         """Describe how a worker process runs, stops and monitors this consumer."""
-        return Role(lambda name: self._consume_alone(self._stop), self.stop, self.watched)
+        return Role(lambda name: self._consume_alone(self._stop), self.stop, self._monitored())
 
     def _check(self) -> None:
         require_real_threads()
@@ -361,16 +361,20 @@ class Consumer:
             self.name, database.table, uuid.uuid4(), self._batch_size, disabled=database.pooler
         )
         with ExitStack() as stack:
-            session = stack.enter_context(closing(ConsumerSession(database, crashes.join)))
-            session.open()
-            offsets = Offsets(self._offset_rules, database, session, self.counters, self._naming.topic_ids)
+            bookkeeping = stack.enter_context(closing(BookkeepingConnection(database, crashes.join)))
+            bookkeeping.open()
+            offsets = Offsets(
+                self._offset_rules, database, bookkeeping, self.counters, self._id_rules.topic_ids
+            )
             source = GroupMember(self._settings, self.topics, self.counters, offsets, self._commit_timeout)
             size = min(self._pool_size, self._concurrency)
             pool = stack.enter_context(closing(Pool(partial(connect, database, "outbox consumer"), size)))
             executor = stack.enter_context(closing(host.executor(self._concurrency)))
             try:
-                transactions = stack.enter_context(handler_transactions(self._orm, session, pool, executor))
-                loop = self._loop(source, session, crashes, executor, transactions)
+                transactions = stack.enter_context(
+                    handler_transactions(self._orm, bookkeeping, pool, executor)
+                )
+                loop = self._loop(source, bookkeeping, crashes, executor, transactions)
                 if host.waiting is not None:
                     source.check_settings()
                     TopicListing(self._settings, OPEN_SECONDS).wait_for_broker(host.stopping, host.waiting)
@@ -379,7 +383,7 @@ class Consumer:
                 source.open()
             except BaseException:
                 with suppress(psycopg.Error):
-                    crashes.leave(session.connection())
+                    crashes.leave(bookkeeping.connection())
                 raise
             log.info("%s: consuming %s", self.name, ", ".join(self.topics))
             stack.enter_context(self._maintenance.running(database))
@@ -390,24 +394,24 @@ class Consumer:
     def _loop(
         self,
         source: GroupMember,
-        session: ConsumerSession,
+        bookkeeping: BookkeepingConnection,
         crashes: ProcessCrashes,
         executor: Executor,
         transactions: NewTransaction,
     ) -> Loop:
-        name, table, group = self.name, session.database.table, str(self._settings["group.id"])
+        name, table, group = self.name, bookkeeping.database.table, str(self._settings["group.id"])
         copies = None
         if self._dead_letter_topic:
             copies = DeadLetterTopic(connection_settings(self._settings), self._dead_letter_topic, group)
         trace_handlers(self._routes, name, group)
-        reader = EventReader(self._routes, self._naming, self.counters, self._layout)
+        reader = EventReader(self._routes, self._id_rules, self.counters, self._layout)
         tables = InboxTables(
-            session,
+            bookkeeping,
             Inbox(name, table),
-            Parked(name, table, self._naming, self._layout, pooled=self._concurrency > 1),
+            Parked(name, table, self._id_rules, self._layout, pooled=self._concurrency > 1),
             DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters),
             self.counters,
-            reader.keep_stale,
+            reader.accepts_stale,
         )
         attempts = Attempts(transactions, executor)
         dispatcher = Dispatcher(
@@ -431,27 +435,26 @@ class Consumer:
 
     def health(self) -> Health:
         """Report whether the consumer is alive, and whether it can handle events. Any thread may call it."""
-        return self.watched.health()
+        return self._monitored().health()
 
-    @property
-    def watched(self) -> MonitoredConsumer:
+    def _monitored(self) -> MonitoredConsumer:
         """The object from which the HTTP health server reads this consumer's health and metrics."""
         limit = 3 * poll_budget(self._settings)
         return MonitoredConsumer(self.name, self.counters, self._state, limit)
 
-    def window(self, keep: timedelta | None = None) -> timedelta | None:
+    def _id_window(self, requested: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
         An id is needed for as long as Kafka can redeliver its event, so the retention of the topics sets a
-        minimum. `keep`, or else `keep_ids`, asks for a longer time. Raises RefusedWindow if `keep` is below
-        the minimum, and Unreachable if no broker responds.
+        minimum. `requested`, or else `id_retention`, asks for a longer time. Raises RefusedWindow if
+        `requested` is below the minimum, and Unreachable if no broker responds.
         """
-        return self._maintenance.window(keep)
+        return self._maintenance.window(requested)
 
-    def subscription(self) -> Subscription:
+    def _subscription(self) -> Subscription:
         """Return this consumer's topics, its event types, and its rules for deriving event ids."""
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
-        return Subscription(self.topics, types, self._naming, self._layout, ignored=self._routes.ignored)
+        return Subscription(self.topics, types, self._id_rules, self._layout, ignored=self._routes.ignored)
 
     @property
     def dsn(self) -> Secret:

@@ -7,7 +7,7 @@ OutboxError                            exit code
 ├── Refused
 │   ├── ReadOnlyDatabase               7  a standby, or a read-only session
 │   ├── RefusedWindow                  7  the inbox would forget ids of events that Kafka can still redeliver
-│   └── SharedSession                  7  the dsn points to a transaction pooler, but pooler=True is not set
+│   └── UndeclaredPooler               7  the dsn points to a transaction pooler, but pooler=True is not set
 └── Failed                             1
     ├── FencedConsumer                 1  Kafka removed this consumer from its group permanently
     ├── HandlerInterrupted             1  a handler ended with CancelledError or SystemExit; a failed attempt
@@ -20,7 +20,7 @@ OutboxError                            exit code
     │   ├── TooManyDeadLetters         1  too many events became dead letters
     │   ├── UnknownEventType           1  an event type has no handler, and unknown="fail" is set
     │   └── UntypedRecords             1  no record so far has an event type; the type header may be wrong
-    └── UnprovenTransaction            1  it is unknown whether the effects are committed
+    └── CommitNotConfirmed             1  it is unknown whether the effects are committed
         ├── SwallowedDatabaseError     1  a handler caught a database error and continued
         └── TransactionEndedByHandler  1  a handler committed or rolled back
 
@@ -41,6 +41,7 @@ from outbox_connectors.shared.text.escaping import escape_log_record
 logging.getLogger("outbox_consumers").addFilter(escape_log_record)
 
 __all__ = [
+    "CommitNotConfirmed",
     "Failed",
     "FencedConsumer",
     "HandlerInterrupted",
@@ -53,14 +54,13 @@ __all__ = [
     "RefusedSetting",
     "RefusedWindow",
     "Reject",
-    "SharedSession",
     "Skip",
     "Stopped",
     "SwallowedDatabaseError",
     "TooManyDeadLetters",
     "TransactionEndedByHandler",
+    "UndeclaredPooler",
     "UnknownEventType",
-    "UnprovenTransaction",
     "Unreachable",
     "UnreadablePayload",
     "UntypedRecords",
@@ -72,7 +72,7 @@ class RefusedSetting(UsageError):
     """A Kafka property that would lose, skip or repeat events."""
 
 
-class SharedSession(Refused):
+class UndeclaredPooler(Refused):
     """The dsn points to a connection pooler in transaction mode, but pooler=True is not set."""
 
 
@@ -140,21 +140,21 @@ class NotDelivered(Failed):
     """
 
 
-class UnprovenTransaction(Failed):
+class CommitNotConfirmed(Failed):
     """The consumer could not confirm that a database transaction was committed.
 
     The Kafka offsets of the events in the transaction are therefore not stored.
     """
 
 
-class SwallowedDatabaseError(UnprovenTransaction):
+class SwallowedDatabaseError(CommitNotConfirmed):
     """A handler caught a database error and returned normally.
 
     The error has aborted the transaction, so PostgreSQL would turn a COMMIT into a ROLLBACK.
     """
 
 
-class TransactionEndedByHandler(UnprovenTransaction):
+class TransactionEndedByHandler(CommitNotConfirmed):
     """A handler committed or rolled back, or tried to. Only the consumer may end the transaction."""
 
 

@@ -42,7 +42,7 @@ _NOT_READ: Final[Any] = object()
 _SHOWN_TYPE_BYTES: Final = 300
 
 
-def about(event: Event, attempt: int | None = None) -> dict[str, object]:
+def log_fields(event: Event, attempt: int | None = None) -> dict[str, object]:
     """Return the fields that describe an event in a log entry, to be passed as `extra=` to the logger."""
     topic, partition, offset = event.position
     key = event.raw_key
@@ -71,18 +71,18 @@ class Event(Generic[Data]):
     __slots__ = (
         "_attempt",
         "_data",
+        "_id_text",
+        "_packed_id",
         "_place",
         "_previous",
         "_raw_type",
         "_route",
-        "id_text",
         "message",
-        "packed_id",
     )
 
     message: Message
-    packed_id: bytes
-    id_text: bytes  # the text of an id that is not a UUID; not set for other events
+    _packed_id: bytes
+    _id_text: bytes  # the text of an id that is not a UUID; not set for other events
     _attempt: int
     _place: int  # index of its record in the RecordBatch; once scheduled, in the order of arrival
     _previous: Message | None  # once scheduled: the record before its own in its partition
@@ -125,10 +125,10 @@ class Event(Generic[Data]):
         plain = data is None or isinstance(data, bytes)
         value = data if plain else to_json(data).encode(errors="backslashreplace")
         self.message = Message(topic, partition, offset, key.encode(), value, record)
-        self.packed_id = packed
+        self._packed_id = packed
 
     @classmethod
-    def of(cls, message: Message, naming: IdentityRules = USUAL) -> Event:
+    def _from_message(cls, message: Message, id_rules: IdentityRules = USUAL) -> Event:
         """Create an event from a Kafka record, decoding only its id and type. Never raises.
 
         If the record's headers cannot be read, the event has no type. Its id is then derived from the
@@ -139,17 +139,19 @@ class Event(Generic[Data]):
         headers = read_headers(message) or []
         event._raw_type = type_of(headers)
         text, position = header_value(headers, ID_HEADER, 0), event.position
-        event.packed_id, hashed = identity_of(text, naming.scope_of(position[0]), headers, position, naming)
+        event._packed_id, hashed = identity_of(
+            text, id_rules.scope_of(position[0]), headers, position, id_rules
+        )
         if hashed:
-            event.id_text = hashed
+            event._id_text = hashed
         return event
 
     @classmethod
-    def kept(cls, message: Message, packed_id: bytes, raw_type: bytes | None) -> Event:
+    def _from_stored(cls, message: Message, packed_id: bytes, raw_type: bytes | None) -> Event:
         """Rebuild an event that was saved in a table, from its record and its saved id and type."""
         event = cls.__new__(cls)
         event.message = message
-        event.packed_id = packed_id
+        event._packed_id = packed_id
         event._raw_type = raw_type or None
         return event
 
@@ -160,17 +162,17 @@ class Event(Generic[Data]):
 
     @property
     def id(self) -> UUID:
-        """The id that the writer gave the event: the same on every delivery, replay and redrive.
+        """The id that the writer gave the event: the same on every delivery, replay and retry.
 
         If the writer's id is not a UUID, such as "42", this is a UUID derived from that id and its scope (by
         default, the topic).
         """
-        return UUID(bytes=self.packed_id)
+        return UUID(bytes=self._packed_id)
 
     @property
     def has_own_id(self) -> bool:
         """Whether the record carries an id. If not, `id` is derived from topic, partition and offset."""
-        return self.packed_id[6:] != position_id(*self.position)[6:]
+        return self._packed_id[6:] != position_id(*self.position)[6:]
 
     @property
     def attempt(self) -> int:
@@ -254,7 +256,7 @@ class Event(Generic[Data]):
             name = route.payload_class.__name__
             raise UnreadablePayload(f"the payload of {self!r} is not a valid {name}: {error}") from None
 
-    def forget_data(self) -> None:
+    def _forget_data(self) -> None:
         """Drop the parsed payload, which a handler may have changed."""
         if hasattr(self, "_data"):
             del self._data

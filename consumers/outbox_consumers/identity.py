@@ -67,7 +67,7 @@ USUAL: Final = IdentityRules()
 
 
 def identity_of(
-    text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int], naming: IdentityRules
+    text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int], id_rules: IdentityRules
 ) -> tuple[bytes, bytes]:
     """Return a record's inbox id, and `text` (its raw id field) if that was hashed. Never raises.
 
@@ -82,8 +82,8 @@ def identity_of(
     packed = packed_uuid(text or b"")
     if packed and packed != NIL:
         return packed, b""
-    if text is None or says_nothing(text):
-        derived = position_id(*position, naming.topic_ids.get(position[0], ""))
+    if text is None or is_placeholder(text):
+        derived = position_id(*position, id_rules.topic_ids.get(position[0], ""))
         return _dead_letter_id(headers) or derived, b""
     return _dead_letter_id(headers) or scoped_id(scope, text), text
 
@@ -117,7 +117,7 @@ def packed_uuid(text: bytes) -> bytes:
     return packed if marked or packed == NIL else b""
 
 
-def says_nothing(text: bytes) -> bool:
+def is_placeholder(text: bytes) -> bool:
     """Return whether an id is a placeholder: empty, blank, the nil UUID, or a word such as "null"."""
     return text.strip(_BLANK).lower() in _NOTHING or packed_uuid(text.strip(_BLANK + b"{}")) == NIL
 

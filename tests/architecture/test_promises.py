@@ -210,7 +210,7 @@ CONSUMER_METRICS = {
     "outbox_consumer_lag",
     "outbox_consumer_revoked_total",
     "outbox_consumer_seconds_since_poll",
-    "outbox_consumer_singles_total",
+    "outbox_consumer_isolated_events_total",
     "outbox_consumer_skipped_events_total",
     "outbox_consumer_stalls_total",
     "outbox_consumer_without_id_total",

@@ -28,7 +28,7 @@ from outbox_consumers.durable import DurableInbox, Job, steps
 from outbox_consumers.durable.jobs import JobWriter
 from outbox_consumers.durable.lease import LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
-from outbox_consumers.durable.registered_worker import WorkerSession
+from outbox_consumers.durable.registered_worker import WorkerConnection
 from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox import schema
@@ -315,7 +315,7 @@ def install(self_kill: SelfKill) -> None:
     call_after(JobQueue, "finish_statement", finished)
     call_after(HandlerTransaction, "commit", committed)
     call_after(JobQueue, "fail", lambda self, result: self_kill.after("fail"))
-    call_after(WorkerSession, "commit", committed)
+    call_after(WorkerConnection, "commit", committed)
     call_after(JobWorker, "_take", taken)
     call_after(JobWorker, "_flush_handled", lambda self, result: self_kill.after("flush"))
     call_after(JobWriter, "enqueue", lambda self, result: self_kill.after("enqueue"))

@@ -77,7 +77,7 @@ def why_no_heartbeat(
     name, topic = definition.connect.connector, definition.heartbeat_topic
     if live is None:
         return f"there is no connector {name}"
-    if reason := next(_obstacles(definition, View(live)), ""):
+    if reason := next(_reasons_against(definition, View(live)), ""):
         return reason
     if topic_exists is None:
         return f"cannot determine whether topic {topic} exists"
@@ -113,7 +113,7 @@ def has_heartbeat_table(definition: Definition) -> bool:
     return bool(heartbeat_topics(definition))
 
 
-def _obstacles(definition: Definition, view: View) -> Iterator[str]:
+def _reasons_against(definition: Definition, view: View) -> Iterator[str]:
     name, wanted, table = (
         definition.connect.connector,
         render_for_oldest(definition),

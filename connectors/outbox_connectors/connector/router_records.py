@@ -174,7 +174,7 @@ def used_columns(definition: Definition) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name for name in (*names, record.timestamp) if name))
 
 
-def obstacles(definition: Definition, columns: Mapping[str, TableColumn]) -> Iterator[str]:
+def unsupported_parts(definition: Definition, columns: Mapping[str, TableColumn]) -> Iterator[str]:
     """Yield the reasons why `RouterRecords` cannot reproduce the records of a table."""
     record, outbox = definition.record, definition.outbox
     key, payload = outbox.column("aggregate_id"), outbox.column("payload")
@@ -202,7 +202,7 @@ def obstacles(definition: Definition, columns: Mapping[str, TableColumn]) -> Ite
 class RouterRecords:
     """Converts the rows of one table to the Kafka records that Debezium's Event Router would write.
 
-    Call `obstacles()` first to check that the table is supported. `run_id` identifies one run of the
+    Call `unsupported_parts()` first to check that the table is supported. `run_id` identifies one run of the
     publishing process. It is written to the header `__debezium.context.runId`.
     """
 

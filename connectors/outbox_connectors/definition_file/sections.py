@@ -66,12 +66,12 @@ def definition_of(tree: Members, source: str) -> Definition:
     )
     if other:
         return _without_connector(root, definition)
-    if found := shard_obstacle(definition):
+    if found := unshardable_key(definition):
         raise postgres.fault("shards", f"is not usable: {found[0]}", found[1])
     return definition
 
 
-def shard_obstacle(definition: Definition) -> tuple[str, str] | None:
+def unshardable_key(definition: Definition) -> tuple[str, str] | None:
     """Return a (problem, remedy) pair if `postgres.shards` cannot be used as set; otherwise None."""
     if definition.postgres.shards == 1:
         return None

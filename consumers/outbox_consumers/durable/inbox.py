@@ -33,6 +33,7 @@ from outbox_consumers.event import Event, type_and_data
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.administration import DeadJob, dead_job
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
+from outbox_consumers.handlers.database import Database, located
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import check_handler, dsn_of, orm_of
 from outbox_consumers.handlers.retry import RetryStrategy
@@ -48,10 +49,9 @@ from outbox_consumers.handlers.routes import (
     Untyped,
     type_name,
 )
-from outbox_consumers.handlers.session import Database, located
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claiming, cursor_of, giving_back
-from outbox_consumers.loop.maintenance import KeepIds
+from outbox_consumers.loop.maintenance import IdRetention
 from outbox_consumers.loop.offsets import Expired, Start
 from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
@@ -80,7 +80,7 @@ class DurableInbox(JobApplication):
 
     Jobs with the same key are handled one at a time and in order; a failed job delays only its own key. A
     worker that has not renewed its lease for `lease` seconds is considered dead: its session is terminated
-    and its jobs become available to other workers. Finished jobs stay in the table for `keep` seconds.
+    and its jobs become available to other workers. Finished jobs stay in the table for `retention` seconds.
 
     `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain a NOTIFY, so on a busy
     database `notify=False` may be better. A job then waits up to a second before a worker finds it.
@@ -88,9 +88,9 @@ class DurableInbox(JobApplication):
     `concurrency` is how many handlers each worker runs at once. It, `pool_size` and `sessions` are as for
     `Consumer`.
 
-    `start`, `expired`, `record`, `ignore`, `unknown`, `untyped`, `id_scope` and `keep_ids` apply to events
-    from Kafka, as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`. The ids
-    given to `put` are then kept for `keep_ids`, by default forever.
+    `start`, `expired`, `record`, `ignore`, `unknown`, `untyped`, `id_scope` and `id_retention` apply to
+    events from Kafka, as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`.
+    The ids given to `put` are then kept for `id_retention`, by default forever.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class DurableInbox(JobApplication):
         topics: Sequence[str] = (),
         retry: RetryStrategy | None = None,
         table: str = DEFAULT_TABLE,
-        keep_ids: KeepIds = None,
+        id_retention: IdRetention = None,
         concurrency: int = 1,
         pool_size: int = 10,
         batch_size: int = 1000,
@@ -116,29 +116,29 @@ class DurableInbox(JobApplication):
         record: RecordLayout | str = "outbox",
         id_scope: str | Mapping[str, str] | None = None,
         lease: float = 30.0,
-        keep: float = 0.0,
+        retention: float = 0.0,
         notify: bool = True,
         grace: float = 30.0,
         lock_timeout: float = 10.0,
     ) -> None:
         if not name or "\0" in name:
             raise UsageError("a durable inbox needs a name", remedy='write DurableInbox("billing", ...)')
-        if lease < 1 or grace < 0 or keep < 0:
+        if lease < 1 or grace < 0 or retention < 0:
             raise UsageError(
-                f"lease={lease:g}, grace={grace:g}, keep={keep:g}: "
-                "lease must be at least 1 second, and grace and keep must not be negative"
+                f"lease={lease:g}, grace={grace:g}, retention={retention:g}: "
+                "lease must be at least 1 second, and grace and retention must not be negative"
             )
         if concurrency < 1 or pool_size < 1:
             raise UsageError(f"concurrency={concurrency}, pool_size={pool_size}: both must be at least 1")
         orm = orm_of(sessions)
         database = Database(dsn_of(dsn, orm), name, table, lock_timeout, idle_timeout=0)
-        super().__init__(name, database, grace, keep_ids)
+        super().__init__(name, database, grace, id_retention)
         self._orm = orm
         self._retry = retry or RetryStrategy()
         self._concurrency = concurrency
         self._pool_size = pool_size
         self._lease = lease
-        self._keep = keep
+        self._retention = retention
         self._stale: OnStale = "stop" if stale == "dead_letter" else stale
         self._layout = foreign_layout(record)
         self._routes = Routes(ignore=ignore)
@@ -150,7 +150,7 @@ class DurableInbox(JobApplication):
                 name, kafka=kafka or {}, topics=topics, dsn=self.dsn, table=table, batch_size=batch_size,
                 start=start, expired=expired, unknown=unknown, stale=stale, untyped=untyped,
                 id_scope=id_scope, lock_timeout=lock_timeout,
-                record=record, ignore=ignore, keep_ids=keep_ids,
+                record=record, ignore=ignore, id_retention=id_retention,
             )  # fmt: skip
 
     def __repr__(self) -> str:
@@ -313,7 +313,7 @@ class DurableInbox(JobApplication):
             located(self._database),
             lease,
             self._retry,
-            self._keep,
+            self._retention,
             self._layout,
             self._orm,
             self._concurrency,
@@ -355,12 +355,12 @@ class DurableInbox(JobApplication):
         wanted = DeadLetterFilter(consumer=self.name, event_type=event_type, limit=limit)
         return [dead_job(found, self._layout) for found in find(conn, wanted, self.table, JOB)]
 
-    def redrive(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
+    def retry(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
         """Put dead jobs back in the queue with their attempt counts reset, and return the number of jobs.
 
         Runs in the caller's transaction.
         """
-        count = dead_letter.redrive(conn, [job.position for job in jobs], self.table, kind=JOB)
+        count = dead_letter.retry(conn, [job.position for job in jobs], self.table, kind=JOB)
         self._writer.notify(conn)
         return count
 
@@ -371,7 +371,7 @@ class DurableInbox(JobApplication):
         """
         return dead_letter.discard(conn, [job.position for job in jobs], self.table, JOB)
 
-    def mend(self, conn: psycopg.Connection[Any]) -> int:
+    def repair(self, conn: psycopg.Connection[Any]) -> int:
         """Repair the job queue after its rows were deleted or changed by hand.
 
         Jobs with the same key run in order, so deleting one job can leave the next one blocked forever.

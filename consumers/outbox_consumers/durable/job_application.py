@@ -22,15 +22,15 @@ from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.durable.lease import LeaseRenewal
-from outbox_consumers.durable.registered_worker import RegisteredWorker, WorkerSession
+from outbox_consumers.durable.registered_worker import RegisteredWorker, WorkerConnection
 from outbox_consumers.errors import UsageError
+from outbox_consumers.handlers.database import Database
 from outbox_consumers.handlers.executor import Executor
 from outbox_consumers.handlers.orm import Orm, handler_transactions
 from outbox_consumers.handlers.pool import Pool
-from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Embedded, Host, HostedPart, StopRequest
-from outbox_consumers.loop.maintenance import InboxMaintenance, KeepIds
+from outbox_consumers.loop.maintenance import IdRetention, InboxMaintenance
 from outbox_consumers.processes.fleet import Address, Fleet, Role, require_real_threads
 from outbox_consumers.processes.health import ProcessState
 from outbox_consumers.records.subscription import Subscription
@@ -107,7 +107,7 @@ class MonitoredWorker:
 class JobApplication(ABC):
     """Base class that runs job workers and, optionally, a receiver that stores Kafka events as jobs."""
 
-    def __init__(self, name: str, database: Database, grace: float, keep_ids: KeepIds) -> None:
+    def __init__(self, name: str, database: Database, grace: float, id_retention: IdRetention) -> None:
         self.name = name
         self.counters = WorkCounters()
         self._grace = grace
@@ -118,7 +118,7 @@ class JobApplication(ABC):
         self._state = ProcessState()
         self._receiver: Consumer | None = None
         self._orm: Orm | None = None
-        self._maintenance_without_topics = InboxMaintenance(name, {}, (), keep_ids)
+        self._maintenance_without_topics = InboxMaintenance(name, {}, (), id_retention)
 
     def run(self, workers: int = 4, listen: Address | None = None) -> None:
         """Run `workers` worker processes until SIGTERM, SIGINT or `stop`.
@@ -140,10 +140,10 @@ class JobApplication(ABC):
         roles = {f"worker-{number}": worker for number in range(1, workers + 1)}
         if self._receiver is not None:
             receive = partial(self._receiver._consume_alone, self._stop)
-            roles["receiver"] = Role(lambda name: receive(), self.stop, self._receiver.watched)
+            roles["receiver"] = Role(lambda name: receive(), self.stop, self._receiver._monitored())
         if self._orm is not None:  # a mistake is reported once, and not by each worker again and again
             with (
-                closing(WorkerSession(self._database)) as own,
+                closing(WorkerConnection(self._database)) as own,
                 closing(Executor()) as executor,
                 handler_transactions(self._orm, own, Pool(own.connection, 1), executor),
             ):
@@ -199,20 +199,20 @@ class JobApplication(ABC):
             problem=health.problem or receiver.problem,
         )
 
-    def window(self, keep: timedelta | None = None) -> timedelta | None:
+    def _id_window(self, requested: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
         The minimum follows from the retention of the Kafka topics, because an id must outlive its
-        record. Pass `keep` to request a longer time. Raises RefusedWindow if `keep` is below the
+        record. Pass `requested` to request a longer time. Raises RefusedWindow if `requested` is below the
         minimum. If the application reads no topics, the minimum is a day and the default is forever.
         """
-        return self._maintenance.window(keep)
+        return self._maintenance.window(requested)
 
-    def subscription(self) -> Subscription:
+    def _subscription(self) -> Subscription:
         """Return the Kafka subscription of the application. Raises UsageError if it has no topics."""
         if self._receiver is None:
             raise UsageError(f"{self!r} has no topics", remedy="name an application that reads from Kafka")
-        return self._receiver.subscription()
+        return self._receiver._subscription()
 
     @property
     def dsn(self) -> Secret:
@@ -245,9 +245,9 @@ class JobApplication(ABC):
 
     @contextmanager
     def _connected(self) -> Iterator[psycopg.Connection[Any]]:
-        with closing(WorkerSession(self._database)) as session:
-            session.open()
-            yield session.connection()
+        with closing(WorkerConnection(self._database)) as bookkeeping:
+            bookkeeping.open()
+            yield bookkeeping.connection()
 
     def _embedded(self) -> Embedded:
         require_real_threads()
@@ -271,10 +271,10 @@ class JobApplication(ABC):
 
     def _expire(self, name: str) -> None:
         """Expire the lease of a dead process, so that other workers can take its jobs immediately."""
-        with closing(WorkerSession(self._database)) as session:
+        with closing(WorkerConnection(self._database)) as bookkeeping:
             values = {"consumer": self._database.consumer, "name": name}
-            cursor_of(session.connection()).execute(sql.of(self.table)["durable_expire_lease"], values)
-            session.commit()
+            cursor_of(bookkeeping.connection()).execute(sql.of(self.table)["durable_expire_lease"], values)
+            bookkeeping.commit()
 
 
 def _check_process(workers: int) -> None:

@@ -183,7 +183,7 @@ def columns(
         "queues": [queue_of(event) for event in events],
         "priorities": [job.priority for job in jobs] if jobs else [0] * len(events),
         "due": [job.run_at for job in jobs] if jobs else [None] * len(events),
-        "ids": PackedIds.of([event.packed_id for event in events]),
+        "ids": PackedIds.of([event._packed_id for event in events]),
         "types": [r["event_type"] for r in rows],
         "topics": [r["topic"] for r in rows],
         "partitions": [r["partition"] for r in rows],

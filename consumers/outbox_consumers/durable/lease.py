@@ -20,9 +20,9 @@ from psycopg import sql as composing
 from outbox_consumers import sql
 from outbox_consumers.durable.jobs import LeasedJob, WorkCounters
 from outbox_consumers.durable.queue import PURGE_AT_ONCE, JobQueue
+from outbox_consumers.handlers.database import Database
 from outbox_consumers.handlers.executor import Call
 from outbox_consumers.handlers.routes import Route
-from outbox_consumers.handlers.session import Database
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import OwnStatements
@@ -263,7 +263,7 @@ class LeaseRenewal:
     def _rescue_jobs(self, conn: psycopg.Connection[Any]) -> None:
         values = {"consumer": self._consumer}
         dead = conn.execute(self._sql["durable_remove_expired_workers"], values).fetchall()
-        rescued = conn.execute(self._sql["durable_requeue"], values, prepare=False).rowcount
+        rescued = conn.execute(self._sql["durable_take_back"], values, prepare=False).rowcount
         for name, ended in dead:
             log.warning(
                 "the lease of worker %s has expired%s", name, ", its session was terminated" if ended else ""

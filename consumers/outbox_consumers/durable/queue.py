@@ -41,12 +41,16 @@ class JobQueue(KeyQueues):
     after the table has grown to a million rows.
     """
 
-    def __init__(self, consumer: str, table: str, keep: float, layout: RecordLayout | None = None) -> None:
+    def __init__(
+        self, consumer: str, table: str, retention: float, layout: RecordLayout | None = None
+    ) -> None:
         super().__init__(consumer, table)
         self._layout = layout
-        self._keep = keep
-        self._finish = self._sql["durable_finish_keeping" if keep else "durable_finish"]
-        self._finish_one = self._sql["durable_finish_one_keeping" if keep else "durable_finish_one"].decode()
+        self._retention = retention
+        self._finish = self._sql["durable_finish_keeping" if retention else "durable_finish"]
+        self._finish_one = self._sql[
+            "durable_finish_one_keeping" if retention else "durable_finish_one"
+        ].decode()
         self._advance_one = self._sql["durable_advance_one"].decode()
         self._quoted_consumer = quote(consumer)
 
@@ -106,9 +110,11 @@ class JobQueue(KeyQueues):
         return self._run(cursor_of(conn), "durable_give_back", delay=delay, **_fences(worker, jobs)).rowcount
 
     def purge(self, conn: psycopg.Connection[Any]) -> int:
-        if not self._keep:
+        if not self._retention:
             return 0
-        return self._run(cursor_of(conn), "durable_purge", keep=self._keep, limit=PURGE_AT_ONCE).rowcount
+        return self._run(
+            cursor_of(conn), "durable_purge", retention=self._retention, limit=PURGE_AT_ONCE
+        ).rowcount
 
 
 def is_lost_job(error: BaseException) -> bool:

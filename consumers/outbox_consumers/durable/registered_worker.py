@@ -18,9 +18,9 @@ from outbox_consumers.durable.jobs import WorkCounters, missing
 from outbox_consumers.durable.lease import JobsInProgress, Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.errors import ReadOnlyDatabase
+from outbox_consumers.handlers.database import BookkeepingConnection, Database, connect
 from outbox_consumers.handlers.orm import Orm
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
-from outbox_consumers.handlers.session import ConsumerSession, Database, connect
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Host
 from outbox_consumers.records.record_layout import RecordLayout
@@ -31,7 +31,7 @@ POLL_SECONDS: Final = 1.0
 DATABASE_ERRORS: Final = (psycopg.Error, ReadOnlyDatabase)  # the latter during a failover
 
 
-class WorkerSession(ConsumerSession):
+class WorkerConnection(BookkeepingConnection):
     """The session on which a worker takes and ends jobs. Its first statement begins a transaction."""
 
     def _connect(self) -> psycopg.Connection[Any]:
@@ -47,7 +47,7 @@ class WorkerSettings:
     database: Database
     lease: Lease
     retry: RetryStrategy
-    keep: float  # seconds for which done jobs are kept
+    retention: float  # seconds for which done jobs are kept
     layout: RecordLayout | None
     orm: Orm | None = None
     concurrency: int = 1
@@ -65,8 +65,8 @@ class RegisteredWorker(ABC):
         self._settings = settings
         self._counters = counters
         self._now = now
-        self._session = WorkerSession(database)
-        self._queue = JobQueue(database.consumer, database.table, settings.keep, settings.layout)
+        self._bookkeeping = WorkerConnection(database)
+        self._queue = JobQueue(database.consumer, database.table, settings.retention, settings.layout)
         self._jobs = JobsInProgress()
         self.renewal = LeaseRenewal(database, settings.lease, self._jobs, self._queue, counters, now)
         self._sql = sql.of(database.table)
@@ -83,8 +83,8 @@ class RegisteredWorker(ABC):
         Raises Unreachable, ReadOnlyDatabase or InboxUnusable if startup fails. If the database becomes
         unreachable later, the worker waits for it.
         """
-        with closing(self._session), ExitStack() as running:
-            self._session.open()
+        with closing(self._bookkeeping), ExitStack() as running:
+            self._bookkeeping.open()
             running.enter_context(self._prepared_for(host))
             self._ensure_registered()
             self.renewal.start()
@@ -121,7 +121,7 @@ class RegisteredWorker(ABC):
         """
         if self._is_registered():
             return
-        conn = self._session.connection()
+        conn = self._bookkeeping.connection()
         self._former_id, self._worker_id = self._worker_id or self._former_id, 0
         self.renewal.set_worker(None)
         values = {
@@ -136,7 +136,7 @@ class RegisteredWorker(ABC):
             found = cursor.execute(self._sql["durable_register"], values).fetchone()
         except errors.UndefinedTable:
             raise missing(self._settings.database.table) from None
-        self._session.commit()
+        self._bookkeeping.commit()
         assert found is not None
         self._worker_id, self._former_id, self._registered_conn = found[0], 0, conn
         self.renewal.label = found[1]
@@ -148,18 +148,18 @@ class RegisteredWorker(ABC):
             self._finish()
             if self._worker_id:
                 self.renewal.set_worker(None)
-                cursor_of(self._session.connection()).execute(
+                cursor_of(self._bookkeeping.connection()).execute(
                     self._sql["durable_unregister"], {"worker": self._worker_id}
                 )
-                self._session.commit()
+                self._bookkeeping.commit()
         except DATABASE_ERRORS as error:
             log.warning(
                 "could not release this worker's jobs; they are freed when its lease expires: %s", error
             )
-            self._session.rollback()
+            self._bookkeeping.rollback()
 
     def _back_off_or_raise(self, error: Exception) -> None:
-        self._session.rollback()
+        self._bookkeeping.rollback()
         if not is_transient(error):
             raise error
         self._outages += 1

@@ -40,7 +40,7 @@ from outbox_consumers.durable.registered_worker import (
     WorkerSettings,
 )
 from outbox_consumers.errors import InboxUnusable, Stopped
-from outbox_consumers.event import about
+from outbox_consumers.event import log_fields
 from outbox_consumers.failures.classification import (
     Disposition,
     FailureKind,
@@ -52,12 +52,12 @@ from outbox_consumers.failures.dead_letter import FailureHistory, describe, stor
 from outbox_consumers.failures.process_crashes import CrashedTooOften
 from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.attempt import Attempts
+from outbox_consumers.handlers.database import Database, connect
 from outbox_consumers.handlers.executor import CANCEL_SECONDS, CHECK_SECONDS, Call, Executor, HandlerCancelled
 from outbox_consumers.handlers.orm import handler_transactions
-from outbox_consumers.handlers.plain import plain_transactions
 from outbox_consumers.handlers.pool import Pool
+from outbox_consumers.handlers.psycopg_transaction import psycopg_transactions
 from outbox_consumers.handlers.routes import Routes
-from outbox_consumers.handlers.session import Database, connect
 from outbox_consumers.handlers.transaction import HandlerTransaction, NewTransaction
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.loop.embedded import Host
@@ -101,7 +101,9 @@ class JobWorker(RegisteredWorker):
         try:
             with (
                 closing(host.executor(settings.concurrency)) as self._executor,
-                handler_transactions(settings.orm, self._session, self._pool, self._executor) as transactions,
+                handler_transactions(
+                    settings.orm, self._bookkeeping, self._pool, self._executor
+                ) as transactions,
             ):
                 self._new_transaction = transactions
                 yield
@@ -110,15 +112,15 @@ class JobWorker(RegisteredWorker):
 
     def _registered(self) -> None:
         """Label the handlers' sessions, so that another worker can end them when this lease has expired."""
-        self._session.database = replace(self._session.database, label=self.renewal.label)
+        self._bookkeeping.database = replace(self._bookkeeping.database, label=self.renewal.label)
         if self._settings.orm is None:
             self._pool.close()
             self._pool = self._new_pool()
-            self._new_transaction = plain_transactions(self._session.database, self._pool)
+            self._new_transaction = psycopg_transactions(self._bookkeeping.database, self._pool)
 
     def _new_pool(self) -> Pool:
         size = min(self._settings.pool_size, self._settings.concurrency)
-        return Pool(partial(_connect_labelled, self._session.database), size)
+        return Pool(partial(_connect_labelled, self._bookkeeping.database), size)
 
     def _work_once(self, stopping: Callable[[], bool]) -> None:
         if not self._is_registered():
@@ -166,11 +168,11 @@ class JobWorker(RegisteredWorker):
 
     def _take(self, limit: int) -> list[LeasedJob]:
         held = len(self._submitted) + len(self._unsubmitted)
-        conn = self._session.connection()
+        conn = self._bookkeeping.connection()
         self._queue.sort_new(conn)
         self._queue.activate_due(conn)
         jobs = self._queue.take(conn, self._worker_id, limit)
-        self._session.commit()
+        self._bookkeeping.commit()
         self._counters.taken += len(jobs)
         self._jobs.add(jobs, self._now())
         self._unsubmitted.extend(jobs)
@@ -298,7 +300,7 @@ class JobWorker(RegisteredWorker):
             self._counters.transient += 1
             log.warning(
                 "%r: %s; trying again soon", job.event, describe(error),
-                exc_info=exc_info(error), extra=about(job.event),
+                exc_info=exc_info(error), extra=log_fields(job.event),
             )  # fmt: skip
             self._give_back([job], delay)
             return
@@ -308,7 +310,7 @@ class JobWorker(RegisteredWorker):
             return
         log.error(
             "%r failed, attempt %d, trying again in %.1f s: %s", job.event, attempts, delay, describe(error),
-            exc_info=exc_info(error), extra=about(job.event, attempts),
+            exc_info=exc_info(error), extra=log_fields(job.event, attempts),
         )  # fmt: skip
         text = stored_error(error)
         if self._write(lambda conn: self._queue.fail(conn, self._worker_id, job, attempts, text, delay)) == 0:
@@ -317,7 +319,7 @@ class JobWorker(RegisteredWorker):
     def _mark_dead(self, job: LeasedJob, attempts: int, error: Exception) -> None:
         log.error(
             "dead job %r, attempt %d: %s", job.event, attempts, describe(error),
-            exc_info=exc_info(error), extra=about(job.event, attempts),
+            exc_info=exc_info(error), extra=log_fields(job.event, attempts),
         )  # fmt: skip
         text = stored_error(error)
         dead = self._write(lambda conn: self._queue.mark_dead(conn, self._worker_id, job, attempts, text))
@@ -331,10 +333,10 @@ class JobWorker(RegisteredWorker):
         releases its jobs for another attempt.
         """
         try:
-            count = statement(self._session.connection())
-            self._session.commit()
+            count = statement(self._bookkeeping.connection())
+            self._bookkeeping.commit()
         except DATABASE_ERRORS as error:
-            self._session.rollback()
+            self._bookkeeping.rollback()
             self._registered_conn = None
             log.warning("jobs stay leased until the lease expires: %s", error)
             return None

@@ -1,4 +1,4 @@
-"""Handling of failed events: retries, parking, dead letters and redrives.
+"""Handling of failed events: retries, parking and dead letters.
 
 When a handler fails, the module `classification` determines the kind of error: specific to the event,
 transient, a database outage, or fatal. Its `disposition` then chooses one of four outcomes, from that
@@ -13,5 +13,5 @@ kind, the handler's `on_failure` setting and the number of attempts so far:
 An event that crashes the whole process raises no error. The module `process_crashes` finds such an event
 after the restart, and makes it a dead letter after three crashes. For a parked event, its row counts them.
 
-The module `administration` lets an operator list, discard and redrive dead letters.
+The module `administration` lets an operator list, discard and retry dead letters.
 """

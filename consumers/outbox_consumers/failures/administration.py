@@ -1,4 +1,4 @@
-"""List, redrive and discard dead letters (Consumer) and dead jobs (DurableInbox) through one interface."""
+"""List, retry and discard dead letters (Consumer) and dead jobs (DurableInbox) through one interface."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from outbox_consumers.failures.dead_letter import (
     EVENT,
     JOB,
     PARKED,
-    REDRIVE_SHIFT,
+    RETRY_SHIFT,
     DeadLetterFilter,
     ListCursor,
     event_of,
@@ -59,7 +59,7 @@ def _after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
     if entry["kind"] == EVENT:
         return replace(before, letter=entry["position"])
     if entry["kind"] == PARKED:
-        return replace(before, job=entry["position"] + REDRIVE_SHIFT)
+        return replace(before, job=entry["position"] + RETRY_SHIFT)
     microseconds = (entry["last_failed_at"] - EPOCH) // timedelta(microseconds=1)
     return ListCursor(before.letter, entry["position"], microseconds)
 
@@ -75,10 +75,10 @@ def read_whole(
             yield entry | whole
 
 
-def redrive(
+def retry(
     conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str, rate: float = 0
 ) -> None:
-    """Requeue the dead letters and dead jobs in `found`, so that they are tried again.
+    """Retry the dead letters and dead jobs in `found`, so that they are tried again.
 
     Does not commit. Consumers pick up the entries about a second after the caller commits. Entries
     with the same key keep their order.
@@ -86,7 +86,7 @@ def redrive(
     `rate` is the number of entries to release to consumers per second, or 0 for no limit.
     """
     for kind, positions in _positions(found):
-        dead_letter.redrive(conn, positions, table, rate, kind)
+        dead_letter.retry(conn, positions, table, rate, kind)
 
 
 def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str) -> None:

@@ -14,7 +14,7 @@ from outbox_consumers.failures.dead_letter import FailureHistory
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
 from outbox_consumers.handlers.routes import DEFAULT_ATTEMPTS, OnFailure
 
-SETBACKS_BEFORE_PARKING: Final = 3
+TRANSIENT_FAILURES_BEFORE_PARKING: Final = 3
 
 
 class FailureKind(Enum):
@@ -114,11 +114,13 @@ def decide(
         return Decision(Disposition.RETRY, history, TRANSIENT.delay(1, chance))
     since = history.since or now
     if kind is FailureKind.TRANSIENT:
-        history = FailureHistory(history.attempts, history.setbacks + 1, since)
-        parked = policy.on_failure == "park" and history.setbacks >= SETBACKS_BEFORE_PARKING
-        delay = TRANSIENT.delay(history.setbacks, chance)
+        history = FailureHistory(history.attempts, history.transient_failures + 1, since)
+        parked = (
+            policy.on_failure == "park" and history.transient_failures >= TRANSIENT_FAILURES_BEFORE_PARKING
+        )
+        delay = TRANSIENT.delay(history.transient_failures, chance)
         return Decision(Disposition.PARKED if parked else Disposition.RETRY, history, delay)
-    history = FailureHistory(history.attempts + 1, history.setbacks, since)
+    history = FailureHistory(history.attempts + 1, history.transient_failures, since)
     if kind is FailureKind.REJECTED:
         disposition = Disposition.DEAD_LETTER
     elif policy.on_failure == "park":

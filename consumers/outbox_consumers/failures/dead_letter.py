@@ -24,7 +24,7 @@ from outbox_connectors.shared.clients.drivers import Joined
 from outbox_connectors.shared.clients.record_headers import Headers
 from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
-from outbox_consumers.event import Event, about
+from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.tracebacks import MAX_STORED_CHARACTERS, exc_info, stored_traceback
 from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -38,10 +38,10 @@ JOB: Final = "job"
 PARKED: Final = "parked"
 EPOCH: Final = datetime.fromtimestamp(0, UTC)
 MAX_ERROR_CHARACTERS: Final = 8192
-# A redriven event's position in the job table is its position as a dead letter minus this number. It thus
+# A retried event's position in the job table is its position as a dead letter minus this number. It thus
 # comes before the events of its key that are parked, all of which arrived later. If it fails again, it gets
-# its old position back, so the dead letters of a key stay in order however often they are redriven.
-REDRIVE_SHIFT: Final = 10**15
+# its old position back, so the dead letters of a key stay in order however often they are retried.
+RETRY_SHIFT: Final = 10**15
 _RECORD_KEY: Final = "outbox_record_key"
 _EXACT_TYPE: Final = "outbox_exact_type"
 
@@ -50,12 +50,12 @@ _EXACT_TYPE: Final = "outbox_exact_type"
 class FailureHistory:
     """The failures of an event so far.
 
-    `attempts` counts the failures that use up the event's allowed attempts. `setbacks` counts temporary
-    database errors, which do not.
+    `attempts` counts the failures that use up the event's allowed attempts.
+    `transient_failures` counts temporary database errors, which do not.
     """
 
     attempts: int = 0
-    setbacks: int = 0
+    transient_failures: int = 0
     since: datetime | None = None
 
 
@@ -152,7 +152,7 @@ class DeadLetters:
 
         The brokers have acknowledged the copy when this returns. The caller must call `note_added` after its
         commit. Raises TooManyDeadLetters when the limit is exceeded, and NotDelivered when the brokers do not
-        accept the copy. `position` is the one that a redriven event had as a dead letter before.
+        accept the copy. `position` is the one that a retried event had as a dead letter before.
         """
         self._limiter.check()
         values = row(self._consumer, event, history, stored_error(error), cursor.connection) | {
@@ -168,7 +168,7 @@ class DeadLetters:
         self._limiter.note_dead_letter()
         log.error(
             "dead letter %r after %d attempts: %s", event, history.attempts, describe(error),
-            exc_info=exc_info(error), extra=about(event, history.attempts),
+            exc_info=exc_info(error), extra=log_fields(event, history.attempts),
         )  # fmt: skip
 
     def note_handled(self, events: int) -> None:
@@ -248,7 +248,7 @@ def event_of(found: dict[str, Any], layout: RecordLayout | None = None) -> Event
     )
     message = Message(found["topic"], found["partition"], found["offset"], key, found["payload"], headers)
     if layout is None or not found["topic"]:  # jobs added by `put` have no topic and use the native layout
-        return Event.kept(message, packed, kind)
+        return Event._from_stored(message, packed, kind)
     event = MappedEvent(message, layout)
     event.restore(packed, kind, found["key"])
     return event
@@ -291,7 +291,7 @@ def _bytes(value: object) -> bytes | None:
     return None if value is None else str(value).encode()
 
 
-# -- Administration: list, redrive, discard ----------------------------------------------------------------
+# -- Administration: list, retry, discard ----------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,7 +299,7 @@ class ListCursor:
     """A pagination cursor for the combined list of dead letters and dead jobs.
 
     Dead jobs are sorted by when they died, so the last one is identified by both that time
-    (`job_microseconds`) and its row id (`job`). For parked events, `job` is the row id plus REDRIVE_SHIFT,
+    (`job_microseconds`) and its row id (`job`). For parked events, `job` is the row id plus RETRY_SHIFT,
     which is never negative.
     """
 
@@ -338,7 +338,7 @@ def find(
     whole: bool = True,
 ) -> list[dict[str, Any]]:
     """Return the matching rows of one kind, oldest first; `whole` adds payloads, headers and tracebacks."""
-    after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - REDRIVE_SHIFT}
+    after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - RETRY_SHIFT}
     values = asdict(wanted) | {
         "key": None if wanted.key is None else wanted.key.encode(),
         "event_type": wanted.event_type and storable(wanted.event_type, conn),
@@ -351,22 +351,22 @@ def find(
     return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
 
-def redrive(
+def retry(
     conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0, kind: str = EVENT
 ) -> int:
     """Queue dead letters for another attempt, and return how many were queued. Does not commit.
 
     The events are parked before the later events of their aggregates, and the consumer handles them in
     order. `rate` limits how many events become due per second; 0 means no limit. With `kind` JOB, dead jobs
-    are requeued in their original order.
+    are retried in their original order.
 
     The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
     """
-    statement = sql.of(table)["redrive_dead_letters" if kind == EVENT else "durable_redrive"]
+    statement = sql.of(table)["retry_dead_letters" if kind == EVENT else "durable_retry_dead"]
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
     return (
         cursor_of(conn)
-        .execute(statement, values | {"shift": REDRIVE_SHIFT, "suffix": sql.PARKED_SUFFIX})
+        .execute(statement, values | {"shift": RETRY_SHIFT, "suffix": sql.PARKED_SUFFIX})
         .rowcount
     )
 

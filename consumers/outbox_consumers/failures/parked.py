@@ -24,7 +24,7 @@ from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import (
     NO_FAILURES,
-    REDRIVE_SHIFT,
+    RETRY_SHIFT,
     FailureHistory,
     event_of,
     row,
@@ -56,8 +56,8 @@ class ParkedEvent:
 
     @property
     def letter(self) -> int | None:
-        """The position that the event had as a dead letter, if it was redriven."""
-        return self.position + REDRIVE_SHIFT if self.position < 0 else None
+        """The position that the event had as a dead letter, if it was retried."""
+        return self.position + RETRY_SHIFT if self.position < 0 else None
 
 
 class Parked:
@@ -67,14 +67,14 @@ class Parked:
         self,
         consumer: str,
         table: str,
-        naming: IdentityRules,
+        id_rules: IdentityRules,
         layout: RecordLayout | None,
         *,
         pooled: bool = False,
     ) -> None:
         self._taken_seconds = POOLED_TAKEN_SECONDS if pooled else TAKEN_SECONDS
         self._name = consumer + sql.PARKED_SUFFIX
-        self._naming = naming
+        self._id_rules = id_rules
         self._layout = layout
         self._queues = KeyQueues(self._name, table)
         self._sql = sql.of(table)
@@ -134,7 +134,7 @@ class Parked:
         """
         if stored.raw_type is not None:
             return stored
-        event = read_event(stored.message, self._naming, self._layout)
+        event = read_event(stored.message, self._id_rules, self._layout)
         if isinstance(event, MappedEvent) and event.error is not None:
             raise event.error
         event._attempt = stored.attempt
@@ -144,7 +144,7 @@ class Parked:
         """Delete a taken event and let the next one of its key follow.
 
         Returns False if the event must not be handled now: it was discarded, taken by another process, or
-        overtaken by an older event that was redriven.
+        overtaken by an older event that was retried.
         """
         removed = yield self._sql["parked_remove"], _fence(parked)
         yield from self._queues.advancing([queue for (queue,) in removed])

@@ -95,7 +95,7 @@ class Attempts:
             await transaction.commit()
         except BaseException as error:
             for event in events:
-                event.forget_data()  # the handler may have changed it
+                event._forget_data()  # the handler may have changed it
             if call.asynchronous and call.cancelled:
                 raise HandlerCancelled from error
             if (better := transaction.explain(error)) is not None:

@@ -21,7 +21,7 @@ from outbox_consumers.handlers.statements import writes
 log = logging.getLogger("outbox_consumers")
 
 
-class Transaction(Protocol):
+class ConnectionHolder(Protocol):
     """What is needed here of a `HandlerTransaction`."""
 
     django_connection: Any
@@ -30,15 +30,15 @@ class Transaction(Protocol):
 
 # While a handler runs: its event type and its transaction.
 # A context variable follows the handler into the threads of `sync_to_async`.
-RUNNING: Final[ContextVar[tuple[str, Transaction] | None]] = ContextVar("outbox_handler", default=None)
+RUNNING: Final[ContextVar[tuple[str, ConnectionHolder] | None]] = ContextVar("outbox_handler", default=None)
 # No context follows a handler into a thread that it starts. So a write is suspect if it comes, while a
 # handler runs, from a thread that has never called a handler or served a request.
-_running: Final[dict[Transaction, str]] = {}  # event types
+_running: Final[dict[ConnectionHolder, str]] = {}  # event types
 _thread: Final = threading.local()
 _watched_sessions: Final[WeakSet[Any]] = WeakSet()
 
 
-def begin_call(event_type: str, transaction: Transaction) -> Token[Any]:
+def begin_call(event_type: str, transaction: ConnectionHolder) -> Token[Any]:
     """Note that a handler runs. Pass the result to `end_call`."""
     _watch_django()
     if "sqlalchemy.orm" in sys.modules:
@@ -47,7 +47,7 @@ def begin_call(event_type: str, transaction: Transaction) -> Token[Any]:
     return RUNNING.set((event_type, transaction))
 
 
-def end_call(token: Token[Any], transaction: Transaction) -> None:
+def end_call(token: Token[Any], transaction: ConnectionHolder) -> None:
     """Note that the handler has ended."""
     del _running[transaction]
     RUNNING.reset(token)

@@ -67,7 +67,7 @@ class Route:
         if self.payload_class is not None:
             for event in events:
                 event._route = self
-                event.forget_data()
+                event._forget_data()
                 _ = event.data
 
     def note_duration(self, seconds: float) -> None:

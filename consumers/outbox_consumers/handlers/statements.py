@@ -12,7 +12,7 @@ from psycopg.sql import quote
 
 from outbox_connectors.shared.clients.drivers import sqlstate_of
 from outbox_consumers import sql
-from outbox_consumers.handlers.session import Database
+from outbox_consumers.handlers.database import Database
 
 # PostgreSQL runs the query of a holdable cursor at COMMIT, and this query fails. So nobody can commit before
 # the cursor is closed, and it can be closed only in the transaction that declared it.

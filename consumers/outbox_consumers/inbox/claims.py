@@ -34,7 +34,7 @@ from outbox_connectors.shared.clients.drivers.psycopg3 import PackedIdsDumper
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, Stopped, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.identity import IdentityRules, packed_uuid, says_nothing, scoped_id, unscoped_id
+from outbox_consumers.identity import IdentityRules, is_placeholder, packed_uuid, scoped_id, unscoped_id
 from outbox_consumers.inbox.retention import MARGIN, first_id, is_stale
 from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
@@ -203,7 +203,7 @@ def claiming(
             message, layout = as_message(one), foreign_layout(record)
             if layout is None or not layout.holds_no_event(message.value()):
                 event = read_event(message, IdentityRules(scope=scope or {}), layout)
-                wanted.setdefault(event.packed_id, event)
+                wanted.setdefault(event._packed_id, event)
     try:
         fresh = yield from _new_ids(consumer, wanted, table, stale)
     except Exception as error:
@@ -268,7 +268,7 @@ def _packed(value: object, scope: str) -> bytes:
         and not text.decode(errors="surrogateescape").isprintable()
     ):
         raise TypeError("claim() takes the bytes of an id's text; pass a binary UUID as UUID(bytes=...)")
-    if says_nothing(text):
+    if is_placeholder(text):
         raise UsageError(
             f"claim() was given the id {text.decode()!r}, a placeholder that identifies nothing",
             remedy="pass an id that is different for every event",
@@ -312,7 +312,7 @@ class Inbox:
 
     def handled(self, statements: Statements, events: Sequence[Event]) -> set[bytes]:
         """Return the ids of those events that are in the inbox. Takes no lock."""
-        ids = [event.packed_id for event in events]
+        ids = [event._packed_id for event in events]
         values = self._values(events) | {"lowest": UUID(bytes=min(ids)), "highest": UUID(bytes=max(ids))}
         return {row[0] for row in statements.execute(self._sql["seen_events"], values)}
 
@@ -327,11 +327,11 @@ class Inbox:
 
     def stale(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
         """Return those of some new events that the inbox may have forgotten."""
-        if not _old([event.packed_id for event in events]):
+        if not _old([event._packed_id for event in events]):
             return []
         found = statements.execute(self._sql["read_window"], {"consumer": self._consumer}, prepare=True)
         window = (found[0][0] if found else None) or b""
-        return [event for event in events if _forgotten(event.packed_id, event, window)]
+        return [event for event in events if _forgotten(event._packed_id, event, window)]
 
     def claim(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
         """Claim events, and return those that are not duplicates."""
@@ -343,7 +343,7 @@ class Inbox:
 
     def claim_one(self, event: Event) -> str:
         """Return a statement without parameters that claims an event, and fails if it is a duplicate."""
-        values = {"consumer": self._quoted_consumer, "id": f"'{event.packed_id.hex()}'"}
+        values = {"consumer": self._quoted_consumer, "id": f"'{event._packed_id.hex()}'"}
         return self._sql["claim_one"].decode() % values
 
     def claim_all(self, events: Sequence[Event]) -> tuple[bytes, Values]:
@@ -351,7 +351,7 @@ class Inbox:
         return self._sql["claim_new"], self._values(events)
 
     def _values(self, events: Sequence[Event]) -> dict[str, object]:
-        ids = PackedIds.of([event.packed_id for event in events])
+        ids = PackedIds.of([event._packed_id for event in events])
         return {"consumer": self._consumer, "ids": ids}
 
 
@@ -360,7 +360,7 @@ def first_occurrences(events: Sequence[Event], fresh: set[bytes]) -> list[Event]
     left = set(fresh)
     kept = []
     for event in events:
-        if event.packed_id in left:
-            left.discard(event.packed_id)
+        if event._packed_id in left:
+            left.discard(event._packed_id)
             kept.append(event)
     return kept

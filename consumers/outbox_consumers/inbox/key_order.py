@@ -4,7 +4,7 @@ Each key has a queue. Workers can take only the first job of a queue, called its
 the queues:
 
 - Sorting puts new jobs into their queues. A job with a key is inserted in the state `new`. A worker later
-  makes it the head if its queue is empty, and otherwise sets it to `waiting`. A redriven job is older than
+  makes it the head if its queue is empty, and otherwise sets it to `waiting`. A retried job is older than
   the head, and takes its place.
 - Promotion replaces a finished head. The worker that finishes it makes the next waiting job the head, in the
   same transaction.
@@ -40,7 +40,7 @@ _LONGEST_QUEUE: Final = 256  # bytes; longer names are hashed to fit an index en
 def queue_of(event: Event) -> bytes | None:
     """Return the name of the queue for this event's topic and key.
 
-    Returns None for an event without a key, which needs no ordering. `redrive_dead_letters` builds the
+    Returns None for an event without a key, which needs no ordering. `retry_dead_letters` builds the
     same names.
     """
     key = event.raw_key

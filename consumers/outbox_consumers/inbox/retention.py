@@ -80,16 +80,16 @@ def is_stale(packed_id: bytes, window: bytes) -> bool:
     return _FIRST_UUID7 <= packed_id < window and packed_id[6] >> 4 == 7 and packed_id[8] >> 6 == 0b10
 
 
-def window_of(retentions: Mapping[str, timedelta | None], keep: timedelta | None) -> timedelta | None:
+def window_of(retentions: Mapping[str, timedelta | None], requested: timedelta | None) -> timedelta | None:
     """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
     `retentions` says how long each topic may hold a record. The minimum is the longest of these plus MARGIN.
-    If a topic's records never expire, ids must be kept forever. `keep` can extend the period. Raises
-    RefusedWindow if `keep` is below the minimum.
+    If a topic's records never expire, ids must be kept forever. `requested` can extend the period. Raises
+    RefusedWindow if `requested` is below the minimum.
     """
     endless = sorted(topic for topic, retention in retentions.items() if retention is None)
     if endless:
-        if keep is not None:
+        if requested is not None:
             raise RefusedWindow(
                 f"topic {endless[0]} keeps its records forever, so ids must be kept forever too: "
                 "otherwise a redelivered event would be handled twice",
@@ -97,17 +97,17 @@ def window_of(retentions: Mapping[str, timedelta | None], keep: timedelta | None
             )
         return None
     needed = max((r for r in retentions.values() if r is not None), default=timedelta(0)) + MARGIN
-    if keep is not None and keep < needed:
+    if requested is not None and requested < needed:
         longest = max(retentions, key=lambda topic: retentions[topic] or timedelta(0), default="")
         reason = (
             f" for topic {longest}: its retention.ms plus segment.ms plus one day of margin is "
             f"{_words(needed)}, so old events would be handled twice after an offset reset"
         )
         raise RefusedWindow(
-            f"keeping ids for {_words(keep)} is too short{reason if longest else ''}",
+            f"keeping ids for {_words(requested)} is too short{reason if longest else ''}",
             remedy=f"keep {_words(needed)} or longer",
         )
-    return keep or needed
+    return requested or needed
 
 
 def plan(

@@ -25,7 +25,7 @@ from typing import Final, TypeAlias
 import psycopg
 
 from outbox_consumers.errors import NotDelivered, Stopped
-from outbox_consumers.event import Event, about
+from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.classification import (
     Disposition,
     Failure,
@@ -116,7 +116,7 @@ class Dispatcher:
         self.schedule = Schedule(by_key=self.concurrency > 1)
         self.outage = Outage(tables.counters)
         self._tables = tables
-        self._session = tables.session
+        self._bookkeeping = tables.bookkeeping
         self._executor = executor
         self._attempts = attempts
         self._crashes = crashes
@@ -136,7 +136,7 @@ class Dispatcher:
         self._stopping = stopping
         while not stopping():
             try:
-                self._crashes.find_crashed(self._session.connection())
+                self._crashes.find_crashed(self._bookkeeping.connection())
                 return
             except Exception as error:
                 self._wait_after(error)
@@ -144,10 +144,10 @@ class Dispatcher:
 
     def close(self) -> None:
         """Record that this process has not crashed."""
-        if self._session.usable():
+        if self._bookkeeping.usable():
             for work in self._work.values():
                 self._clear_count(work)
-            self._crashes.leave(self._session.connection())
+            self._crashes.leave(self._bookkeeping.connection())
 
     @property
     def busy(self) -> bool:
@@ -214,10 +214,12 @@ class Dispatcher:
             try:
                 lookup = self._lookup_of(queue)
                 if lookup.duplicates:
-                    duplicates = [event for event in queue.events if event.packed_id in lookup.duplicates]
+                    duplicates = [event for event in queue.events if event._packed_id in lookup.duplicates]
                     self.schedule.finish(queue, duplicates)
                     self.counters.duplicates += len(duplicates)
-                if lookup.waiting and (waiting := [e for e in queue.events if e.packed_id in lookup.waiting]):
+                if lookup.waiting and (
+                    waiting := [e for e in queue.events if e._packed_id in lookup.waiting]
+                ):
                     self._tables.park_behind(waiting)
                     self.schedule.finish(queue, waiting)
             except BaseException:
@@ -254,7 +256,7 @@ class Dispatcher:
         if route.batch_of and not _goes_alone(queue):
             self._submit(self._batch(queue, route))
         elif route.batch_of:
-            self.counters.singles += 1
+            self.counters.isolated_events += 1
             self._submit(_Work([(queue, [first])], [[first]]))
         else:
             events = list(takewhile(partial(_can_follow, route), queue.events[:CALL_EVENTS]))
@@ -285,7 +287,7 @@ class Dispatcher:
         """Count an attempt and begin it. An event that was running at a crash before runs alone."""
         event, submitted = queue.events[0], False
         try:
-            conn = self._session.connection()
+            conn = self._bookkeeping.connection()
             alone = self._crashes.was_counted(conn, event)
             if alone and self._executor.calls:
                 return False
@@ -295,7 +297,7 @@ class Dispatcher:
                 self._crashes.clear_attempts(conn, [event])
                 self.schedule.finish(queue, [event])
                 return True
-            self.counters.singles += 1
+            self.counters.isolated_events += 1
             submitted = True
             call = self._submit(_Work([(queue, [event])], [[event]], counted=True))
             self._alone = call if alone else None
@@ -402,8 +404,8 @@ class Dispatcher:
 
     def _clear_count(self, work: _Work) -> None:
         """Delete the count of an attempt that has not crashed. After an outage, `join` does it."""
-        if work.counted and self._session.usable():
-            self._crashes.clear_attempts(self._session.connection(), work.attempts[0])
+        if work.counted and self._bookkeeping.usable():
+            self._crashes.clear_attempts(self._bookkeeping.connection(), work.attempts[0])
 
     def _after_failure(self, work: _Work, failure: Failure) -> float:
         """Act on a failed attempt, and return when its queues may go on; 0 for at once."""
@@ -420,7 +422,7 @@ class Dispatcher:
             self.outage.note_failure(failure.error)
         if len(events) > 1:
             for queue, part in work.parts:
-                queue.singles = len(part)
+                queue.to_isolate = len(part)
             log.info("a batch failed, trying its %d events alone: %s", len(events), describe(failure.error))
             return 0.0
         if failure.kind is FailureKind.OUTAGE:
@@ -457,21 +459,21 @@ class Dispatcher:
                 self._tables.add_dead_letter(event, history, error)
                 return None
         except Exception as problem:  # which is no further attempt of the event
-            failure = classify(problem, connected=self._session.usable())
+            failure = classify(problem, connected=self._bookkeeping.usable())
             self._tables.count_failure(failure)
             error, delay = problem, min(delay, TRANSIENT.max_wait)
-        attempt = history.attempts + history.setbacks
+        attempt = history.attempts + history.transient_failures
         blocked = "later events with its key wait" if self.concurrency > 1 else "its partition is blocked"
         log.error(
             "%r failed, attempt %d, trying again in %.1f s; %s: %s",
             event, attempt, delay, blocked, _describe(error, event),
-            exc_info=exc_info(error), extra=about(event, attempt),
+            exc_info=exc_info(error), extra=log_fields(event, attempt),
         )  # fmt: skip
         return time.monotonic() + delay, history
 
     def _wait_after(self, error: Exception) -> None:
         """Wait after an error that is no event's fault. Raises it if waiting cannot help."""
-        kind = classify(error, connected=self._session.usable()).kind
+        kind = classify(error, connected=self._bookkeeping.usable()).kind
         if isinstance(error, NotDelivered):
             self._unpark_at = time.monotonic() + UNPARK_SECONDS
             log.warning("a dead letter is delayed: %s", error)
@@ -482,7 +484,7 @@ class Dispatcher:
 
 
 def _goes_alone(queue: EventQueue) -> bool:
-    return bool(queue.singles or queue.history.attempts or queue.history.setbacks)
+    return bool(queue.to_isolate or queue.history.attempts or queue.history.transient_failures)
 
 
 def _can_follow(first: Route, event: Event) -> bool:

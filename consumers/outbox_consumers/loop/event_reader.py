@@ -20,7 +20,7 @@ from outbox_connectors.shared.clients.record_headers import (
     read_headers,
 )
 from outbox_consumers.errors import Reject, UntypedRecords
-from outbox_consumers.event import Event, about
+from outbox_consumers.event import Event, log_fields
 from outbox_consumers.handlers.routes import REJECT_UNREADABLE, Route, Routes
 from outbox_consumers.identity import ID_HEADER, NIL, TYPE_HEADER, IdentityRules, packed_uuid, unless_blank
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -64,7 +64,7 @@ class EventReader:
     def __init__(
         self,
         routes: Routes,
-        naming: IdentityRules,
+        id_rules: IdentityRules,
         counters: ConsumerCounters,
         layout: RecordLayout | None = None,
     ) -> None:
@@ -74,7 +74,7 @@ class EventReader:
         self._highest: dict[tuple[str, int], tuple[int, int]] = {}  # partition: offset, highest numeric id
         self._falling: set[tuple[str, int]] = set()  # partitions with an id lower than an earlier one
         self._routes = routes
-        self._naming = naming
+        self._id_rules = id_rules
         self._counters = counters
         self._layout = layout
         self._failure: Exception | None = None  # of a decoder in this batch, for a reason outside the record
@@ -113,7 +113,7 @@ class EventReader:
                     event = new(Event)
                     event.message = message
                     event._place = place
-                    event.packed_id = packed = packed_uuid(text)
+                    event._packed_id = packed = packed_uuid(text)
                     event._route = route
                     if packed > NIL:
                         events.append(event)
@@ -135,7 +135,7 @@ class EventReader:
         return None
 
     def _note_id(self, event: Event) -> None:
-        text = getattr(event, "id_text", b"")
+        text = getattr(event, "_id_text", b"")
         if text:
             self._note_number(event, text)
         elif not event.has_own_id:
@@ -147,7 +147,7 @@ class EventReader:
         for place, kind in batch.unhandled:
             self._counters.skipped_types.note(batch.records[place], kind, self._routes.ignored)
 
-    def keep_stale(self, event: Event) -> bool:
+    def accepts_stale(self, event: Event) -> bool:
         """Apply the `stale` policy to an event that the inbox may have forgotten; return whether to keep it.
 
         "skip" takes it for a duplicate. "dead_letter" replaces its handler with one that rejects it.
@@ -196,13 +196,13 @@ class EventReader:
         might wait for the registry until it times out.
         """
         if self._layout is None:
-            return Event.of(message, self._naming)
+            return Event._from_message(message, self._id_rules)
         event = MappedEvent(message, self._layout)
         if self._failure is None:
-            event.identify(self._naming)
+            event.identify(self._id_rules)
             self._failure = None if isinstance(event.error, Reject) else event.error
         else:
-            event.fail(self._failure, self._naming)
+            event.fail(self._failure, self._id_rules)
         return event
 
     def _has_type(self, event: Event) -> bool:
@@ -249,7 +249,7 @@ class EventReader:
                 "but an event that the producer sends twice is not",
                 event,
                 self._id_location,
-                extra=about(event),
+                extra=log_fields(event),
             )
         self._counters.without_id += 1
 
@@ -271,7 +271,7 @@ class EventReader:
                 "%s has the id %d after %d: either two transactions committed out of id order, or the ids "
                 "were reset (RESTART IDENTITY, a restore). If the ids were reset, new events are "
                 "mistaken for duplicates until id_scope gives the topic a new scope",
-                _place(event.message), number, highest, extra=about(event),
+                _place(event.message), number, highest, extra=log_fields(event),
             )  # fmt: skip
 
 

@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 
-from outbox_consumers.event import Event, about
+from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.classification import Failure, FailureKind
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.tracebacks import exc_info
-from outbox_consumers.handlers.session import ConsumerSession
+from outbox_consumers.handlers.database import BookkeepingConnection
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.processes.counters import ConsumerCounters
 
@@ -32,15 +32,15 @@ class Lookup:
 class InboxTables:
     """The tables of one consumer. No method leaves a transaction open.
 
-    `keep_stale` is asked whether to handle a new event that may have been handled and forgotten.
+    `accepts_stale` is asked whether to handle a new event that may have been handled and forgotten.
     """
 
-    session: ConsumerSession
+    bookkeeping: BookkeepingConnection
     inbox: Inbox
     parked: Parked
     dead_letters: DeadLetters
     counters: ConsumerCounters
-    keep_stale: Callable[[Event], bool]
+    accepts_stale: Callable[[Event], bool]
 
     def look_up(self, events: Sequence[Event]) -> Lookup:
         """Find the duplicates, and the events that have to wait behind a parked one.
@@ -48,23 +48,23 @@ class InboxTables:
         The inbox is read first. After a rebalance the former owner may still be parking an event; if that is
         seen as a duplicate, its key is then seen as parked.
         """
-        now, statements = time.monotonic(), OwnStatements(self.session.connection())
+        now, statements = time.monotonic(), OwnStatements(self.bookkeeping.connection())
         duplicates = self.inbox.handled(statements, events)
         self.inbox.renew(statements, duplicates)
-        new = [event for event in events if event.packed_id not in duplicates] if duplicates else events
+        new = [event for event in events if event._packed_id not in duplicates] if duplicates else events
         for event in self.inbox.stale(statements, new):
-            if not self.keep_stale(event):
-                duplicates.add(event.packed_id)
-        waiting = {event.packed_id for event in self.parked.waiting(statements, new)}
+            if not self.accepts_stale(event):
+                duplicates.add(event._packed_id)
+        waiting = {event._packed_id for event in self.parked.waiting(statements, new)}
         return Lookup(now, duplicates, waiting - duplicates)
 
     def has_any(self, events: Sequence[Event]) -> bool:
         """Return whether one of the events is in the inbox."""
-        return bool(self.inbox.handled(OwnStatements(self.session.connection()), events))
+        return bool(self.inbox.handled(OwnStatements(self.bookkeeping.connection()), events))
 
     def park_behind(self, events: Sequence[Event]) -> None:
         """Claim and park events whose keys have parked events."""
-        with self.session.transaction() as transaction:
+        with self.bookkeeping.transaction() as transaction:
             fresh = self.inbox.claim(transaction, events)
             for event in fresh:
                 self.parked.park(transaction, event)
@@ -73,13 +73,13 @@ class InboxTables:
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
         """Claim and park a failed event, to be retried in `delay` seconds. Does nothing for a duplicate."""
-        with self.session.transaction() as transaction:
+        with self.bookkeeping.transaction() as transaction:
             if not self.inbox.claim(transaction, [event]):
                 return
             self.parked.park(transaction, event, history, error, delay)
         self.counters.parked += 1
         text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
-        extra = about(event, history.attempts)
+        extra = log_fields(event, history.attempts)
         log.error(text, event, delay, describe(error), exc_info=exc_info(error), extra=extra)
 
     def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> None:
@@ -88,7 +88,7 @@ class InboxTables:
         Raises TooManyDeadLetters if the limit on dead letters is exceeded, and NotDelivered if the event
         cannot be copied to the dead letter topic.
         """
-        with self.session.transaction() as transaction:
+        with self.bookkeeping.transaction() as transaction:
             if not self.inbox.claim(transaction, [event]):
                 return
             self.dead_letters.add(transaction.cursor, event, history, error)

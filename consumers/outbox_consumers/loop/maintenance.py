@@ -27,7 +27,7 @@ from outbox_connectors.errors import OutboxError
 from outbox_consumers import sql
 from outbox_consumers.errors import Failed, UsageError
 from outbox_consumers.failures.dead_letter import describe
-from outbox_consumers.handlers.session import Database
+from outbox_consumers.handlers.database import Database
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.retention import MARGIN, Partition, RetentionPlan
@@ -37,7 +37,7 @@ from outbox_consumers.records.subscription import includes_topic
 
 log = logging.getLogger("outbox_consumers")
 
-KeepIds: TypeAlias = timedelta | Literal["forever"] | None
+IdRetention: TypeAlias = timedelta | Literal["forever"] | None
 T = TypeVar("T")
 
 FIRST_RUN_SECONDS = 2.0
@@ -64,21 +64,22 @@ class InboxMaintenance:
     consumer: str
     kafka: Mapping[str, Any]
     topics: Sequence[str]
-    keep_ids: KeepIds
+    id_retention: IdRetention
 
     def __post_init__(self) -> None:
-        is_span = isinstance(self.keep_ids, timedelta) and timedelta(0) < self.keep_ids <= _CENTURY
-        if not is_span and self.keep_ids not in (None, "forever"):
+        is_span = isinstance(self.id_retention, timedelta) and timedelta(0) < self.id_retention <= _CENTURY
+        if not is_span and self.id_retention not in (None, "forever"):
             raise UsageError(
-                f"keep_ids={self.keep_ids!r} is not valid", remedy='write timedelta(days=30) or "forever"'
+                f"id_retention={self.id_retention!r} is not valid",
+                remedy='write timedelta(days=30) or "forever"',
             )
 
-    def window(self, keep: timedelta | None = None) -> timedelta | None:
+    def window(self, requested: timedelta | None = None) -> timedelta | None:
         """Return how long ids must be kept, or None if forever. See `Consumer.window`."""
         if not self.topics:
-            return self._window_of({}, keep)
+            return self._window_of({}, requested)
         listing = TopicListing(self.kafka, RETENTION_SECONDS)
-        return self._window_of(retentions(listing, self._existing(listing, self.topics)), keep)
+        return self._window_of(retentions(listing, self._existing(listing, self.topics)), requested)
 
     @contextmanager
     def running(self, database: Database) -> Iterator[None]:
@@ -95,7 +96,7 @@ class InboxMaintenance:
             thread.join(STOP_SECONDS)
 
     def _repeat(self, database: Database, stopped: threading.Event) -> None:
-        if self.keep_ids == "forever" or not (self.topics or self.keep_ids):
+        if self.id_retention == "forever" or not (self.topics or self.id_retention):
             return
         pause = FIRST_RUN_SECONDS
         while not stopped.wait(pause):
@@ -121,7 +122,7 @@ class InboxMaintenance:
         days = days_to_create(at_most, partitions, now.date())
         if not (has_old_rows or days or at_most.drop):
             return
-        window = self._proven_window(conn, table, now)
+        window = self._verified_window(conn, table, now)
         if window is None:  # daily partitions would only pile up
             return
         with suppress(*_BUSY):
@@ -142,7 +143,7 @@ class InboxMaintenance:
         if total:
             log.info("%s: deleted %d expired ids from the inbox", self.consumer, total)
 
-    def _proven_window(self, conn: psycopg.Connection[Any], table: str, now: datetime) -> timedelta | None:
+    def _verified_window(self, conn: psycopg.Connection[Any], table: str, now: datetime) -> timedelta | None:
         """Return the window for all topics that any process of this name has read, not only this one.
 
         Raises Failed unless Kafka shows that none of them has a record from before the window.
@@ -182,7 +183,7 @@ class InboxMaintenance:
                 raise Failed(
                     f"{topic}/{number} still has records from before {moment:%Y-%m-%d}, "
                     "which its retention.ms should have removed",
-                    remedy="set keep_ids to more than the age of its oldest record",
+                    remedy="set id_retention to more than the age of its oldest record",
                 )
 
     def _existing(self, listing: TopicListing, wanted: Sequence[str]) -> list[str]:
@@ -191,13 +192,15 @@ class InboxMaintenance:
             raise Failed(f"no such topic: {', '.join(self.topics)}")
         return names
 
-    def _window_of(self, kept: Mapping[str, timedelta | None], keep: timedelta | None) -> timedelta | None:
-        if keep is not None:
-            return retention.window_of(kept, keep)
+    def _window_of(
+        self, kept: Mapping[str, timedelta | None], requested: timedelta | None
+    ) -> timedelta | None:
+        if requested is not None:
+            return retention.window_of(kept, requested)
         needed = retention.window_of(kept, None)
-        if isinstance(self.keep_ids, timedelta) and needed is not None:
-            return max(needed, self.keep_ids)
-        return needed if kept and self.keep_ids is None else None
+        if isinstance(self.id_retention, timedelta) and needed is not None:
+            return max(needed, self.id_retention)
+        return needed if kept and self.id_retention is None else None
 
 
 @dataclass(frozen=True, slots=True)

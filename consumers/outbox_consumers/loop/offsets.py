@@ -18,7 +18,7 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.shared.clients.watermarks import watermarks
 from outbox_consumers import sql
 from outbox_consumers.errors import Stopped, UsageError
-from outbox_consumers.handlers.session import ConsumerSession, Database
+from outbox_consumers.handlers.database import BookkeepingConnection, Database
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -53,7 +53,7 @@ class Offsets:
 
     rules: OffsetRules
     database: Database
-    session: ConsumerSession
+    bookkeeping: BookkeepingConnection
     counters: ConsumerCounters
     topic_ids: dict[str, str]
     _key: dict[str, str] = field(default_factory=dict)
@@ -140,7 +140,7 @@ class Offsets:
 
     def _query(self, name: str, **values: object) -> Any:
         statement = sql.of(self.database.table)[name]
-        row = cursor_of(self.session.connection()).execute(statement, self._key | values).fetchone()
+        row = cursor_of(self.bookkeeping.connection()).execute(statement, self._key | values).fetchone()
         return row[0] if row else None
 
 

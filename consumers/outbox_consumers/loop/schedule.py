@@ -29,7 +29,7 @@ class EventQueue:
     key: Hashable
     events: list[Event]
     history: FailureHistory = NO_FAILURES  # of the first event
-    singles: int = 0  # so many of the first events were in a batch that failed
+    to_isolate: int = 0  # so many of the first events were in a batch that failed
     lookup: Lookup | None = None  # what the inbox said about all its events
 
 
@@ -84,8 +84,8 @@ class Schedule:
         progress = self._partitions.setdefault(partition, _Progress())
         fresh = []
         for event in events:
-            if event.packed_id not in self._ids:
-                self._ids.add(event.packed_id)
+            if event._packed_id not in self._ids:
+                self._ids.add(event._packed_id)
                 place = event._place - first
                 event._previous = records[place - 1] if place else progress.last
                 event._place = self._arrived + place
@@ -125,8 +125,8 @@ class Schedule:
         else:
             finished = set(events)
             queue.events = [event for event in queue.events if event not in finished]
-        queue.singles = max(0, queue.singles - len(events))
-        self._ids.difference_update([event.packed_id for event in events])
+        queue.to_isolate = max(0, queue.to_isolate - len(events))
+        self._ids.difference_update([event._packed_id for event in events])
         self._partitions[queue.partition].size -= len(events)
 
     def put_back(self, queue: EventQueue, due: float = 0.0) -> None:
@@ -144,7 +144,7 @@ class Schedule:
         """Forget all about these partitions. Queues of theirs that were taken are ignored from now on."""
         for partition in partitions:
             for queue in self._partitions.pop(partition, _Progress()).queues.values():
-                self._ids.difference_update(event.packed_id for event in queue.events)
+                self._ids.difference_update(event._packed_id for event in queue.events)
         self._ready = sorted(entry for entry in self._ready if entry[-1] in self)
         self._later = sorted(entry for entry in self._later if entry[-1] in self)
 

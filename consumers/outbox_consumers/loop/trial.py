@@ -25,7 +25,7 @@ from outbox_consumers.failures.dead_letter import NO_FAILURES
 from outbox_consumers.handlers.attempt import Attempts, Superseded
 from outbox_consumers.handlers.executor import Call, Executor, HandlerCancelled, run_blocking
 from outbox_consumers.handlers.orm import Orm
-from outbox_consumers.handlers.plain import savepoints_in
+from outbox_consumers.handlers.psycopg_transaction import savepoints_in
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction, NewTransaction, OuterTransactionLost
@@ -129,7 +129,7 @@ class Trial:
                 raise Superseded
             claimed = True
 
-        event.forget_data()
+        event._forget_data()
         try:
             await attempts.make(call, route, [event], None, before=claim)
         except Superseded:
@@ -156,4 +156,4 @@ def _delivered(event: Event | OutboxEvent) -> Event:
     if isinstance(event, Event):
         return event
     record = record_of(event, f"outbox.event.{event.aggregate_type}")
-    return Event.of(Message(record.topic, 0, 0, record.key, record.value, list(record.headers)))
+    return Event._from_message(Message(record.topic, 0, 0, record.key, record.value, list(record.headers)))

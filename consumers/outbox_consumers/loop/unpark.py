@@ -11,7 +11,7 @@ import psycopg
 
 from outbox_connectors.shared.clients.drivers import run, run_async
 from outbox_consumers.errors import Reject
-from outbox_consumers.event import Event, about
+from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.classification import (
     Disposition,
     FailureKind,
@@ -47,7 +47,7 @@ class Unparker:
 
     def __init__(self, tables: InboxTables, attempts: Attempts, routes: Routes, retry: RetryStrategy) -> None:
         self._tables = tables
-        self._session = tables.session
+        self._bookkeeping = tables.bookkeeping
         self._parked = tables.parked
         self._attempts = attempts
         self._routes = routes
@@ -58,7 +58,7 @@ class Unparker:
         """Return the next parked event that is due, if any. Pass it to `handle`, and then to `settle`."""
         self._give_back()
         while True:
-            with self._session.transaction() as transaction:
+            with self._bookkeeping.transaction() as transaction:
                 parked = self._parked.take(transaction.cursor.connection)
             if parked is None:
                 return None
@@ -67,9 +67,9 @@ class Unparker:
                 self._add_dead_letter(parked, replace(parked.history, attempts=attempts), problem)
                 continue
             taken = self._with_route(parked)
-            if taken.event.packed_id == parked.event.packed_id or not self._tables.has_any([taken.event]):
+            if taken.event._packed_id == parked.event._packed_id or not self._tables.has_any([taken.event]):
                 return taken
-            with self._session.transaction() as transaction:  # decoded again, it is a duplicate
+            with self._bookkeeping.transaction() as transaction:  # decoded again, it is a duplicate
                 run(transaction, self._parked.removing(parked))
             self._tables.counters.unparked += 1
             self._tables.counters.duplicates += 1
@@ -80,7 +80,7 @@ class Unparker:
         async def remove(transaction: HandlerTransaction) -> None:
             if not await run_async(transaction, self._parked.removing(taken.parked)):
                 raise Superseded
-            if taken.event.packed_id != taken.parked.event.packed_id:
+            if taken.event._packed_id != taken.parked.event._packed_id:
                 transaction.send_with_commit(self._tables.inbox.claim_one(taken.event))
 
         try:
@@ -123,17 +123,17 @@ class Unparker:
         if decision.disposition is Disposition.DEAD_LETTER:
             self._add_dead_letter(parked, decision.history, error)
             return
-        with self._session.transaction() as transaction:
+        with self._bookkeeping.transaction() as transaction:
             self._parked.postpone(transaction, parked, attempts, stored_error(error), decision.delay)
         self._tables.count_failure(failure)
         log.error(
             "parked %r failed, attempt %d, trying again in %.1f s: %s",
             parked.event, attempts, decision.delay, describe(error),
-            exc_info=exc_info(error), extra=about(parked.event, attempts),
+            exc_info=exc_info(error), extra=log_fields(parked.event, attempts),
         )  # fmt: skip
 
     def _add_dead_letter(self, parked: ParkedEvent, history: FailureHistory, error: Exception) -> None:
-        with self._session.transaction() as transaction:
+        with self._bookkeeping.transaction() as transaction:
             if not run(transaction, self._parked.removing(parked)):
                 self._parked.give_back(transaction, parked)
                 return
@@ -142,7 +142,7 @@ class Unparker:
 
     def _give_back(self) -> None:
         while self._unfinished:
-            with self._session.transaction() as transaction:
+            with self._bookkeeping.transaction() as transaction:
                 self._parked.give_back(transaction, self._unfinished[-1])
             self._unfinished.pop()
 

@@ -109,7 +109,7 @@ class ConsumerCounters:
     failures: int = 0  # attempts that raised
     transient: int = 0  # temporary errors of the database
     batches: int = 0  # committed transactions of handlers
-    singles: int = 0  # events tried alone, after their batch failed or a process crashed
+    isolated_events: int = 0  # events tried alone, after their batch failed or a process crashed
     without_id: int = 0  # records without an id, or with a placeholder such as "null"
     falling_ids: int = 0  # numeric ids that are lower than an earlier one of their partition
     expired: int = 0  # offsets that Kafka deleted before they were read

@@ -28,7 +28,7 @@ _OUTCOMES: Final = (
 )
 _HELP = {
     "batches": "Committed transactions of handlers",
-    "singles": "Events tried alone, after their batch failed or a process crashed",
+    "isolated_events": "Events tried alone, after their batch failed or a process crashed",
     "without_id": "Records without a usable id",
     "falling_ids": "Numeric ids that are lower than an earlier id in the same partition",
     "expired": "Offsets that Kafka deleted before the group had read them",

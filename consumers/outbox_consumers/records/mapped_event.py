@@ -36,27 +36,29 @@ class MappedEvent(Event):
         self._fields = RecordFields(message, layout)
         self._raw_key = message.key()
 
-    def identify(self, naming: IdentityRules) -> None:
+    def identify(self, id_rules: IdentityRules) -> None:
         """Read the id, type and key from the record, storing any exception in `error` instead of raising."""
         fields, position = self._fields, self.position
         try:
             with suppress(Reject):  # raised again if the handler reads `key`
                 self._raw_key = fields.text("key") or self._raw_key
             self._raw_type = unless_blank(fields.text("type"))
-            scope = naming.scope_of(position[0], fields.text("source"))
-            self.packed_id, hashed = identity_of(fields.text("id"), scope, fields.headers(), position, naming)
+            scope = id_rules.scope_of(position[0], fields.text("source"))
+            self._packed_id, hashed = identity_of(
+                fields.text("id"), scope, fields.headers(), position, id_rules
+            )
         except Exception as error:
-            self.fail(error, naming)
+            self.fail(error, id_rules)
             return
         if hashed:
-            self.id_text = hashed
+            self._id_text = hashed
 
-    def fail(self, error: Exception, naming: IdentityRules) -> None:
+    def fail(self, error: Exception, id_rules: IdentityRules) -> None:
         self.error, self._raw_type = error, None
-        self.packed_id = identity_of(None, "", self.record_headers, self.position, naming)[0]
+        self._packed_id = identity_of(None, "", self.record_headers, self.position, id_rules)[0]
 
     def restore(self, packed_id: bytes, raw_type: bytes, key: bytes | None) -> None:
-        self.packed_id, self._raw_type, self._raw_key = packed_id, raw_type or None, key
+        self._packed_id, self._raw_type, self._raw_key = packed_id, raw_type or None, key
 
     @property
     def raw_key(self) -> bytes | None:
@@ -91,16 +93,16 @@ class MappedEvent(Event):
             raise UnreadablePayload(f"the payload of {self!r} has no JSON form: {error}") from None
 
 
-def read_event(message: Message, naming: IdentityRules, layout: RecordLayout | None) -> Event:
+def read_event(message: Message, id_rules: IdentityRules, layout: RecordLayout | None) -> Event:
     """Convert a Kafka record to an `Event`.
 
     An `Event` is returned even if the record is malformed. An exception is raised only if decoding
     fails for an external reason, such as an unreachable schema registry.
     """
     if layout is None:
-        return Event.of(message, naming)
+        return Event._from_message(message, id_rules)
     event = MappedEvent(message, layout)
-    event.identify(naming)
+    event.identify(id_rules)
     if event.error is not None and not isinstance(event.error, Reject):
         raise event.error
     return event

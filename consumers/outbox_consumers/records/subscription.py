@@ -24,7 +24,7 @@ class Subscription:
 
     topics: tuple[str, ...] = ()
     types: frozenset[object] = frozenset()  # as the bytes of a record
-    naming: IdentityRules = USUAL
+    id_rules: IdentityRules = USUAL
     layout: RecordLayout | None = None
     unscoped: bool = False
     ignored: frozenset[bytes] = frozenset()
@@ -44,14 +44,14 @@ class Subscription:
         topic = message.topic() or ""
         if self.topics and not includes_topic(self.topics, topic):
             return ()
-        event = read_event(message, self.naming, self.layout)
+        event = read_event(message, self.id_rules, self.layout)
         if self.types and event.raw_type is not None and event.raw_type not in self.types:
             return ()
         if event.raw_type in self.ignored:
             return ()
-        if self.unscoped and hasattr(event, "id_text"):
-            return event.packed_id, unscoped_id(event.id_text)
-        return (event.packed_id,)
+        if self.unscoped and hasattr(event, "_id_text"):
+            return event._packed_id, unscoped_id(event._id_text)
+        return (event._packed_id,)
 
 
 def includes_topic(names: Sequence[str], topic: str) -> bool:

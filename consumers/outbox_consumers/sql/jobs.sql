@@ -192,7 +192,7 @@ DELETE FROM {job}
 WHERE position = ANY(ARRAY(
     SELECT position
     FROM {job}
-    WHERE consumer = %(consumer)s AND state = 'done' AND ended_at < now() - make_interval(secs => %(keep)s)
+    WHERE consumer = %(consumer)s AND state = 'done' AND ended_at < now() - make_interval(secs => %(retention)s)
     ORDER BY ended_at
     LIMIT %(limit)s
     FOR UPDATE SKIP LOCKED
@@ -207,8 +207,8 @@ ORDER BY position
 LIMIT %(limit)s
 FOR UPDATE SKIP LOCKED
 
--- name: durable_redrive
--- Requeue dead jobs in their original order, and reset their attempt counts.
+-- name: durable_retry_dead
+-- Retry dead jobs in their original order, and reset their attempt counts.
 -- They become due one after another, `interval` seconds apart.
 WITH again AS (
     SELECT position AS place,
@@ -268,7 +268,7 @@ WHERE position = ANY(ARRAY(
 ))
   AND job.state = 'waiting'
 
--- name: durable_requeue
+-- name: durable_take_back
 -- Make the leased jobs of removed workers ready again.
 -- A job may be what kills its workers, so from the second death in a row, each one counts as an attempt.
 UPDATE {job} AS job

@@ -76,7 +76,7 @@ WHERE state = 'waiting' AND (consumer, queue) IN (SELECT * FROM unnest(%(consume
 -- name: parked_take
 -- Count an attempt of the oldest parked event that is ready, and hide it from other processes for a moment.
 -- `taken` counts the attempts that have begun since one last ended: more than one means that a process crashed.
--- An event waits if an older one of its key was redriven and is not sorted yet. For BETWEEN, see durable_advance.
+-- An event waits if an older one of its key was retried and is not sorted yet. For BETWEEN, see durable_advance.
 UPDATE {job}
 SET state = 'later', due_at = now() + make_interval(secs => %(delay)s), taken = taken + 1
 WHERE position = (

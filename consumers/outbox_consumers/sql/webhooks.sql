@@ -117,7 +117,7 @@ WHERE position = ANY(ARRAY(
     SELECT position
     FROM {attempt}
     WHERE position = ANY(ARRAY(SELECT position FROM {attempt} ORDER BY position LIMIT %(limit)s))
-      AND at < now() - make_interval(secs => %(keep)s)
+      AND at < now() - make_interval(secs => %(retention)s)
     FOR UPDATE SKIP LOCKED
 ))
 
@@ -142,8 +142,8 @@ SELECT name, url, events, secret, state, failures, last_error, waiting, dead, ol
 FROM {status}
 ORDER BY name
 
--- name: webhook_redeliver
--- Requeue dead or delivered jobs, and reset their attempt counts. Their waiting time starts again now.
+-- name: webhook_retry_ended
+-- Retry dead or delivered jobs, and reset their attempt counts. Their waiting time starts again now.
 UPDATE {job}
 SET state = CASE WHEN queue IS NULL THEN 'ready' ELSE 'new' END,
     attempts = 0, suspect = false, created_at = now(), due_at = now(), ended_at = NULL

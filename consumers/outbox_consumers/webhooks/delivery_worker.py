@@ -33,7 +33,7 @@ from outbox_consumers.durable.registered_worker import (
     RegisteredWorker,
     WorkerSettings,
 )
-from outbox_consumers.event import about
+from outbox_consumers.event import log_fields
 from outbox_consumers.failures.dead_letter import describe, storable
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.inbox.key_order import SORT_AT_ONCE
@@ -83,7 +83,7 @@ class DeliveryAttempt:
     def log_row(self, conn: psycopg.Connection[Any]) -> dict[str, object]:
         return {
             "endpoint": self.endpoint,
-            "event_id": self.job.event.packed_id.hex(),
+            "event_id": self.job.event._packed_id.hex(),
             "event_type": storable(self.job.event.type, conn),
             "attempt": self.number,
             "outcome": self.outcome,
@@ -223,7 +223,7 @@ class DeliveryWorker(RegisteredWorker):
 
         Returns True if a full batch of jobs was read, which means that more jobs may be waiting.
         """
-        conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
+        conn, now = self._bookkeeping.connection(), datetime.fromtimestamp(self._clock(), UTC)
         changed, taken, held, new = [], [], 0, 0
         if self._unrecorded:
             # Endpoints are locked before their jobs, as in `Endpoints.resume` and `Endpoints.remove`.
@@ -233,7 +233,7 @@ class DeliveryWorker(RegisteredWorker):
             new = self._queue.sort_new(conn)
             self._queue.activate_due(conn)
             taken = self._take(conn, now)
-        self._session.commit()
+        self._bookkeeping.commit()
         self._counters.fenced += len(self._unrecorded) - held
         self._unrecorded.clear()
         for health in changed:
@@ -311,8 +311,10 @@ class DeliveryWorker(RegisteredWorker):
 
     def _prune(self) -> None:
         if self._now() >= self._prune_at:
-            conn, keep = self._session.connection(), self._settings.keep
-            pruned = execute(conn, self._table, "webhook_prune_attempts", keep=keep, limit=PRUNE_AT_ONCE)
+            conn, retention = self._bookkeeping.connection(), self._settings.retention
+            pruned = execute(
+                conn, self._table, "webhook_prune_attempts", retention=retention, limit=PRUNE_AT_ONCE
+            )
             self._prune_at = self._now() + (0 if pruned.rowcount == PRUNE_AT_ONCE else PRUNE_SECONDS)
 
 
@@ -326,7 +328,7 @@ def _log_failure(attempt: DeliveryAttempt) -> None:
         attempt.number,
         f"trying again in {attempt.delay:.0f} s" if retried else "not tried again",
         excerpt(str(attempt.result), _LOGGED_BYTES),
-        extra=about(event),
+        extra=log_fields(event),
     )
 
 

@@ -23,10 +23,10 @@ from outbox_consumers.durable.lease import Lease
 from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.event import Event
+from outbox_consumers.handlers.database import Database, Status, located
 from outbox_consumers.handlers.routes import Route
-from outbox_consumers.handlers.session import Database, Status, located
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
-from outbox_consumers.loop.maintenance import KeepIds
+from outbox_consumers.loop.maintenance import IdRetention
 from outbox_consumers.loop.offsets import Expired, Start
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
@@ -57,8 +57,8 @@ class Webhooks(JobApplication):
     with the event's id in the header `webhook-id`. Events with the same key reach an endpoint in order.
     A slow or failing endpoint does not delay the others.
 
-    Delivered jobs and the delivery log are kept for `keep` seconds. During that time,
-    `Endpoints.redeliver` can send an event again. `resolve` returns the IP addresses of a host name,
+    Delivered jobs and the delivery log are kept for `retention` seconds. During that time,
+    `Endpoints.retry` can send an event again. `resolve` returns the IP addresses of a host name,
     and `clock` returns the time in epoch seconds. The other arguments are the same as for
     `DurableInbox`.
     """
@@ -72,27 +72,27 @@ class Webhooks(JobApplication):
         topics: Sequence[str] = (),
         policy: DeliveryPolicy | None = None,
         table: str = DEFAULT_TABLE,
-        keep_ids: KeepIds = None,
+        id_retention: IdRetention = None,
         start: Start = "earliest",
         expired: Expired = "stop",
         record: RecordLayout | str = "outbox",
         lease: float = 30.0,
-        keep: float = 3 * 86_400.0,
+        retention: float = 3 * 86_400.0,
         notify: bool = True,
         resolve: Resolve = resolve_host,
         clock: Callable[[], float] = time.time,
     ) -> None:
         if not name or "\0" in name:
             raise UsageError("webhooks need a name", remedy='write Webhooks("shop-webhooks", ...)')
-        if lease < 1 or keep < 0:
+        if lease < 1 or retention < 0:
             raise UsageError(
-                f"lease={lease:g}, keep={keep:g}: "
-                "lease must be at least 1 second, and keep must not be negative"
+                f"lease={lease:g}, retention={retention:g}: "
+                "lease must be at least 1 second, and retention must not be negative"
             )
         self._policy = policy or DeliveryPolicy()
         database = Database(Secret(dsn), CONSUMER, table, idle_timeout=0)
-        super().__init__(name, database, self._policy.timeout + RECORD_SECONDS, keep_ids)
-        self._lease, self._keep = Lease(lease), keep
+        super().__init__(name, database, self._policy.timeout + RECORD_SECONDS, id_retention)
+        self._lease, self._retention = Lease(lease), retention
         self._resolve, self._clock = resolve, clock
         self._counts = DeliveryCounts(self.counters)
         self._fan_out = FanOut(table, notify)
@@ -103,7 +103,7 @@ class Webhooks(JobApplication):
                 topics=topics,
                 dsn=dsn,
                 table=table,
-                keep_ids=keep_ids,
+                id_retention=id_retention,
                 start=start,
                 expired=expired,
                 record=record,
@@ -169,7 +169,7 @@ class Webhooks(JobApplication):
 
     def _new_worker(self, name: str, kill: bool) -> DeliveryWorker:
         policy = self._policy
-        settings = WorkerSettings(located(self._database), self._lease, policy.retry, self._keep, None)
+        settings = WorkerSettings(located(self._database), self._lease, policy.retry, self._retention, None)
         return DeliveryWorker(name, settings, policy, self._client(), self._counts, self._now, self._clock)
 
     def _monitored(self) -> MonitoredDeliveries:
@@ -211,8 +211,8 @@ def _jobs(events: Sequence[Event], subscribers: Mapping[str, Sequence[str]]) -> 
         for name, types in subscribers.items():
             if kind in types or ALL_EVENTS in types:
                 body = body or body_of(event)
-                yield Event.kept(
-                    Message(name, 0, 0, event.raw_key, body, []), event.packed_id, event.raw_type
+                yield Event._from_stored(
+                    Message(name, 0, 0, event.raw_key, body, []), event._packed_id, event.raw_type
                 )
 
 

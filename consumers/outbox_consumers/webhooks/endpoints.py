@@ -188,10 +188,10 @@ class Endpoints:
             self.get(name)
         return found
 
-    def redeliver(self, name: str, ids: Sequence[UUID] = ()) -> int:
-        """Requeue events for an endpoint and return how many were requeued.
+    def retry(self, name: str, ids: Sequence[UUID] = ()) -> int:
+        """Retry events for an endpoint and return how many were retried.
 
-        `ids` can include both dead letters and delivered events. By default, all dead letters are requeued.
+        `ids` can include both dead letters and delivered events. By default, all dead letters are retried.
         The events keep their ids. They may arrive out of order, because newer events with the same key may
         already have been delivered.
         """
@@ -202,7 +202,7 @@ class Endpoints:
                 f"event {min(unknown)} is still waiting, no longer kept, or was never queued for {name}",
                 remedy="see " + shell.command("outboxctl webhooks deliveries {}", name),
             )
-        return self._execute("webhook_redeliver", positions=[row["position"] for row in found]).rowcount
+        return self._execute("webhook_retry_ended", positions=[row["position"] for row in found]).rowcount
 
 
 def _check_events(events: Sequence[str]) -> None:

@@ -11,7 +11,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import UsageError
-from outbox_consumers.handlers.session import qualified
+from outbox_consumers.handlers.database import qualified
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option

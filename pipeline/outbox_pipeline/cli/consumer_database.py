@@ -116,7 +116,7 @@ def audited_consumer(
     kinds = frozenset(kind.encode(errors="surrogateescape") for kind in types)
     reads = replace(reads, topics=topics or reads.topics, types=kinds or reads.types)
     if id_scope:
-        reads = replace(reads, naming=replace(reads.naming, scope=id_scope))
+        reads = replace(reads, id_rules=replace(reads.id_rules, scope=id_scope))
     elif id_scope is not None:
         reads = replace(reads, unscoped=True)
     for topic in reads.topics:
@@ -129,7 +129,7 @@ def _named(inbox: str) -> AuditedConsumer:
         dsn = Secret(connection_string(inbox, "--inbox"))
         return AuditedConsumer(dsn, DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS))
     app = load_application(inbox)
-    return AuditedConsumer(app.dsn, app.table, app.name, app.subscription())
+    return AuditedConsumer(app.dsn, app.table, app.name, app._subscription())
 
 
 def _check_pattern(topic: str) -> None:

@@ -151,7 +151,7 @@ def redrive(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     with selection.conn.transaction():
         found = selection.find()
         if not dry_run and found:
-            administration.redrive(selection.conn, found, selection.table, rate)
+            administration.retry(selection.conn, found, selection.table, rate)
     return selection.changed(found, "redriven", dry_run)
 
 

@@ -205,7 +205,7 @@ def maintain(reference: str, keep: str | None, also: tuple[str, ...], dry_run: b
     the owner of the inbox.
     """
     app = consumer_database.load_application(reference)
-    window = app.window(_duration(keep) if keep else None)
+    window = app._id_window(_duration(keep) if keep else None)
     pruned = 0
     with _session(app.dsn.value, "maintain", app.table) as conn:
         todo = retention.plan(

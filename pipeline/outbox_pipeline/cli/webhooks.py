@@ -250,7 +250,7 @@ def deliveries(
 def redeliver(name: str, ids: tuple[UUID, ...], dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Send the dead letters of an endpoint again, with the same ids."""
     with _endpoints(dsn, table, dry_run) as endpoints:
-        queued = endpoints.redeliver(name, ids)
+        queued = endpoints.retry(name, ids)
     change = f"schedule {queued:,} {'event' if queued == 1 else 'events'} for redelivery"
     return _changed(name, change, dry_run, queued=queued)
 

@@ -128,7 +128,7 @@ def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
     """
     conn, definition = pipeline.conn, pipeline.definition
     wanted, where = definition.with_shards(count), f"pipeline {definition.pipeline}"
-    if found := sections.shard_obstacle(wanted):
+    if found := sections.unshardable_key(wanted):
         raise UsageError(f"cannot have {count} shards: {found[0]}", where=where, remedy=found[1])
     cutover.refuse_operator(definition)
     if publisher.read_current(conn, definition) is Publisher.RELAY:

@@ -61,7 +61,7 @@ def test_both_kinds_of_handlers_share_one_batch_in_order(bench: Bench) -> None:
     bench.flush()
     with running(app):
         until(lambda: app.counters.processed == 300)
-    assert app.counters.singles == 0
+    assert app.counters.isolated_events == 0
     assert bench.effects() == list(range(300))
 
 

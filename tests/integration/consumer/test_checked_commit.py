@@ -15,8 +15,8 @@ import pytest
 from fixtures.stack import Database
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import Event
-from outbox_consumers.errors import UnprovenTransaction
-from outbox_consumers.handlers import session
+from outbox_consumers.errors import CommitNotConfirmed
+from outbox_consumers.handlers import database as own_database
 from outbox_consumers.handlers.attempt import Attempts
 from outbox_consumers.handlers.executor import Call, Executor, run_blocking
 from outbox_consumers.handlers.orm import handler_transactions, orm_of
@@ -30,21 +30,21 @@ from support.orms import ORMS, opened
 
 
 @pytest.fixture
-def own(database: Database) -> Iterator[session.ConsumerSession]:
+def own(database: Database) -> Iterator[own_database.BookkeepingConnection]:
     with database.connect() as conn:
         schema.apply(conn, schema.steps())
         conn.execute(ordinary_handlers.TABLES)
-    settings = session.Database(Secret(database.conninfo), "billing", "inbox")
-    with closing(session.ConsumerSession(settings)) as opened_session:
+    settings = own_database.Database(Secret(database.conninfo), "billing", "inbox")
+    with closing(own_database.BookkeepingConnection(settings)) as opened_session:
         yield opened_session
 
 
-def test_a_commit_of_our_own_that_rolls_back_is_an_error(own: session.ConsumerSession) -> None:
+def test_a_commit_of_our_own_that_rolls_back_is_an_error(own: own_database.BookkeepingConnection) -> None:
     def write() -> None:
         with own.transaction() as transaction, suppress(psycopg.Error):
             transaction.execute("SELECT 1 / 0", {})
 
-    with pytest.raises(UnprovenTransaction, match="answered COMMIT with ROLLBACK"):
+    with pytest.raises(CommitNotConfirmed, match="answered COMMIT with ROLLBACK"):
         write()
 
 
@@ -70,7 +70,7 @@ async def is_answered_with_rollback(transaction: Any) -> None:
     + [(name, is_answered_with_rollback) for name in ("inserts", "awaits")],
 )
 def test_an_attempt_whose_commit_would_roll_back_fails(
-    database: Database, own: session.ConsumerSession, name: str, record: Any
+    database: Database, own: own_database.BookkeepingConnection, name: str, record: Any
 ) -> None:
     with ExitStack() as stack:
         if name in ORMS:
@@ -81,7 +81,7 @@ def test_an_attempt_whose_commit_would_roll_back_fails(
         executor = stack.enter_context(closing(Executor()))
         transactions = handler_transactions(orm_of(sessions), own, Pool(own.connection, 1), executor)
         attempts = Attempts(stack.enter_context(transactions), executor)
-        with pytest.raises(UnprovenTransaction):
+        with pytest.raises(CommitNotConfirmed):
             run_blocking(attempts.make(Call(), route, [Event("Placed", {"n": 1})], record))
         run_blocking(attempts.make(Call(), route, [Event("Placed", {"n": 2})], None))
     assert query(database.conninfo, "SELECT n FROM outcome") == [(2,)]

@@ -254,7 +254,7 @@ def test_a_batch_handler_gets_the_events_of_several_keys(bench: Bench) -> None:
     send(bench, [str(n % 15) for n in range(300)])
     with running(app):
         until(lambda: app.counters.processed == 299)
-    assert (max(sizes), app.counters.dead_letters, app.counters.singles) == (25, 1, 25)
+    assert (max(sizes), app.counters.dead_letters, app.counters.isolated_events) == (25, 1, 25)
     del bench.sent[33]
     bench.applied_once()
     bench.applied_in_order()

@@ -81,7 +81,7 @@ def test_a_batch_handler_gets_events_together(bench: Bench) -> None:
     with running(app):
         until(lambda: app.counters.processed == 1000)
     assert max(sizes) == 100
-    assert app.counters.singles == 0
+    assert app.counters.isolated_events == 0
     bench.applied_once()
 
 

@@ -101,7 +101,7 @@ def test_redriven_letters_are_handled_in_order_and_once(bench: Bench) -> None:
         broken.numbers.clear()
         with bench.database.connect() as conn:
             positions = [letter["position"] for letter in letters(bench)]
-            assert dead_letter.redrive(conn, positions, "inbox", rate=0) == 3
+            assert dead_letter.retry(conn, positions, "inbox", rate=0) == 3
         until(lambda: app.counters.unparked == 3)
         bench.send({"n": 1}, key="k", id=bench.sent[1])
         bench.flush()
@@ -120,7 +120,7 @@ def test_a_redriven_letter_that_still_fails_comes_back(bench: Bench) -> None:
     with running(app):
         until(lambda: app.counters.dead_letters == 1)
         with bench.database.connect() as conn:
-            dead_letter.redrive(conn, [letters(bench)[0]["position"]], "inbox", rate=10)
+            dead_letter.retry(conn, [letters(bench)[0]["position"]], "inbox", rate=10)
         until(lambda: app.counters.dead_letters == 2)
     (letter,) = letters(bench)
     assert letter["attempts"] == 5

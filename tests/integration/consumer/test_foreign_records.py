@@ -124,7 +124,7 @@ def test_a_redriven_one_comes_back_with_its_id(bench: Bench) -> None:
         until(lambda: app.counters.dead_letters == 1)
         (letter,) = letters(bench)
         with bench.database.connect() as conn:
-            dead_letter.redrive(conn, [letter["position"]], "inbox", rate=0)
+            dead_letter.retry(conn, [letter["position"]], "inbox", rate=0)
         until(lambda: app.counters.dead_letters == 2)
     (again,) = letters(bench)
     assert again["event_id"] == letter["event_id"]
@@ -184,7 +184,7 @@ def test_a_redriven_letter_with_a_long_key_waits_in_the_queue_of_its_key(bench: 
         until(lambda: app.counters.dead_letters == 1)
     (letter,) = letters(bench)
     with bench.database.connect() as conn:
-        assert dead_letter.redrive(conn, [letter["position"]], "inbox", rate=0) == 1
+        assert dead_letter.retry(conn, [letter["position"]], "inbox", rate=0) == 1
     assert bench.query("SELECT queue FROM inbox_job") == [(queue_of(dead_letter.event_of(letter)),)]
 
 

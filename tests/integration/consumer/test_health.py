@@ -38,7 +38,7 @@ def get(port: int, path: str) -> tuple[int, str]:
 def test_health_and_metrics_of_a_running_consumer(bench: Bench) -> None:
     app = bench.applying()
     bench.send_many(50)
-    with serving(app.watched, "127.0.0.1", 0) as port:
+    with serving(app._monitored(), "127.0.0.1", 0) as port:
         assert get(port, "/health")[0] == 503  # it does not run yet
         with running(app):
             until(lambda: app.counters.processed == 50)
@@ -54,7 +54,7 @@ def test_health_and_metrics_of_a_running_consumer(bench: Bench) -> None:
         assert get(port, "/nowhere")[0] == 404
         with (
             pytest.raises(Unreachable, match="choose another --listen"),
-            serving(app.watched, "127.0.0.1", port),
+            serving(app._monitored(), "127.0.0.1", port),
         ):
             pass
 

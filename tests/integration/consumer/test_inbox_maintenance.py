@@ -119,12 +119,12 @@ def test_an_open_transaction_on_the_inbox_holds_up_neither_the_deletion_nor_the_
         until(lambda: days(bench) > before - {-40, -20} and min(days(bench)) == -10)
 
 
-@pytest.mark.parametrize(("keep_ids", "kept"), [(30 * DAY, [20, 10, 0]), (2 * DAY, [10, 0])])
+@pytest.mark.parametrize(("id_retention", "kept"), [(30 * DAY, [20, 10, 0]), (2 * DAY, [10, 0])])
 def test_keep_ids_lengthens_the_window_and_never_shortens_it(
-    bench: Bench, keep_ids: timedelta, kept: list[int]
+    bench: Bench, id_retention: timedelta, kept: list[int]
 ) -> None:
     age_inbox(bench)
-    with running(bench.applying(keep_ids=keep_ids)):
+    with running(bench.applying(id_retention=id_retention)):
         until(lambda: ages(bench) == kept)
     assert ages(bench) == kept
 
@@ -134,7 +134,7 @@ def test_an_id_without_a_time_is_kept_for_as_long_as_its_latest_copy(bench: Benc
     republished = bench.send({"n": 1}, id=uuid4())
     bench.query("INSERT INTO inbox VALUES (%s, 'billing', %s) RETURNING 1", republished, NOW - 20 * DAY)
     bench.flush()
-    with running(bench.applying(keep_ids="forever")) as app:
+    with running(bench.applying(id_retention="forever")) as app:
         until(lambda: app.counters.duplicates == 1)
     with running(bench.applying()):
         until(lambda: ages(bench) == [10, 0])
@@ -147,7 +147,7 @@ def test_a_topic_that_another_process_of_the_same_name_reads_counts_too(bench: B
     longer = NewTopic(archive, 1, 1, config={"retention.ms": str(20 * 86_400_000)})
     admin.create_topics([longer])[archive].result(PATIENCE_SECONDS)
     until(lambda: archive in admin.list_topics(timeout=PATIENCE_SECONDS).topics)
-    with running(bench.applying(topics=[archive], kafka={"group.id": archive}, keep_ids="forever")):
+    with running(bench.applying(topics=[archive], kafka={"group.id": archive}, id_retention="forever")):
         until(lambda: bench.query("SELECT FROM inbox_group"))
     age_inbox(bench)
     with running(bench.applying()):
@@ -186,7 +186,10 @@ def test_the_workers_of_a_job_queue_forget_ids_only_if_asked_to(bench: Bench) ->
     age_inbox(bench, "billing", "mail")
     with bench.database.connect() as conn:
         schema.apply(conn, job_tables.steps())
-    queues = [DurableInbox("mail", dsn=bench.dsn), DurableInbox("billing", dsn=bench.dsn, keep_ids=5 * DAY)]
+    queues = [
+        DurableInbox("mail", dsn=bench.dsn),
+        DurableInbox("billing", dsn=bench.dsn, id_retention=5 * DAY),
+    ]
     with ExitStack() as stack:
         for queue in queues:
             queue.handler("Job")(lambda conn, event: None)
@@ -198,7 +201,7 @@ def test_the_workers_of_a_job_queue_forget_ids_only_if_asked_to(bench: Bench) ->
     assert ages(bench, "mail") == list(AGES)
 
 
-@pytest.mark.parametrize("keep_ids", [30, "30 days", timedelta(0), timedelta.max])
-def test_a_wrong_keep_ids_is_refused(keep_ids: Any) -> None:
-    with pytest.raises(UsageError, match="keep_ids="):
-        DurableInbox("billing", keep_ids=keep_ids)
+@pytest.mark.parametrize("id_retention", [30, "30 days", timedelta(0), timedelta.max])
+def test_a_wrong_keep_ids_is_refused(id_retention: Any) -> None:
+    with pytest.raises(UsageError, match="id_retention="):
+        DurableInbox("billing", id_retention=id_retention)

@@ -185,7 +185,7 @@ def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(database: D
 def test_a_running_consumer_knows_at_once_what_was_forgotten(bench: Bench) -> None:
     old = bench.send({"n": 1}, id=id_of(NOW - 20 * DAY))
     bench.flush()
-    with running(bench.applying(keep_ids="forever")) as app, bench.database.connect() as conn:
+    with running(bench.applying(id_retention="forever")) as app, bench.database.connect() as conn:
         until(lambda: app.counters.processed == 1)
         conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
         assert expire(conn) == 1

@@ -131,7 +131,9 @@ def test_expired_records_stop_the_consumer_until_it_may_continue(bench: Bench, a
     app = consume(bench, 9, expired="continue")
     assert bench.effects() == [1, 2, 3, 8, 9]
     assert app.health().expired == 4
-    metrics = {sample.name: sample.value for family in app.watched.collect() for sample in family.samples}
+    metrics = {
+        sample.name: sample.value for family in app._monitored().collect() for sample in family.samples
+    }
     assert metrics["outbox_consumer_expired_total"] == 4
 
 

@@ -94,7 +94,7 @@ def test_lost_connections_deadlocks_and_redrives_repeat_no_effect(bench: Bench, 
         mended.set()
         with bench.database.connect() as conn:
             (letter,) = dead_letter.find(conn, dead_letter.DeadLetterFilter(), "inbox")
-            dead_letter.redrive(conn, [letter["position"]], "inbox", 0)
+            dead_letter.retry(conn, [letter["position"]], "inbox", 0)
         bench.send({"n": 0}, id=first)
         bench.flush()
         until(lambda: app.counters.processed >= 8 and app.counters.duplicates >= 1)

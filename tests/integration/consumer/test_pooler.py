@@ -15,7 +15,7 @@ import pytest
 from fixtures.consumer import Bench, running
 from fixtures.pooler import PGBOUNCER, left_in, pgbouncer
 from outbox_consumers import Consumer, Event
-from outbox_consumers.errors import SharedSession
+from outbox_consumers.errors import UndeclaredPooler
 from support.durable_workers import JobDatabase, new_inbox
 from support.durable_workers import write_effect as write_job_effect
 from support.waiting import until
@@ -92,7 +92,7 @@ def test_a_consumer_that_was_not_told_of_the_pooler_refuses_it(bench: Bench, poo
     app = bench.applying(dsn=pooled)
     before = left_in(pooled)
     for _ in range(3):
-        with pytest.raises(SharedSession, match="pooler=True"):
+        with pytest.raises(UndeclaredPooler, match="pooler=True"):
             app.run()
     assert left_in(pooled) == before
 
@@ -102,6 +102,6 @@ def test_a_durable_inbox_refuses_a_pooler(jobs_db: JobDatabase, tmp_path: Path) 
         durable = new_inbox(dsn)
         durable.handler("Work")(write_job_effect)
         before = left_in(dsn)
-        with pytest.raises(SharedSession, match="DurableInbox always needs a direct connection"):
+        with pytest.raises(UndeclaredPooler, match="DurableInbox always needs a direct connection"):
             durable.work()
         assert left_in(dsn) == before

@@ -82,7 +82,9 @@ def test_regular_ends_and_running_members_are_no_crashes(bench: Bench) -> None:
     with running(bench.applying()) as heir:
         bench.send_many(30)
         until(lambda: heir.counters.processed == 30)
-    assert app.counters.singles == other.counters.singles == heir.counters.singles == 0
+    assert (
+        app.counters.isolated_events == other.counters.isolated_events == heir.counters.isolated_events == 0
+    )
 
 
 def test_a_lost_connection_is_not_counted_as_a_crash(bench: Bench) -> None:

@@ -56,7 +56,7 @@ def test_without_kafka_it_is_alive_but_not_ready_and_stops_at_once(
             assert (health.alive, health.healthy, health.kafka) == (True, False, False)
             if broker_is == "refusing":
                 await reached(lambda: address in (app.health().problem or ""))
-            with serving(app.watched, "127.0.0.1", 0) as port:
+            with serving(app._monitored(), "127.0.0.1", 0) as port:
                 assert (status_of(port, "/livez"), status_of(port, "/health")) == (200, 503)
             began = time.monotonic()
         assert time.monotonic() - began < PROMPT_SECONDS

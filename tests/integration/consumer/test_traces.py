@@ -150,7 +150,7 @@ def test_a_job_s_span_is_a_child_of_its_writer_s(
         ("event_type", b"Placed"),
         ("traceparent", traceparent().encode()),
     ]
-    received = Event.of(Message("orders", 2, 7, b"k", b'{"n": 2}', headers))
+    received = Event._from_message(Message("orders", 2, 7, b"k", b'{"n": 2}', headers))
 
     @durable.handler("Placed")
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:

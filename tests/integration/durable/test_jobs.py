@@ -233,7 +233,7 @@ def test_a_job_that_is_rejected_or_fails_too_often_is_kept_with_its_error(
         assert durable.status(conn)["dead"].jobs == 2
         assert durable.discard(conn, [dead[2]]) == 1
         fixed.set()
-        assert durable.redrive(conn, [dead[1]]) == 1
+        assert durable.retry(conn, [dead[1]]) == 1
         finish(jobs_db, durable)
         assert jobs_db.effects() == [0, 3, 4, 1]
         assert durable.status(conn) == {}

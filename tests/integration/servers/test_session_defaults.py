@@ -20,8 +20,8 @@ from fixtures.relay import Relayed
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import Event
 from outbox_consumers.durable.lease import _connect as lease_session
-from outbox_consumers.durable.registered_worker import WorkerSession
-from outbox_consumers.handlers.session import ConsumerSession, Database
+from outbox_consumers.durable.registered_worker import WorkerConnection
+from outbox_consumers.handlers.database import BookkeepingConnection, Database
 from outbox_pipeline import outbox
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover
@@ -150,8 +150,8 @@ def test_a_job_may_take_longer_than_a_session_may_be_idle(jobs_db: JobDatabase) 
 
 SILENT: dict[str, Callable[[JobDatabase], psycopg.Connection[Any]]] = {
     "command": lambda jobs_db: postgres.connect(Secret(jobs_db.dsn), application_name="test"),
-    "consumer": lambda jobs_db: ConsumerSession(where(jobs_db)).connection(),
-    "worker": lambda jobs_db: WorkerSession(where(jobs_db)).connection(),
+    "consumer": lambda jobs_db: BookkeepingConnection(where(jobs_db)).connection(),
+    "worker": lambda jobs_db: WorkerConnection(where(jobs_db)).connection(),
     "lease": lambda jobs_db: lease_session(where(jobs_db)),
 }
 

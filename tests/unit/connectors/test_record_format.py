@@ -11,7 +11,7 @@ from outbox_connectors.connector import router_records, strimzi
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.drift import drift
 from outbox_connectors.connector.profile import render, render_for_oldest
-from outbox_connectors.connector.router_records import RouterRecords, obstacles
+from outbox_connectors.connector.router_records import RouterRecords, unsupported_parts
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition_file import kept_properties
@@ -82,7 +82,7 @@ def test_a_wrong_value_gets_one_line(text: str, said: str) -> None:
 )
 def test_a_format_that_cannot_be_reproduced_is_named(record: str, named: str) -> None:
     columns = {**COLUMNS, "total": TableColumn("total", "numeric(9,2)", True)}
-    (found,) = obstacles(definition(f"record: {record}"), columns)
+    (found,) = unsupported_parts(definition(f"record: {record}"), columns)
     assert found.startswith(named)
 
 

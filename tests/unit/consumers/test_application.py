@@ -109,5 +109,5 @@ def test_packed_ids_are_a_binary_uuid_array() -> None:
 
 def test_of_an_id_that_a_batch_holds_twice_the_first_is_kept() -> None:
     events = [Event("A", n, offset=n % 3) for n in range(6)]
-    kept = first_occurrences(events, {events[0].packed_id, events[2].packed_id})
+    kept = first_occurrences(events, {events[0]._packed_id, events[2]._packed_id})
     assert kept == [events[0], events[2]]

@@ -18,7 +18,7 @@ ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")
 
 def event_of(value: bytes | None = b"{}", key: bytes | None = b"k", **headers: bytes | None) -> Event:
     message = Message(topic="t", partition=1, offset=7, key=key, value=value, headers=list(headers.items()))
-    return Event.of(message)
+    return Event._from_message(message)
 
 
 def test_reads_every_header_of_the_contract() -> None:
@@ -50,7 +50,7 @@ def test_headers_in_another_order_are_found_too() -> None:
 def test_a_record_without_headers_is_known_by_its_position() -> None:
     event = event_of()
     assert not event.has_own_id
-    assert event.packed_id == position_id("t", 1, 7)
+    assert event._packed_id == position_id("t", 1, 7)
     assert event.id.version == 5
     assert (event.type, event.version, event.occurred_at, event.headers) == ("", 1, None, {})
 

@@ -105,8 +105,10 @@ NOW = datetime(2026, 1, 1, tzinfo=UTC)
 THRICE = RetryStrategy(max_attempts=3)
 
 
-def decided(kind: FailureKind, policy: FailurePolicy, attempts: int = 0, setbacks: int = 0) -> Decision:
-    return decide(kind, FailureHistory(attempts, setbacks), policy, NOW, 0.5)
+def decided(
+    kind: FailureKind, policy: FailurePolicy, attempts: int = 0, transient_failures: int = 0
+) -> Decision:
+    return decide(kind, FailureHistory(attempts, transient_failures), policy, NOW, 0.5)
 
 
 def test_a_handler_that_idles_too_long_has_failed() -> None:
@@ -133,13 +135,15 @@ def test_the_limits_on_attempts(
     assert FailurePolicy.of_parked_event(on_failure, THRICE).max_attempts == parked_with_a_limit
 
 
-@pytest.mark.parametrize("setbacks", [0, 2])
+@pytest.mark.parametrize("transient_failures", [0, 2])
 @pytest.mark.parametrize("on_failure", EXHAUSTED)
-def test_the_attempts_count_only_for_faults_of_the_event(on_failure: OnFailure, setbacks: int) -> None:
+def test_the_attempts_count_only_for_faults_of_the_event(
+    on_failure: OnFailure, transient_failures: int
+) -> None:
     policy = FailurePolicy.of_event(on_failure, THRICE)
     for kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
-        parked = (kind, on_failure, setbacks) == (FailureKind.TRANSIENT, "park", 2)
-        decision = decided(kind, policy, attempts=2, setbacks=setbacks)
+        parked = (kind, on_failure, transient_failures) == (FailureKind.TRANSIENT, "park", 2)
+        decision = decided(kind, policy, attempts=2, transient_failures=transient_failures)
         assert decision.disposition is (Disposition.PARKED if parked else Disposition.RETRY)
         assert decision.history.attempts == 2
     assert decided(FailureKind.REJECTED, policy).disposition is Disposition.DEAD_LETTER

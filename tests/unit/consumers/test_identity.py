@@ -12,9 +12,9 @@ from outbox_consumers.errors import UsageError
 from outbox_consumers.identity import (
     DEAD_LETTER_ID_HEADER,
     IdentityRules,
+    is_placeholder,
     packed_uuid,
     position_id,
-    says_nothing,
     scoped_id,
     type_of,
     unscoped_id,
@@ -39,9 +39,11 @@ ALMOST = [
 
 
 def id_of(
-    *headers: tuple[str, bytes | None], topic: str = "orders", naming: IdentityRules | None = None
+    *headers: tuple[str, bytes | None], topic: str = "orders", id_rules: IdentityRules | None = None
 ) -> bytes:
-    return Event.of(Message(topic, 1, 7, b"k", b"{}", list(headers)), naming or IdentityRules()).packed_id
+    return Event._from_message(
+        Message(topic, 1, 7, b"k", b"{}", list(headers)), id_rules or IdentityRules()
+    )._packed_id
 
 
 @pytest.mark.parametrize("text", [str(ID), ID.hex, str(ID).upper(), ID.hex.upper()])
@@ -64,10 +66,10 @@ def test_another_text_belongs_to_its_source(text: bytes) -> None:
 def test_a_scope_joins_topics_and_parts_them() -> None:
     seventeen = ("id", b"17")
     one = IdentityRules(scope="shop")
-    assert id_of(seventeen, naming=one) == id_of(seventeen, topic="refunds", naming=one)
+    assert id_of(seventeen, id_rules=one) == id_of(seventeen, topic="refunds", id_rules=one)
     some = IdentityRules(scope={"orders": "shop", "payments": "shop"})
-    assert id_of(seventeen, naming=some) == id_of(seventeen, topic="payments", naming=some)
-    assert id_of(seventeen, topic="refunds", naming=some) == scoped_id("refunds", b"17")
+    assert id_of(seventeen, id_rules=some) == id_of(seventeen, topic="payments", id_rules=some)
+    assert id_of(seventeen, topic="refunds", id_rules=some) == scoped_id("refunds", b"17")
 
 
 def test_scope_and_text_cannot_be_taken_for_another_pair() -> None:
@@ -77,13 +79,13 @@ def test_scope_and_text_cannot_be_taken_for_another_pair() -> None:
 
 @pytest.mark.parametrize("text", [*NOTHING, *NIL_UUIDS])
 def test_a_text_that_identifies_nothing_is_no_id(text: bytes) -> None:
-    assert says_nothing(text)
+    assert is_placeholder(text)
     assert id_of(("id", text)) == position_id(*PLACE)
 
 
 @pytest.mark.parametrize("text", [b"0", b"1", b"nullable", b"-", b"{}x", b"NaN1", *ALMOST])
 def test_a_text_that_is_short_or_odd_is_an_id(text: bytes) -> None:
-    assert not says_nothing(text)
+    assert not is_placeholder(text)
     assert id_of(("id", text)) == scoped_id("orders", text)
 
 
@@ -120,7 +122,7 @@ def test_a_type_that_says_nothing_is_none(kind: bytes | None) -> None:
 
 
 def test_an_event_that_was_kept_keeps_id_and_type() -> None:
-    event = Event.kept(Message("orders", 0, 0, b"k", b"{}", [("id", b"17")]), ID.bytes, b"Placed")
+    event = Event._from_stored(Message("orders", 0, 0, b"k", b"{}", [("id", b"17")]), ID.bytes, b"Placed")
     assert (event.id, event.type, event.has_own_id) == (ID, "Placed", True)
 
 

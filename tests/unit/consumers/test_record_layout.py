@@ -99,7 +99,7 @@ def test_changing_the_data_does_not_change_the_fields() -> None:
 
 def test_a_number_is_unique_within_its_source_or_else_its_topic() -> None:
     def id_of(source: str | None, topic: str) -> bytes:
-        return read(STRUCTURED, record({"id": 17, "source": source}, topic=topic)).packed_id
+        return read(STRUCTURED, record({"id": 17, "source": source}, topic=topic))._packed_id
 
     assert id_of("/shop", "a") == id_of("/shop", "b") != id_of("/crm", "b")
     assert id_of(None, "a") == scoped_id("a", b"17")

@@ -20,7 +20,7 @@ from outbox_connectors.definition_file.loading import interpolate
 from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_consumers import Event
-from outbox_consumers.event import about
+from outbox_consumers.event import log_fields
 from outbox_pipeline.cli import output, status
 from outbox_pipeline.cli.consume import JsonLines
 from outbox_pipeline.connect import restart_guard
@@ -81,7 +81,9 @@ def test_json_keeps_the_value(text: str, capsys: pytest.CaptureFixture[str]) -> 
 def test_log_of_a_consumer(formatter: logging.Formatter, caplog: pytest.LogCaptureFixture) -> None:
     huge = HOSTILE + "x" * 10_000_000
     event, error = Event(huge, key=huge), ValueError(huge)
-    logging.getLogger("outbox_consumers").error("%r: %s", event, error, exc_info=error, extra=about(event))
+    logging.getLogger("outbox_consumers").error(
+        "%r: %s", event, error, exc_info=error, extra=log_fields(event)
+    )
     text = formatter.format(caplog.records[0])
     assert len(text) < 4 * 8500  # message, traceback, type and key
     assert_harmless(text)

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.parametrize("option", ["--serve", "--listen"])
 def listening(option: str, host: str = "127.0.0.1") -> Iterator[tuple[str, int]]:
     if option == "--listen":
         app = Consumer("billing", kafka={"bootstrap.servers": "127.0.0.1:1"}, topics=["orders"])
-        with serving(app.watched, host, 0) as port:
+        with serving(app._monitored(), host, 0) as port:
             yield host, port
         return
     state = watching(lambda: HEALTHY)

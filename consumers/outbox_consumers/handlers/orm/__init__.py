@@ -20,12 +20,12 @@ from outbox_connectors.shared.clients.drivers import Rows
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.errors import NoConnection, Unreachable, UsageError
+from outbox_consumers.handlers.database import BookkeepingConnection
 from outbox_consumers.handlers.executor import Call, Executor, run_blocking
-from outbox_consumers.handlers.orm.transaction import Orm
-from outbox_consumers.handlers.plain import plain_transactions
+from outbox_consumers.handlers.orm.base import Orm
 from outbox_consumers.handlers.pool import Pool
+from outbox_consumers.handlers.psycopg_transaction import psycopg_transactions
 from outbox_consumers.handlers.routes import is_asynchronous
-from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.handlers.statements import TransactionSettings, closing_in_role, local_settings
 from outbox_consumers.handlers.transaction import NewTransaction
 from outbox_consumers.handlers.versions import require_supported
@@ -92,7 +92,7 @@ def check_handler(orm: Orm | None, function: Callable[..., object]) -> None:
 
 @contextmanager
 def handler_transactions(
-    orm: Orm | None, own: ConsumerSession, pool: Pool, executor: Executor
+    orm: Orm | None, own: BookkeepingConnection, pool: Pool, executor: Executor
 ) -> Iterator[NewTransaction]:
     """Yield the source of the handlers' transactions: the ORM's, after checking it, or else the pool's.
 
@@ -100,7 +100,7 @@ def handler_transactions(
     cannot hold the claims, and Unreachable if the ORM cannot connect.
     """
     if orm is None:
-        yield plain_transactions(own.database, pool)
+        yield psycopg_transactions(own.database, pool)
         return
     with orm.used(executor):
         closing = closing_in_role(_check(orm, own, executor))
@@ -112,7 +112,7 @@ def handler_transactions(
         yield lambda asynchronous: orm.transaction(settings(own.database.label))
 
 
-def _check(orm: Orm, own: ConsumerSession, executor: Executor) -> str:
+def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> str:
     """Check the ORM's connection, and return its role.
 
     Advisory locks belong to one database of one server, so a held lock proves that both are the same.

@@ -21,7 +21,7 @@ from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
 from outbox_consumers.errors import TransactionEndedByHandler, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.executor import Executor
-from outbox_consumers.handlers.orm.transaction import OrmTransaction, libpq_dsn, log_failed_callback
+from outbox_consumers.handlers.orm.base import OrmTransaction, libpq_dsn, log_failed_callback
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.statements import IN_A_TEST, TransactionSettings
 from outbox_consumers.handlers.transaction import NewTransaction, OuterTransactionLost, no_connection
@@ -66,8 +66,8 @@ class Django:
         finally:
             _close_connections()
 
-    def transaction(self, settings: TransactionSettings) -> AtomicTransaction:
-        return AtomicTransaction(self.alias, settings)
+    def transaction(self, settings: TransactionSettings) -> DjangoTransaction:
+        return DjangoTransaction(self.alias, settings)
 
     @contextmanager
     def savepoints_in(self, held: Any) -> Iterator[NewTransaction]:
@@ -90,7 +90,7 @@ class Django:
                 connection.close_pool()
 
 
-class AtomicTransaction(OrmTransaction):
+class DjangoTransaction(OrmTransaction):
     """An `atomic()` block. The driver sends BEGIN with its first statement.
 
     The thread's connection stays open between transactions, unless Django has a pool.

@@ -17,9 +17,9 @@ from outbox_connectors.shared.clients.drivers import transaction_of
 from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.executor import Call, Executor
+from outbox_consumers.handlers.orm.base import libpq_dsn
 from outbox_consumers.handlers.orm.joined_session import joined_async_class, joined_class
-from outbox_consumers.handlers.orm.session_transaction import SessionTransaction
-from outbox_consumers.handlers.orm.transaction import libpq_dsn
+from outbox_consumers.handlers.orm.sqlalchemy_transaction import SqlalchemyTransaction
 from outbox_consumers.handlers.statements import IN_A_TEST, TransactionSettings
 from outbox_consumers.handlers.transaction import NewTransaction
 
@@ -112,8 +112,8 @@ class SqlAlchemy:
         finally:
             executor.run_in_loop(dispose)
 
-    def transaction(self, settings: TransactionSettings) -> SessionTransaction:
-        return SessionTransaction(self, self._engine, settings)
+    def transaction(self, settings: TransactionSettings) -> SqlalchemyTransaction:
+        return SqlalchemyTransaction(self, self._engine, settings)
 
     @contextmanager
     def savepoints_in(self, held: Any) -> Iterator[NewTransaction]:
@@ -132,7 +132,7 @@ class SqlAlchemy:
         transaction_of(held, "test()")
         self._find_flask_app()
         try:
-            yield lambda asynchronous: SessionTransaction(self, connection, IN_A_TEST)
+            yield lambda asynchronous: SqlalchemyTransaction(self, connection, IN_A_TEST)
         finally:
             if isinstance(held, Session):
                 held.expire_all()  # so that the test sees what the handlers have changed
@@ -154,7 +154,7 @@ class SqlAlchemy:
         if self._scoped is None:
             yield
             return
-        with self._flask_context(), self._scoped.registry.standing_for(session):
+        with self._flask_context(), self._scoped.registry.set_to(session):
             yield
 
     def _bind(self) -> Any:
@@ -210,7 +210,7 @@ class _Registry:
             self._usual.clear()
 
     @contextmanager
-    def standing_for(self, session: Any) -> Iterator[None]:
+    def set_to(self, session: Any) -> Iterator[None]:
         sessions = [session]  # emptied, since tasks that outlive the handler have copies of its context
         self._attempt.set(sessions)
         try:

@@ -97,7 +97,7 @@ def read(conn: Connection, definition: Definition) -> RowFormat:
     if definition.ownership.our_format:
         return RowFormat(definition, shape)
     columns = outbox_shape.read_columns(conn, shape.table)
-    for obstacle in router_records.obstacles(definition, columns):
+    for obstacle in router_records.unsupported_parts(definition, columns):
         problem = f"the connector's records cannot be reproduced: {obstacle}"
         raise Refused(problem, where=f"table {shape.table}", remedy=ONLY_THE_CONNECTOR)
     router = RouterRecords(definition, columns, str(uuid7()))

@@ -11,7 +11,7 @@ from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, clos
 
 
 @dataclass
-class AsyncpgTransaction:
+class AsyncpgAdapter:
     """The transaction of an asyncpg connection, which may belong to a pool."""
 
     connection: asyncpg.Connection[Any]
@@ -30,11 +30,11 @@ class AsyncpgTransaction:
         return [tuple(row) for row in rows]
 
 
-async def join_async(held: asyncpg.Connection[Any]) -> AsyncpgTransaction:
+async def join_async(held: asyncpg.Connection[Any]) -> AsyncpgAdapter:
     """Adapt a connection."""
     try:
         if not held.is_closed():
-            return AsyncpgTransaction(held)
+            return AsyncpgAdapter(held)
     except asyncpg.InterfaceError:
         pass  # it was given back to its pool
     raise closed()

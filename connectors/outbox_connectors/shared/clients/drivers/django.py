@@ -16,7 +16,7 @@ from outbox_connectors.shared.clients.drivers.protocol import (
 
 
 @dataclass
-class DjangoTransaction:
+class DjangoAdapter:
     """The transaction of `django.db.connection`, or of one of `django.db.connections`."""
 
     database: BaseDatabaseWrapper
@@ -36,8 +36,8 @@ class DjangoTransaction:
             return plain_rows(cursor.fetchall()) if cursor.description else []
 
 
-def join(held: BaseDatabaseWrapper) -> DjangoTransaction:
+def join(held: BaseDatabaseWrapper) -> DjangoAdapter:
     """Adapt a connection. Django has no pending changes to flush."""
     if held.vendor != "postgresql":
         raise not_postgresql(held.vendor)
-    return DjangoTransaction(held)
+    return DjangoAdapter(held)

@@ -10,7 +10,7 @@ from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, clos
 
 
 @dataclass
-class Psycopg2Transaction:
+class Psycopg2Adapter:
     """The transaction of a psycopg2 connection."""
 
     connection: extensions.connection
@@ -30,8 +30,8 @@ class Psycopg2Transaction:
             return plain_rows(cursor) if cursor.description else []
 
 
-def join(held: extensions.connection) -> Psycopg2Transaction:
+def join(held: extensions.connection) -> Psycopg2Adapter:
     """Adapt a connection."""
     if held.closed == 1:  # 2 is a lost connection: it raises psycopg2's error, which callers retry
         raise closed()
-    return Psycopg2Transaction(held)
+    return Psycopg2Adapter(held)

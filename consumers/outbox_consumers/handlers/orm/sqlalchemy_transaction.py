@@ -20,15 +20,15 @@ from sqlalchemy.exc import SQLAlchemyError
 from outbox_connectors.shared.clients.drivers import UserTransaction, sqlstate_of, transaction_of
 from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
 from outbox_consumers.errors import (
+    CommitNotConfirmed,
     HandlerInterrupted,
     Skip,
     TransactionEndedByHandler,
-    UnprovenTransaction,
     UsageError,
 )
 from outbox_consumers.event import Event
+from outbox_consumers.handlers.orm.base import OrmTransaction, log_failed_callback
 from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, JoinedSession
-from outbox_consumers.handlers.orm.transaction import OrmTransaction, log_failed_callback
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.statements import TransactionSettings, writes
 from outbox_consumers.handlers.transaction import OuterTransactionLost, no_connection, used_afterwards
@@ -38,7 +38,7 @@ log = logging.getLogger("outbox_consumers")
 T = TypeVar("T")
 
 
-class Sessions(Protocol):
+class SessionSource(Protocol):
     """Where the sessions of handlers come from."""
 
     asynchronous: bool
@@ -53,13 +53,13 @@ class Sessions(Protocol):
         """Return the error for a handler of the other kind."""
 
 
-class SessionTransaction(OrmTransaction):
+class SqlalchemyTransaction(OrmTransaction):
     """A transaction on a connection that is taken from the engine for its first statement."""
 
     savepoint_advice = "with session.begin_nested():"
 
     def __init__(
-        self, sessions: Sessions, source: Engine | Connection, settings: TransactionSettings
+        self, sessions: SessionSource, source: Engine | Connection, settings: TransactionSettings
     ) -> None:
         super().__init__(settings, asynchronous=sessions.asynchronous)
         self.coroutines: list[Coroutine[Any, Any, Any]] = []
@@ -288,7 +288,7 @@ class SessionTransaction(OrmTransaction):
             self._outermost.commit()
             # asyncpg makes a savepoint of a transaction inside another.
             if not self._in_test and self._status() != Status.IDLE:
-                raise UnprovenTransaction("the connection is still in a transaction after its commit")
+                raise CommitNotConfirmed("the connection is still in a transaction after its commit")
         self._outermost = None
         try:
             self._session.call_after_commit(flushed=self._flushed)

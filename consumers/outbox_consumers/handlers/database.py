@@ -17,11 +17,11 @@ from outbox_connectors.shared.clients.postgres_connection import kept_alive, sha
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.errors import (
+    CommitNotConfirmed,
     InboxDenied,
     InboxUnusable,
     ReadOnlyDatabase,
-    SharedSession,
-    UnprovenTransaction,
+    UndeclaredPooler,
     Unreachable,
     UsageError,
 )
@@ -71,7 +71,7 @@ class Database:
         }
 
 
-class ConsumerSession:
+class BookkeepingConnection:
     """A database connection that is replaced when it breaks. Used by one thread."""
 
     def __init__(
@@ -121,10 +121,10 @@ class ConsumerSession:
         return Status.UNKNOWN if self._conn is None else Status(self._conn.pgconn.transaction_status)
 
     def commit(self) -> None:
-        """Commit. Raises UnprovenTransaction unless the server confirms it."""
+        """Commit. Raises CommitNotConfirmed unless the server confirms it."""
         status = self.status()
         if status == Status.IDLE:
-            raise UnprovenTransaction("cannot commit: no transaction is open")
+            raise CommitNotConfirmed("cannot commit: no transaction is open")
         if status not in (Status.INTRANS, Status.INERROR) or self._conn is None:
             raise psycopg.OperationalError(f"cannot commit: the transaction status is {status.name}")
         require_commit(cursor_of(self._conn).execute("COMMIT", prepare=False).statusmessage)
@@ -160,12 +160,12 @@ class ConsumerSession:
 
 
 def require_commit(tag: str | None) -> None:
-    """Raise UnprovenTransaction unless `tag`, the server's answer to COMMIT, confirms it.
+    """Raise CommitNotConfirmed unless `tag`, the server's answer to COMMIT, confirms it.
 
     PostgreSQL turns the COMMIT of a failed transaction into a ROLLBACK, and psycopg does not report that.
     """
     if tag != "COMMIT":
-        raise UnprovenTransaction(f"PostgreSQL answered COMMIT with {tag}")
+        raise CommitNotConfirmed(f"PostgreSQL answered COMMIT with {tag}")
 
 
 def located(database: Database) -> Database:
@@ -173,18 +173,18 @@ def located(database: Database) -> Database:
 
     The consumer needs the full name because a handler may change search_path, for example to a tenant's
     schema. If the name has no schema yet, it is looked up on a new connection. Raises the same errors as
-    `ConsumerSession.open`.
+    `BookkeepingConnection.open`.
     """
     if "." in database.table:
         return database
-    session = ConsumerSession(database)
+    bookkeeping = BookkeepingConnection(database)
     try:
-        session.open()
-        return replace(database, table=qualified(session.connection(), database.table))
+        bookkeeping.open()
+        return replace(database, table=qualified(bookkeeping.connection(), database.table))
     except psycopg.OperationalError as error:
         raise _unreachable(error) from error
     finally:
-        session.close()
+        bookkeeping.close()
 
 
 def qualified(conn: psycopg.Connection[Any], table: str) -> str:
@@ -224,12 +224,12 @@ def connect(database: Database, purpose: str) -> psycopg.Connection[Any]:
 
 
 def _refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> None:
-    """Raise SharedSession if `conn` goes through a transaction pooler. Does not change session state.
+    """Raise UndeclaredPooler if `conn` goes through a transaction pooler. Does not change session state.
 
     Raises psycopg.Error if the connection fails.
     """
     if shares_sessions(conn, lambda: psycopg.connect("", autocommit=True, **settings)):
-        raise SharedSession(
+        raise UndeclaredPooler(
             "the dsn points to a pooler that gives its server sessions to other clients between transactions",
             remedy="use Consumer(..., pooler=True), or a dsn that points directly to the server; "
             "DurableInbox always needs a direct connection",

@@ -29,10 +29,10 @@ from outbox_consumers.handlers.connection import (
     OwnConnection,
     send,
 )
+from outbox_consumers.handlers.database import Database, require_commit
 from outbox_consumers.handlers.executor import CANCEL_SECONDS, run_blocking
 from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.routes import Route
-from outbox_consumers.handlers.session import Database, require_commit
 from outbox_consumers.handlers.statements import (
     IN_A_TEST,
     OPEN_GUARD,
@@ -56,10 +56,10 @@ _LOOK_SECONDS: Final = 0.01  # between two looks whether a task has left the con
 _LEAVE_SECONDS: Final = 0.5  # for a task to leave a dead socket
 
 
-def plain_transactions(database: Database, pool: Pool) -> NewTransaction:
+def psycopg_transactions(database: Database, pool: Pool) -> NewTransaction:
     """Return the source of transactions on the connections of a pool."""
     opening = local_settings(database) if database.pooler else ()
-    return partial(PlainTransaction, pool, TransactionSettings(opening, idle_timeout=database.idle_timeout))
+    return partial(PsycopgTransaction, pool, TransactionSettings(opening, idle_timeout=database.idle_timeout))
 
 
 def savepoints_in(conn: object) -> NewTransaction:
@@ -73,10 +73,10 @@ def savepoints_in(conn: object) -> NewTransaction:
         if conn.autocommit:
             raise UsageError("test() needs an open transaction", remedy="use testing.connection(dsn)")
         conn.execute("SELECT")
-    return partial(SavepointTransaction, Pool(lambda: conn, 1), IN_A_TEST)
+    return partial(PsycopgSavepoint, Pool(lambda: conn, 1), IN_A_TEST)
 
 
-class PlainTransaction(HandlerTransaction):
+class PsycopgTransaction(HandlerTransaction):
     """A transaction that holds a connection of the pool from its first statement to its end."""
 
     def __init__(self, pool: Pool, settings: TransactionSettings, asynchronous: bool) -> None:
@@ -313,7 +313,7 @@ class PlainTransaction(HandlerTransaction):
         self._borrowed = self._begun = False
 
 
-class SavepointTransaction(PlainTransaction):
+class PsycopgSavepoint(PsycopgTransaction):
     """A savepoint in the transaction of a test."""
 
     def _begin_statement(self, level: psycopg.IsolationLevel | None) -> str:
