@@ -243,7 +243,6 @@ def look(ours: Operator) -> None:
         "doctor",
         "status --interval 0.2 --no-history",
         "slots --interval 0.2",
-        "upgrade-check --to 19",
     ):
         ours.run(line, codes=(0, 4, 5))
     for line in ("send order 2 Placed {}", "tail --from-beginning --max 1", "support-bundle", "ddl"):

@@ -17,7 +17,6 @@ OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9]*(?:-[a-z0-9]+)*")
 FILES = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
 # The options of pg_upgrade and of Kafka's tools, by the file that names them.
 FOREIGN = {
-    "upgrade_check.py": "--check",
     "event_topics.py": "--add-config --alter --bootstrap-server",
     "preflight.py": "--bootstrap-server --create --partitions --replication-factor",
     "groups.py": "--bootstrap-server --max-messages --offset --partition --property",

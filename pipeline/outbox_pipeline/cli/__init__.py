@@ -70,7 +70,6 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "switch": ("cutover:switch_", "Switch a live outbox from the connector to the relay, or back."),
         "reshard": ("cutover:reshard_", "Change the number of slots and connectors of a live outbox."),
         "failover-check": ("checks:failover_check", "Say whether a standby may be promoted now."),
-        "upgrade-check": ("checks:upgrade_check", "Show what to do before and after pg_upgrade."),
         "destroy": ("provision:destroy", "Remove the objects that apply created."),
     },
     "About outboxctl": {

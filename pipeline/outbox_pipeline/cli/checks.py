@@ -1,4 +1,4 @@
-"""`outboxctl doctor`, `failover-check` and `upgrade-check`: findings about the live system."""
+"""`outboxctl doctor` and `failover-check`: findings about the live system."""
 
 from __future__ import annotations
 
@@ -82,31 +82,3 @@ def failover_check(invocation: Invocation, standby: str) -> CommandResult:
     return CommandResult(
         {"go": go, **report.document()}, [*_lines(report.findings), verdict], report.exit_code
     )
-
-
-@click.command("upgrade-check")
-@click.option(
-    "--to",
-    "target",
-    type=click.IntRange(15, 99),
-    required=True,
-    metavar="MAJOR",
-    help="The new major version.",
-)
-@pass_invocation
-def upgrade_check(invocation: Invocation, target: int) -> CommandResult:
-    """Show what to do before and after pg_upgrade so that no event is lost. Changes nothing.
-
-    Follow the printed steps and rerun the command until no critical finding remains. Do this on the old
-    server before the upgrade, and on the new server afterwards. Exits 0 when ready, 4 when ready with
-    warnings, 5 when not ready, 7 when the steps would not work for this pipeline.
-    """
-    from outbox_pipeline.operations import upgrade_check as upgrade  # imports the relay
-
-    definition = invocation.definition()
-    with systems(definition) as pipeline:
-        report = upgrade.check(pipeline, target)
-    report = replace(report, findings=_addressed(report.findings, definition))
-    title = f"PostgreSQL {report.major}, {report.phase} the upgrade to {target}"
-    lines = [title, *_lines(report.findings), f"next: {report.next_step}"]
-    return CommandResult(report.document(), lines, report.severity.exit_code)

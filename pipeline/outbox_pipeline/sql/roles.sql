@@ -258,10 +258,3 @@ REVOKE SELECT ON {table} FROM {role}
 -- name: revoke_usage
 -- Revoke the right to use the schema. Needs ownership of the schema.
 REVOKE USAGE ON SCHEMA {schema} FROM {role}
-
--- name: upgrade_revoke_messages
--- Revoke from roles their own right to write logical messages (PostgreSQL 14 to 16). Needs ownership of the function.
-REVOKE EXECUTE ON FUNCTION
-    pg_catalog.pg_logical_emit_message(boolean, text, text),
-    pg_catalog.pg_logical_emit_message(boolean, text, bytea)
-FROM {roles}

@@ -55,7 +55,6 @@ def test_commands_that_need_the_api_refuse_in_one_line(external: Pipeline) -> No
         "switch --to relay",
         "switch --to cdc",
         "reshard 2",
-        "upgrade-check --to 19",
         "watch --restart-failed",
     ):
         answer = external.run(*command.split())

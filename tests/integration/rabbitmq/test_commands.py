@@ -69,7 +69,6 @@ def test_no_supported_command_asks_for_kafka_or_a_connector(to_rabbitmq: ToRabbi
     for command in (
         "ddl",
         f"trace {event}",
-        "upgrade-check --to 30",
         "support-bundle",
         "relay --init --archive",
     ):

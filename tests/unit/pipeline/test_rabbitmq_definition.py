@@ -56,7 +56,6 @@ WORKING = {
     "dead-letters",
     "parked",
     "support-bundle",
-    "upgrade-check",
 }
 WITHOUT_DEFINITION = {"adopt", "consume", "inbox", "schema", "completion", "runbook", "webhooks"}
 

@@ -201,5 +201,5 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
     if reason := corrections.why_no_heartbeat_table(survey, definition):
         found.append(f"ticks and canaries: they stay off, because {reason}")
     if not definition.connect.has_api:
-        found.append("connectors, switch, reshard, upgrade-check: they need Kafka Connect's REST API")
+        found.append("connectors, switch, reshard: they need Kafka Connect's REST API")
     return equal, tuple(found)
