@@ -436,19 +436,6 @@ class _Relay:
         "you can omit the kafka and connect sections.")
 
 
-@dataclass(frozen=True, slots=True)
-class WatchedWebhooks:
-    """The section `watch.webhooks`."""
-
-    inbox: str = key(TEXT, "",
-        "Inbox table of the endpoints, usually inbox. If it is empty, no endpoints are watched.")
-    dsn: Secret = key(SECRET, "",
-        "libpq connection string of that inbox's database. If it is empty, the outbox's database is read "
-        "as postgres.admin.")
-    max_wait: timedelta = key(types.DURATION, "5m",
-        "An endpoint lags when one of its deliveries has waited longer than this.")
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Disk:
     """The section `watch.disk`. `size` is in bytes, None for unknown."""
@@ -478,7 +465,6 @@ class WatchSection:
     reconcile: bool = key(FLAG, "true",
         "Whether `outboxctl watch` and `status` compare every row with Kafka, which reads the topics once "
         "more. With false, the best verdict is `unverified`.")
-    webhooks: WatchedWebhooks = key(section(WatchedWebhooks), "", "Webhook endpoints to watch.")
     disk: Disk = key(section(Disk), "", "The disk that holds the WAL.")
 # fmt: on
 

@@ -424,20 +424,32 @@ tests:
   - name: OutboxWebhookBehind fires
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="webhook_lagging"}'
+      - series: 'outbox_webhook_oldest_waiting_seconds{endpoint="slow"}'
+        values: '400x30'
+      - series: 'outbox_webhook_dead{endpoint="rejects"}'
         values: '1x30'
+      - series: 'outbox_webhook_active{endpoint="gone"}'
+        values: '0x30'
     alert_rule_test:
       - eval_time: 15m
         alertname: OutboxWebhookBehind
         exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop, key: webhook_lagging}
+          - exp_labels: {severity: warning, endpoint: slow}
             exp_annotations:
-              summary: "webhook_lagging: a webhook endpoint of pipeline shop does not get its events"
+              summary: "webhook endpoint slow does not get its events"
+              runbook: outboxctl runbook OutboxWebhookBehind
+          - exp_labels: {severity: warning, endpoint: rejects}
+            exp_annotations:
+              summary: "webhook endpoint rejects does not get its events"
+              runbook: outboxctl runbook OutboxWebhookBehind
+          - exp_labels: {severity: warning, endpoint: gone}
+            exp_annotations:
+              summary: "webhook endpoint gone does not get its events"
               runbook: outboxctl runbook OutboxWebhookBehind
   - name: OutboxWebhookBehind keeps quiet
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="webhook_lagging"}'
+      - series: 'outbox_webhook_dead{endpoint="rejects"}'
         values: '1x5 0x25'
     alert_rule_test:
       - eval_time: 15m
@@ -446,7 +458,7 @@ tests:
   - name: OutboxWebhookBehind resolves when its metric vanishes
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="webhook_lagging"}'
+      - series: 'outbox_webhook_dead{endpoint="rejects"}'
         values: '1x0 _x90'
     alert_rule_test:
       - eval_time: 80m

@@ -136,8 +136,6 @@ VERDICT_KEYS = {
     "unverified",
     "verifying",
     "wal_unbounded",
-    "webhook_failing",
-    "webhook_lagging",
 }
 WATCH_METRICS = {
     "outbox_commit_to_kafka_seconds",
@@ -297,7 +295,6 @@ STATUS_FIELDS = {
     "topics",
     "unseen",
     "verdict",
-    "webhooks",
 }
 FINDING_FIELDS = {"code", "severity", "kind", "cause", "next_step", "source", "evidence"}
 AUDIT_FIELDS = {

@@ -35,8 +35,6 @@ FOLLOWED_ELSEWHERE = {
     "rabbitmq_blocked": "test_rows_wait_while_an_alarm_blocks_publishers",
     "exchange_unwritable": "test_rows_wait_for_a_permission_and_for_the_exchange",
     "events_unroutable": "test_returned_events_are_dead_letters_until_a_queue_is_bound",
-    "webhook_failing": "test_status_names_the_endpoint_and_its_next_steps_work",
-    "webhook_lagging": "test_status_names_the_endpoint_and_its_next_steps_work",
 }
 
 
@@ -50,8 +48,10 @@ def modes_of(verdict: str) -> set[Mode]:
 @pytest.mark.parametrize("verdict", sorted(set(declared()) - WITHOUT_A_STEP))
 def test_a_verdict_has_a_case_in_every_mode(verdict: str) -> None:
     if verdict in FOLLOWED_ELSEWHERE:
-        file = "webhooks/test_command.py" if verdict.startswith("webhook") else "rabbitmq/test_confirms.py"
-        source, test = (TESTS / "integration" / file).read_text(), FOLLOWED_ELSEWHERE[verdict]
+        source, test = (
+            (TESTS / "integration/rabbitmq/test_confirms.py").read_text(),
+            FOLLOWED_ELSEWHERE[verdict],
+        )
         assert verdict in source.partition(f"def {test}(")[2].partition("\ndef ")[0]
         return
     played = {mode for case in CASES if case.verdict == verdict for mode in case.modes}

@@ -223,10 +223,6 @@ def _watch(section: Section) -> WatchSection:
             "make it shorter, so that the warning comes first",
         )
         raise section.section("critical").fault("seconds_left", problem, remedy)
-    if found.webhooks.dsn and not found.webhooks.inbox:
-        raise section.section("webhooks").fault(
-            "dsn", "is set without watch.webhooks.inbox", "add inbox: inbox"
-        )
     return found
 
 

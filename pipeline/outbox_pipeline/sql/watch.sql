@@ -244,7 +244,3 @@ WHERE p.pubname = %(publication)s AND n.nspname = %(schema)s AND c.relname = %(t
 -- name: watch_wal_size
 -- Read the total size of the files in pg_wal. Needs EXECUTE on pg_ls_waldir(), which pg_monitor has; reads no table.
 SELECT CAST(coalesce(sum(size), 0) AS bigint) AS bytes FROM pg_ls_waldir()
-
--- name: watch_webhook_endpoints
--- Read the state and backlog of the webhook endpoints, from the view that outboxctl inbox init --webhooks creates.
-SELECT name, state, waiting, dead, oldest_waiting_seconds, last_error FROM {webhook_status} ORDER BY name

@@ -112,8 +112,6 @@ def verdict_of(facts: Facts) -> Verdict:
     findings.append(relay.in_order(facts) if by_relay else _in_order(facts))
     findings = _said_once(_said_once(findings, waiting(facts)), time_left(facts))
     first, *others = (replace(one, next_step=facts.names.target.address(one.next_step)) for one in findings)
-    webhooks = facts.sample.webhooks
-    unseen = (*facts.sample.unseen, *([webhooks] if isinstance(webhooks, Unseen) else []))
     return Verdict(
         key=first.code,
         severity=first.severity,
@@ -121,7 +119,7 @@ def verdict_of(facts: Facts) -> Verdict:
         next_step=first.next_step,
         evidence=first.evidence,
         findings=tuple(finding for finding in others if finding.code not in delivery.NO_FAULT),
-        unseen=tuple(one for one in unseen if not (by_relay and one.source == "connect")),
+        unseen=tuple(one for one in facts.sample.unseen if not (by_relay and one.source == "connect")),
         notes=(*facts.notes, *filter(None, _notes(facts))),
         seconds_left=facts.left,
         catch_up_seconds=facts.eta if first.code == "catching_up" else None,

@@ -45,7 +45,6 @@ class Thresholds:
     group_lag: int = 1000
     group_lag_seconds: float = 300.0
     group_stopped: float = 120.0
-    webhook_wait: float = 300.0
     relay_unowned: float = 15.0  # workers take over free stripes within 2.5 s
     relay_behind: float = 60.0
     group_stuck: float = 40.0  # how long a group may commit nothing in a partition with unread records
@@ -60,5 +59,4 @@ def thresholds_of(watch: WatchSection, interval_seconds: float = 0.0) -> Thresho
         reconciliation_stale=default.reconciliation_stale + 2 * interval_seconds,
         warn_left=watch.warn_left.total_seconds(),
         critical_left=watch.critical_left.total_seconds(),
-        webhook_wait=watch.webhooks.max_wait.total_seconds(),
     )

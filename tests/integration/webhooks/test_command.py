@@ -1,4 +1,4 @@
-"""`outboxctl webhooks`, and what `outboxctl status` says about endpoints."""
+"""`outboxctl webhooks`, and the metrics of the workers."""
 
 from __future__ import annotations
 
@@ -10,17 +10,15 @@ import urllib.request
 from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any, TypeAlias
+from typing import TypeAlias
 from uuid import uuid4
 
 import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from fixtures.relay import NewRelayed
 from fixtures.stack import Database
 from fixtures.webhooks import REFERENCE, SECRET, Hooks
-from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.service.health_port import serving
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers.webhooks import DeliveryPolicy
@@ -150,52 +148,3 @@ def test_a_restricted_role_delivers_and_reports_metrics(
     assert found['attempt_seconds_count{endpoint="acme"}'] == found['waiting{endpoint="paused"}'] == "1.0"
     assert found['active{endpoint="paused"}'] == found['dead{endpoint="acme"}'] == "0.0"
     assert float(found['oldest_waiting_seconds{endpoint="paused"}']) > 0
-
-
-@pytest.mark.slow
-def test_status_names_the_endpoint_and_its_next_steps_work(
-    new_relayed: NewRelayed, hooks: Hooks, outboxctl: Run, capsys: pytest.CaptureFixture[str]
-) -> None:
-    relayed = new_relayed(
-        connect={"url": "http://127.0.0.1:1"}, watch={"webhooks": {"inbox": "inbox", "dsn": hooks.dsn}}
-    )
-
-    def status() -> Any:
-        capsys.readouterr()
-        cli.run(shlex.split(f"-f {relayed.path} --json status --interval 0.2 --no-history"), Interruption())
-        out, err = capsys.readouterr()
-        assert out.startswith("{"), out + err
-        return json.loads(out)
-
-    def follow(key: str, cause: str) -> None:
-        seen = status()
-        findings = [seen | {"code": seen["verdict"]}, *seen["findings"]]
-        [found] = [one for one in findings if one["code"].startswith("webhook")]
-        assert found["code"] == key
-        assert found["cause"].startswith(f"webhook endpoint acme {cause}")
-        outboxctl(NextStep(**found["next_step"]).command_line.partition("outboxctl ")[2])
-
-    hooks.add()
-    hooks.add("other")
-    hooks.publish(1)
-    hooks.conn.execute("UPDATE inbox_job SET created_at = now() - interval '1 hour' WHERE topic = 'acme'")
-    follow("webhook_lagging", "lags: 1 delivery waiting, the oldest for 1 h")
-    hooks.endpoints.pause("acme")
-    follow("webhook_lagging", "is paused")
-    answers = iter([410, 400, 200])
-    hooks.receiver.answer = lambda request: next(answers) if request.endpoint == "acme" else 200
-    with hooks.working():
-        until(lambda: hooks.status()["state"] == "gone")
-        follow("webhook_failing", "is gone")
-        until(hooks.drained)
-        follow("webhook_failing", "has 1 dead letter; last error: HTTP 400")
-        until(hooks.drained)
-    seen = status()
-    assert [(one["name"], one["dead"]) for one in seen["webhooks"]] == [("acme", 0), ("other", 0)]
-    assert "webhook endpoint" not in str(seen)
-    text = outboxctl(
-        f"-f {relayed.path} status --interval 0.2 --no-history", Severity(seen["severity"]).exit_code
-    )
-    assert re.search("webhooks inbox +2 endpoints +0 deliveries waiting", text)
-    hooks.conn.execute("DROP VIEW inbox_webhook_status")
-    assert "webhooks" in [unseen["source"] for unseen in status()["unseen"]]

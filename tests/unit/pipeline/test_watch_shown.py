@@ -208,7 +208,7 @@ def test_every_verdict_has_its_sentence_and_its_place_in_the_picture() -> None:
         "unverified",
         "verifying",
     }
-    stages = {"", "table", "slot", "relay", "exchange", "connector", "topic", "group", "webhooks"}
+    stages = {"", "table", "slot", "relay", "exchange", "connector", "topic", "group"}
     assert {kind.stage for kind in declared().values()} <= stages
 
 

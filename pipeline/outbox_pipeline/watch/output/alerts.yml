@@ -104,14 +104,6 @@ groups:
           summary: "{{ $$labels.key }}: a consumer group of pipeline {{ $$labels.pipeline }} does not keep up"
           runbook: outboxctl runbook OutboxGroupBehind
 
-      - alert: OutboxWebhookBehind
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxWebhookBehind}) >= 1
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $$labels.key }}: a webhook endpoint of pipeline {{ $$labels.pipeline }} does not get its events"
-          runbook: outboxctl runbook OutboxWebhookBehind
-
       - alert: OutboxRelayStopped
         expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxRelayStopped}) >= 1
         for: 5m
@@ -204,6 +196,14 @@ groups:
         annotations:
           summary: "jobs of durable inbox {{ $$labels.consumer }} have failed permanently: someone must decide what to do with them"
           runbook: outboxctl runbook OutboxJobsDead
+
+      - alert: OutboxWebhookBehind
+        expr: max by (job, endpoint) (outbox_webhook_oldest_waiting_seconds > 300 or outbox_webhook_dead > 0 or outbox_webhook_active == 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "webhook endpoint {{ $$labels.endpoint }} does not get its events"
+          runbook: outboxctl runbook OutboxWebhookBehind
 
       - alert: OutboxWatchBlind
         expr: min by (pipeline, source) (outbox_source_up{pipeline="$pipeline"}) == 0

@@ -15,7 +15,7 @@ from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unconfirmed_bytes
 from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed
-from outbox_pipeline.watch.sources.sample import PostgresSample, WebhooksSample
+from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.verdict import SecondsLeft, Verdict
 
 
@@ -42,7 +42,6 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         **{name: _destination(facts, name) for name in DESTINATIONS if name != Kafka.name},
         "topics": _topics(facts),
         "groups": _groups(facts),
-        "webhooks": _webhooks(facts),
         "server": _server(facts),
         "tick": _tick(facts),
         "reconciliation": facts.sample.standing.document() if facts.sample.standing else None,
@@ -59,11 +58,6 @@ def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
         "cause": verdict.cause,
         "next_step": verdict.next_step.document(),
     }
-
-
-def _webhooks(facts: Facts) -> list[dict[str, Any]] | None:
-    seen = facts.sample.webhooks
-    return [asdict(one) for one in seen.endpoints] if isinstance(seen, WebhooksSample) else None
 
 
 def _tick(facts: Facts) -> dict[str, Any]:

@@ -140,7 +140,7 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
     )
     unseen = {one.source for one in verdict.unseen}
     unneeded = {one.source for one in sample.unseen} - unseen
-    sources = ("postgres", *sample.names.destination.servers, *(["webhooks"] if sample.webhooks else []))
+    sources = ("postgres", *sample.names.destination.servers)
     up = {source: source not in unseen for source in sources if source not in unneeded}
     yield _by("source", "outbox_source_up", "1 if the server could be sampled.", up)
 

@@ -20,7 +20,7 @@ from outbox_pipeline.watch.rules import declared, delivery, severity_by_time
 from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, records_expired
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
-from outbox_pipeline.watch.sources.sample import ConnectSample, RelaySample, WebhooksSample
+from outbox_pipeline.watch.sources.sample import ConnectSample, RelaySample
 from outbox_pipeline.watch.verdict import Unseen, rank
 
 TOPICS_SHOWN = 12
@@ -52,7 +52,7 @@ def tree(facts: Facts) -> list[Stage]:
         placed |= {reader.name for reader in readers}
         found += readers
     found += [replace(group, depth=TOPIC_DEPTH) for group in groups if group.name not in placed]
-    return found + _webhooks(facts)
+    return found
 
 
 def judged(answer: Assessment) -> list[Stage]:
@@ -260,15 +260,6 @@ def _group(facts: Facts, group: GroupFacts, lag: int) -> Stage:
     finding = records_expired(alone) or group_stopped(alone) or group_lagging(alone)
     severity = finding.severity if finding else Severity.OK
     return Stage(4, "group", group.group.name, state, f"{count(lag, 'record')} behind{age}", severity)
-
-
-def _webhooks(facts: Facts) -> list[Stage]:
-    seen = facts.sample.webhooks
-    if not isinstance(seen, WebhooksSample):
-        return []
-    waiting = count(sum(endpoint.waiting for endpoint in seen.endpoints), "delivery", "deliveries")
-    endpoints = count(len(seen.endpoints), "endpoint")
-    return [Stage(TOPIC_DEPTH, "webhooks", seen.inbox, endpoints, f"{waiting} waiting")]
 
 
 def _reads(group: GroupFacts, topic: str) -> bool:

@@ -12,13 +12,11 @@ from typing import Any, Final
 import psycopg
 from psycopg import errors
 from psycopg import sql as composed
-from psycopg.conninfo import make_conninfo
 
-from outbox_connectors.definition import Definition, OutboxColumns, TableName
-from outbox_connectors.errors import AccessDenied, Failed, Refused, Unreachable
+from outbox_connectors.definition import OutboxColumns, TableName
+from outbox_connectors.errors import AccessDenied, Refused, Unreachable
 from outbox_pipeline import sql
 from outbox_pipeline.provision import captured_table
-from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import captured_tables, catalog, outbox_shape, trust
 from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, publication_statement
@@ -29,14 +27,12 @@ from outbox_pipeline.servers.state.gap_table import read_gaps
 from outbox_pipeline.servers.state.relay_names import RelayNames
 from outbox_pipeline.watch.sources.relay import RelaySource, age, first
 from outbox_pipeline.watch.sources.sample import (
-    EndpointSample,
     GapTable,
     OutboxSample,
     PostgresSample,
     ServerSample,
     ServerSettings,
     WatchedNames,
-    WebhooksSample,
 )
 from outbox_pipeline.watch.verdict import Unseen
 
@@ -375,37 +371,3 @@ class TablesSource(_Session):
 
 def _filters(config: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in config.items() if key.startswith(_FILTERS)}
-
-
-class WebhooksSource(_Session):
-    """Reads the status of the webhook endpoints from PostgreSQL."""
-
-    def __init__(self, definition: Definition) -> None:
-        self._watched = watched = definition.watch.webhooks
-        self._dsn = watched.dsn or definition.postgres.admin
-        self._database = None if watched.dsn else definition.postgres.database
-        self._view = composed.Identifier(*f"{watched.inbox}_webhook_status".split(".", 1))
-
-    def look(self) -> WebhooksSample:
-        """Read the state of every webhook endpoint. Raises OutboxError on failure."""
-        try:
-            return self._read()
-        except psycopg.errors.UndefinedTable:
-            raise Failed(
-                f"{self._watched.inbox} has no tables for webhooks",
-                remedy="check watch.webhooks, or run outboxctl inbox init --webhooks",
-            ) from None
-        except psycopg.Error as error:
-            self.close()
-            raise postgres.failure(error) from error
-
-    def _read(self) -> WebhooksSample:
-        conn = self._conn = self._conn or postgres.connect(
-            self._dsn, application_name="outboxctl watch webhooks", dbname=self._database, pooler=True
-        )
-        rows = conn.execute(
-            composed.SQL(sql.get("watch_webhook_endpoints")).format(webhook_status=self._view)
-        )
-        info = conn.info
-        conninfo = make_conninfo(host=info.host, port=info.port, dbname=info.dbname)
-        return WebhooksSample(self._watched.inbox, conninfo, tuple(EndpointSample(*row) for row in rows))

@@ -309,27 +309,6 @@ class KafkaSample:
 
 
 @dataclass(frozen=True, slots=True)
-class EndpointSample:
-    """The state and backlog of one webhook endpoint."""
-
-    name: str
-    state: str
-    waiting: int
-    dead: int
-    oldest_waiting_seconds: float
-    last_error: str
-
-
-@dataclass(frozen=True, slots=True)
-class WebhooksSample:
-    """The webhook endpoints of an inbox. `conninfo` has the host, port and database, but no credentials."""
-
-    inbox: str
-    conninfo: str
-    endpoints: tuple[EndpointSample, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class DiskSample:
     """The disk that holds the WAL. A figure that is not known is None."""
 
@@ -359,7 +338,6 @@ class Sample:
     drift: tuple[Drift, ...] = ()  # safety-related properties that differ from the definition
     standing: Standing | None = None  # of the whole pipeline's reconciliation; None: it was not asked
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's
-    webhooks: WebhooksSample | Unseen | None = None  # not in `unseen`: the pipeline does not depend on it
     other_database: str | None = None  # the evidence that this is not the pipeline's database
     gaps: tuple[Gap, ...] | None = None  # the gaps that are known; None: those in the table
 

@@ -33,7 +33,7 @@ from outbox_pipeline.servers.state import shard_layout
 from outbox_pipeline.watch.sources.disk import SizedDisk, of_path
 from outbox_pipeline.watch.sources.identity import IdentitySource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
-from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource, WebhooksSource
+from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
@@ -43,7 +43,6 @@ from outbox_pipeline.watch.sources.sample import (
     Sample,
     TaskSample,
     WatchedNames,
-    WebhooksSample,
 )
 from outbox_pipeline.watch.verdict import Unseen
 
@@ -170,7 +169,6 @@ class Sampler:
         disk: SizedDisk | str | None = None,
         definition: Definition | None = None,
         reconciliation: ReconciliationSource | None = None,
-        webhooks: SampleSource[WebhooksSample] | None = None,
         login_seconds: float = 0.0,
     ) -> None:
         self._names = names
@@ -180,7 +178,6 @@ class Sampler:
             "connect": connect_source,
             "kafka": kafka_source,
             "destination": destination,
-            "webhooks": webhooks,
         }
         self._sources = {name: source for name, source in sources.items() if source is not None}
         self._disk = disk  # a string is a path on it
@@ -231,7 +228,6 @@ class Sampler:
             disk=disk,
             definition=definition,
             reconciliation=reconciliation,
-            webhooks=WebhooksSource(definition) if definition.watch.webhooks.inbox else None,
             login_seconds=login,
         )
 
@@ -284,7 +280,7 @@ class Sampler:
         if self.reconciliation is not None:
             left = min(RECONCILIATION_SECONDS, deadline - time.monotonic())
             sample = replace(sample, standing=self.reconciliation.result(left))
-        return replace(sample, webhooks=answer("webhooks", WebhooksSample))
+        return sample
 
     def _look_at_disk(self, seen: PostgresSample | Unseen | None, deadline: float) -> DiskSample:
         server = seen if isinstance(seen, PostgresSample) else None
