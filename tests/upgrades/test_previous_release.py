@@ -13,7 +13,7 @@ from local_stack.layout import REPOSITORY
 from support.waiting import until
 from upgrades.deployment import MISSING, Deployment
 
-PREVIOUS = "98c6c53f"  # until there is a tag: the last commit before the names in the database were settled
+PREVIOUS = "6e3453c5"  # until there is a tag: the oldest commit whose databases can be upgraded
 
 
 @pytest.fixture(scope="module")

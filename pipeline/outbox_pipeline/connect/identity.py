@@ -73,7 +73,7 @@ def refusal(conn: Connection, definition: Definition, reason: str) -> Refused:
 
 
 def _is_relayed(conn: Connection, definition: Definition) -> bool:
-    stored = None if publisher.is_outdated(conn, definition) else publisher.read_stored(conn, definition)
+    stored = publisher.read_stored(conn, definition)
     if stored is None:  # a relay stores it at its first start
         return catalog.read_publication(conn, definition.shards[0].postgres.publication) is None
     return stored is Publisher.RELAY
@@ -86,7 +86,7 @@ def refuse_other_database(conn: Connection, definition: Definition, client: Conn
     """
     if difference := origin.read(conn, definition).difference:
         raise refusal(conn, definition, difference)
-    if not definition.has_kafka or publisher.is_outdated(conn, definition):
+    if not definition.has_kafka:
         return
     for shard in definition.shards:
         if reason := why_connector_is_elsewhere(conn, shard, client):

@@ -30,15 +30,13 @@ from outbox_pipeline.servers.kafka.topic_reader import aggregate_type_of
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, trust, wide_publications
 from outbox_pipeline.servers.postgres.positions import RECOVER
-from outbox_pipeline.servers.state import gap_table, publisher
-from outbox_pipeline.servers.state.relay_names import relay_names
+from outbox_pipeline.servers.state import gap_table
 
 HEARTBEAT, DEDUP, CHECKPOINT = "heartbeat", "dedup", "checkpoint"  # kinds of objects, and suffixes
 KEPT_AT_LEAST: Final = timedelta(days=1)
 _NAME_BYTES: Final = 63
 _TO_WRITE: Final = frozenset({"SELECT", "INSERT", "DELETE"})
 _PRUNED_AT_ONCE: Final = 5000
-NAMES = "names"
 
 
 def read(conn: Connection, outbox: TableName, suffix: str) -> tuple[LiveTable | None, bool]:
@@ -252,34 +250,3 @@ def loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:
     """Return that line with the command that recovers the events, or nothing."""
     cause = missing_events(pipeline)
     return (f"{cause}; then: {RECOVER}",) if cause else ()
-
-
-def plan_renames(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan to rename the tables and columns that development versions named otherwise. No row is touched.
-
-    The renames run in one transaction, so the publisher's table tells whether they are done.
-    """
-    name = str(definition.outbox.table)
-    if not publisher.is_outdated(conn, definition):
-        return ObjectPlan(NAMES, name, State.PRESENT)
-    if publisher.relay_runs(conn, definition):
-        return replace(blocked(NAMES, name, "a relay of an earlier version runs", "stop it"), guarded=True)
-    changes, todo = zip(*_renames(conn, definition), strict=True)
-    return ObjectPlan(NAMES, name, State.DIFFERENT, changes, text_of(todo), sql=todo)
-
-
-def _renames(conn: Connection, definition: Definition) -> Iterator[tuple[FieldChange, sql.Composed]]:
-    names = relay_names(definition)
-    for table, old, new in (
-        (names.former_publisher, "road", "publisher"),
-        (names.settings, "shards", "stripes"),
-        (names.batch, "shard", "stripe"),
-    ):
-        column = "SELECT FROM pg_attribute WHERE attrelid = to_regclass(%s) AND attname = %s"
-        if conn.execute(column, (names.qualified(table).as_string(conn), old)).rowcount:
-            places = (names.qualified(table), sql.Identifier(old), sql.Identifier(new))
-            rename = sql.SQL("ALTER TABLE {} RENAME COLUMN {} TO {}").format(*places)
-            yield FieldChange(f"column of {table}", old, new), rename
-    old, new = names.former_publisher, names.publisher
-    rename = sql.SQL("ALTER TABLE {} RENAME TO {}").format(names.qualified(old), sql.Identifier(new))
-    yield FieldChange("table", old, new), rename

@@ -71,7 +71,6 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
             where=f"connector {pipeline.connector}",
             remedy="to stop managing it, delete the definition file",
         )
-    publisher.refuse_outdated(pipeline.conn, pipeline.definition)
     return tuple(step.plan() for step in _steps(pipeline, data, skip))
 
 

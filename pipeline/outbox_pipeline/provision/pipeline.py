@@ -79,7 +79,6 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     if definition.postgres.shards > 1:
         yield step(shard_layout.KIND, definition.pipeline, server.plan_shards)
     yield step(roles.KIND, user, roles.read_and_plan_role)
-    yield from upgrade_steps(pipeline)
     table, *others = table_steps(pipeline)
     yield table
     yield step(roles.GRANTS, user, roles.plan_connector_grants)
@@ -93,12 +92,6 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
         yield step(auxiliary.HEARTBEAT, definition.heartbeat_table, auxiliary.plan_heartbeat)
     for shard in pipeline.shards:
         yield ProvisioningStep(slots.KIND, shard.slot, partial(_plan_slot, shard), partial(_make_slot, shard))
-
-
-def upgrade_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
-    """Yield the step that brings the database of an earlier version up to date, if it is one."""
-    if publisher.is_outdated(pipeline.conn, pipeline.definition):
-        yield _sql_step(pipeline, auxiliary.NAMES, pipeline.definition.outbox.table, auxiliary.plan_renames)
 
 
 def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
@@ -232,15 +225,13 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     Holds the pipeline's lock throughout. Returns the plan as it was before the changes.
 
     If a relay is publishing the outbox or the preliminary checks fail (see `check`), an error is raised
-    before anything is changed but the names of an earlier version's tables.
+    before anything is changed.
 
     If a step fails, its error is raised and earlier changes are kept. Run `apply` again to continue from that
     step.
     """
     definition, say = pipeline.definition, pipeline.say
     with pipeline.locked():
-        for step in upgrade_steps(pipeline):
-            _apply_step(step, pipeline.say)
         publisher.refuse_connector_while_relayed(pipeline.conn, definition)
         check(pipeline, add_partitions=add_partitions)
         for shard in pipeline.shards:

@@ -81,7 +81,7 @@ class RowGroup:
 def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> ServerState:
     """Read the server's state. Two queries, on catalogs."""
     outbox = definition.outbox.table
-    suffixes = ("history", "publisher", "road", "relay", "dead_letter", "checkpoint", "write_off")
+    suffixes = ("history", "publisher", "relay", "dead_letter", "checkpoint", "write_off")
     names = [outbox, *(auxiliary_tables.name(outbox, suffix) for suffix in suffixes)]
     values = {
         "schema": outbox.schema,
@@ -189,8 +189,7 @@ class Rows:
             table = self.names.qualified(self.names.publisher)
             if row := self.conn.execute(self._statement("publisher_read", publisher=table)).fetchone():
                 return bool(row[0] == "relay")
-        # Before the upgrade the publisher is not known, and only a relay's deleted rows count as delivered.
-        return "relay" in self.state.present and "road" not in self.state.present
+        return "relay" in self.state.present
 
     def last_position(self) -> int:
         return int(self._one("reconcile_read_sequence", {"sequence": self.state.sequence})[0])

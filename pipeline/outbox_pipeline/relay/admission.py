@@ -171,10 +171,7 @@ def refuse_relay_elsewhere(conn: Connection, definition: Definition) -> None:
     they stand still. Waits only if they are ahead.
     """
     names = relay_names(definition)
-    if (
-        publisher.is_outdated(conn, definition)
-        or publisher.read_stored(conn, definition) is not Publisher.RELAY
-    ):
+    if publisher.read_stored(conn, definition) is not Publisher.RELAY:
         return
     settings = publisher.read_relay_settings(conn, names)
     if settings is None:

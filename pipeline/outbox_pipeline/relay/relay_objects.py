@@ -28,7 +28,6 @@ from outbox_pipeline.provision.pipeline import (
     index_step,
     monitoring_steps,
     table_steps,
-    upgrade_steps,
 )
 from outbox_pipeline.relay.settings import DEFAULT_STRIPES
 from outbox_pipeline.relay.worker_session import identifiers, index_key
@@ -151,7 +150,6 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))
         return indexes.plan(indexes.read(conn, outbox.table, names.index), index_key(rows, options.stripes))
 
-    yield from upgrade_steps(pipeline)
     yield from table_steps(pipeline)
     yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", objects, create_objects)
     build = partial(build_index, pipeline)

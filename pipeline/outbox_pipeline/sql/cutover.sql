@@ -84,11 +84,6 @@ CREATE TABLE IF NOT EXISTS {publisher} (
     since timestamptz NOT NULL DEFAULT now()
 )
 
--- name: publisher_is_outdated
--- Read whether the table that stores the publisher of an outbox exists under its former name.
-SELECT count(*) = 2 AS outdated FROM pg_attribute
-WHERE attrelid = to_regclass(%(former)s) AND attname IN ('only_row', 'road')
-
 -- name: publisher_outbox_is_empty
 -- Read whether an outbox has no rows.
 SELECT NOT EXISTS (SELECT FROM {table}) AS empty

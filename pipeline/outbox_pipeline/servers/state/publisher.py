@@ -96,27 +96,7 @@ def relay_runs(conn: Connection, definition: Definition) -> bool:
     return bool(workers)
 
 
-def is_outdated(conn: Connection, definition: Definition) -> bool:
-    """Return whether the publisher is stored under the table's former name, which `apply` changes."""
-    names = relay_names(definition)
-    former = names.qualified(names.former_publisher).as_string(conn)
-    [(outdated,)] = conn.execute(statements.get("publisher_is_outdated"), {"former": former})
-    return bool(outdated)
-
-
-def refuse_outdated(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if `is_outdated`. Taken for "no publisher is stored", it would let both publish."""
-    if is_outdated(conn, definition):
-        raise Refused(
-            "the tables beside the outbox have the names of an earlier version",
-            where=f"table {definition.outbox.table}",
-            remedy="stop that version, then run outboxctl apply, or for a relay outboxctl relay --init",
-        )
-
-
 def _table_exists(conn: Connection, definition: Definition) -> bool:
-    # In this order, a rename between the two queries is not taken for a missing table.
-    refuse_outdated(conn, definition)
     [(there,)] = conn.execute("SELECT to_regclass(%s) IS NOT NULL", (_table(definition).as_string(conn),))
     return bool(there)
 
@@ -166,7 +146,6 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
 
     A relay must not run in that case, because the connector has published or will publish the same rows.
     """
-    refuse_outdated(conn, definition)
     slot = slots.find_any(conn, definition)
     if slot is None:
         return

@@ -39,11 +39,6 @@ class RelayNames:
         return f"{self.outbox}_publisher"
 
     @property
-    def former_publisher(self) -> str:
-        """The name that `publisher` has in a database that is not upgraded yet."""
-        return f"{self.outbox}_road"
-
-    @property
     def dead_letter(self) -> str:
         """The table of rows that can never be published."""
         return f"{self.outbox}_dead_letter"
