@@ -285,20 +285,20 @@ tests:
   - name: OutboxShardsDiffer fires
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", shard="1", key="reshard_unfinished"}'
+      - series: 'outbox_finding{pipeline="shop", shard="1", key="shards_differ"}'
         values: '1x30'
     alert_rule_test:
       - eval_time: 20m
         alertname: OutboxShardsDiffer
         exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop, key: reshard_unfinished}
+          - exp_labels: {severity: critical, pipeline: shop, key: shards_differ}
             exp_annotations:
-              summary: "reshard_unfinished: the live shards of pipeline shop differ from the shards in its definition"
+              summary: "shards_differ: the live shards of pipeline shop differ from the shards in its definition"
               runbook: outboxctl runbook OutboxShardsDiffer
   - name: OutboxShardsDiffer keeps quiet
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", shard="1", key="reshard_unfinished"}'
+      - series: 'outbox_finding{pipeline="shop", shard="1", key="shards_differ"}'
         values: '0x30'
     alert_rule_test:
       - eval_time: 20m
@@ -307,7 +307,7 @@ tests:
   - name: OutboxShardsDiffer resolves when its metric vanishes
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", shard="1", key="reshard_unfinished"}'
+      - series: 'outbox_finding{pipeline="shop", shard="1", key="shards_differ"}'
         values: '1x0 _x90'
     alert_rule_test:
       - eval_time: 80m

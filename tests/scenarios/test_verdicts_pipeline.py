@@ -180,9 +180,9 @@ def test_restored_from_an_older_copy(scene: Scene) -> None:
         copy.rename(data)
 
     _stopped(scene, restore)
-    verdict = scene.expect("offset_ahead_of_slot")
+    verdict = scene.expect("history_diverged")
     assert "restored" in verdict.cause
-    assert scene.await_status("offset_ahead_of_slot")["exit"] == 5  # which remembers it
+    assert scene.await_status("history_diverged")["exit"] == 5  # which remembers it
     _let_the_log_pass_the_stored_offset(scene)
 
 

@@ -132,7 +132,7 @@ def slot_created_again(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case("offset_ahead_of_slot", CAPTURED)
+@case("history_diverged", CAPTURED)
 def offset_beyond_the_wal(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     p.client.set_offset(p.connector, wal_end(p) + 1024 * MIB)
@@ -143,7 +143,7 @@ def offset_beyond_the_wal(p: OperatedPipeline, follow: Follow) -> None:
 def wal_passes_such_an_offset(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     p.client.set_offset(p.connector, offset := wal_end(p) + 8 * MIB)
-    p.await_verdict("offset_ahead_of_slot")
+    p.await_verdict("history_diverged")
     while wal_end(p) <= offset:
         next_segment(p)
     follow()
@@ -571,7 +571,7 @@ def definition_changed_alone(p: OperatedPipeline, follow: Follow) -> None:
     p.edit(postgres={"shards": live})
 
 
-@case("reshard_unfinished", CAPTURED, person="writes the new number into the definition", last=True)
+@case("shards_differ", CAPTURED, person="writes the new number into the definition", last=True)
 def reshard_killed(p: OperatedPipeline, follow: Follow) -> None:
     count = p.definition.postgres.shards + 1
     killed_at(p, "reshard", str(count), "cut over")

@@ -201,7 +201,7 @@ def test_prune_deletes_what_all_shards_have_delivered(own_pipeline: Pipeline) ->
 
 def refuse_all(pipeline: Pipeline) -> None:
     """Check that nothing else starts a connector while old rows are undelivered."""
-    assert verdict(pipeline, "reshard_unfinished")["next_step"]["commands"][0].endswith(" reshard 2")
+    assert verdict(pipeline, "shards_differ")["next_step"]["commands"][0].endswith(" reshard 2")
     for command in ("apply --dry-run", "recover", "switch --to relay", "connectors register"):
         assert "outboxctl reshard 2" in refusal(pipeline, *command.split())
 

@@ -63,7 +63,7 @@ ELSEWHERE = replace(SLOT, database="billing")
         (positions(stored(0x300), DECODERBUFS), "slot_foreign", Severity.CRITICAL),
         (positions(stored(0x300), ELSEWHERE), "slot_foreign", Severity.CRITICAL),
         (positions(stored(0xFF)), "offset_behind_slot", Severity.CRITICAL),
-        (positions(stored(0x1001)), "offset_ahead_of_slot", Severity.CRITICAL),
+        (positions(stored(0x1001)), "history_diverged", Severity.CRITICAL),
         (positions(stored(0x150)), "resumes", Severity.OK),
         (positions(stored(None)), "offset_unreadable", Severity.CRITICAL),
         (positions(config=SNAPSHOT), "snapshot_ahead", Severity.WARNING),

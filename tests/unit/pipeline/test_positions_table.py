@@ -110,7 +110,7 @@ def expected(slot: str, offset: str, mode: str) -> tuple[str, Severity, str]:
         "older than restart": ("offset_behind_slot", Severity.CRITICAL, RECOVER),
         "before confirmed": ("resumes", Severity.OK, ""),
         "at confirmed": ("resumes", Severity.OK, ""),
-        "beyond the end": ("offset_ahead_of_slot", Severity.CRITICAL, RECOVER),
+        "beyond the end": ("history_diverged", Severity.CRITICAL, RECOVER),
         "of another history": ("history_diverged", Severity.CRITICAL, RECOVER),
     }[offset]
 

@@ -121,20 +121,18 @@ def two_new_slots(comments: dict[str, str]) -> shard_layout.ShardLayout:
     return shard_layout.parse({"database": SLOT.database, "comments": comments}, slots, "a", "a")
 
 
-@pytest.mark.parametrize(
-    ("old", "key"), [({}, "shards_differ"), ({"a": ShardPhase.DRAINING.comment}, "reshard_unfinished")]
-)
-def test_a_slot_that_a_reshard_replaces_is_not_reported_missing(old: dict[str, str], key: str) -> None:
+@pytest.mark.parametrize("old", [{}, {"a": ShardPhase.DRAINING.comment}])
+def test_a_slot_that_a_reshard_replaces_is_not_reported_missing(old: dict[str, str]) -> None:
     layout = two_new_slots(old)
     answer = assessed(with_postgres(HEALTHY, slots=(), publication=None, layout=layout))
-    assert (answer.verdict.key, answer.verdict.findings) == (key, ())
+    assert (answer.verdict.key, answer.verdict.findings) == ("shards_differ", ())
     assert not present_gaps(answer.facts, compared=False)
 
 
 def test_an_unfinished_reshard_shows_the_time_left() -> None:
     layout = two_new_slots({"a": ShardPhase.DRAINING.comment})
     found = verdict(*(with_postgres(down(one), layout=layout) for one in growing(300)))
-    assert found.key == "reshard_unfinished"
+    assert found.key == "shards_differ"
     assert "the slot will be invalidated" in found.cause
 
 

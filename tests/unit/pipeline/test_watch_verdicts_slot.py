@@ -137,13 +137,13 @@ def test_a_missing_table_is_named() -> None:
 def test_an_offset_beyond_the_log_means_an_older_server() -> None:
     restored = with_connect(HEALTHY, offset_lsn=WAL + 100 * MIB)
     answer = verdict(restored)
-    assert (answer.key, answer.severity) == ("offset_ahead_of_slot", Severity.CRITICAL)
+    assert (answer.key, answer.severity) == ("history_diverged", Severity.CRITICAL)
 
 
 def test_an_offset_of_the_sample_before_beyond_the_log_is_enough() -> None:
     before = with_connect(HEALTHY, offset_lsn=WAL - 10)
     after = with_server(later(before, 5), wal_position=WAL - 20, timeline=2)
-    assert verdict(before, with_slot(after, confirmed_lsn=WAL - 2000)).key == "offset_ahead_of_slot"
+    assert verdict(before, with_slot(after, confirmed_lsn=WAL - 2000)).key == "history_diverged"
 
 
 def test_an_offset_stored_after_postgres_answered_is_no_alarm() -> None:

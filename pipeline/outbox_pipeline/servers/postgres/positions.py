@@ -48,7 +48,6 @@ class PositionCode(StrEnum):
     SLOT_FOREIGN = "slot_foreign"
     SLOT_LOST = "slot_lost"
     SLOT_TAKEN = "slot_taken"
-    OFFSET_AHEAD_OF_SLOT = "offset_ahead_of_slot"
     OFFSET_BEHIND_SLOT = "offset_behind_slot"
     HISTORY_DIVERGED = "history_diverged"
     OFFSET_UNREADABLE = "offset_unreadable"
@@ -61,7 +60,6 @@ RECOVERABLE = frozenset(
     {
         PositionCode.SLOT_MISSING,
         PositionCode.SLOT_LOST,
-        PositionCode.OFFSET_AHEAD_OF_SLOT,
         PositionCode.OFFSET_BEHIND_SLOT,
         PositionCode.HISTORY_DIVERGED,
         PositionCode.OFFSET_UNREADABLE,
@@ -338,7 +336,7 @@ def _offset(state: SlotAndOffset, slot: Slot | None) -> Iterator[Finding]:
 
 def _ahead(stored: int, log_end: int) -> Finding:
     return Finding(
-        PositionCode.OFFSET_AHEAD_OF_SLOT,
+        PositionCode.HISTORY_DIVERGED,
         Severity.CRITICAL,
         f"the stored offset lies {stored - log_end:,} bytes beyond the end of the log: the "
         "server was restored or failed over, and rows are skipped without an error until the log reaches "

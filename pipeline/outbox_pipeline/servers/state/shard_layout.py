@@ -36,7 +36,6 @@ from outbox_pipeline.servers.postgres.catalog import Slot, read_slots
 
 KIND: Final = "shards"
 SHARDS_DIFFER: Final = "shards_differ"
-RESHARD_UNFINISHED: Final = "reshard_unfinished"
 OLDEST_POSTGRES: Final = 15  # the first version with row filters
 KEY_TYPES: Final = ("text", "character varying")  # a row filter may not cast other types to text
 
@@ -125,14 +124,14 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
         step = NextStep(
             "finish it, unless it is still running", (shell.command("outboxctl reshard {}", live),)
         )
-        return Finding(RESHARD_UNFINISHED, Severity.CRITICAL, cause, step)
+        return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
     if prepared := layout.counts(ShardPhase.PREPARED):
         cause = f"a reshard to {prepared[0]} is running or was interrupted; its new slots keep WAL"
         step = NextStep(
             f"finish it, unless it is still running; a reshard to {live} would cancel it",
             (shell.command("outboxctl reshard {}", prepared[0]),),
         )
-        return Finding(RESHARD_UNFINISHED, Severity.WARNING, cause, step)
+        return Finding(SHARDS_DIFFER, Severity.WARNING, cause, step)
     if live != count:
         cause = f"postgres.shards is {count}, but the live pipeline has {live}"
         step = NextStep(

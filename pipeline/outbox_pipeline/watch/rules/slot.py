@@ -291,32 +291,6 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
 
 
 @VerdictKind(
-    "offset_ahead_of_slot",
-    "connector",
-    "The stored offset is ahead of the slot",
-    Severity.CRITICAL,
-    precedence=340,
-    setups=Setup.CONNECTOR,
-    alerts=("OutboxEventsAtRisk",),
-)
-def offset_ahead_of_slot(facts: Facts) -> Diagnosis | None:
-    postgres, connect = facts.postgres, facts.connect
-    found = position(facts, PositionCode.OFFSET_AHEAD_OF_SLOT)
-    if postgres is None or connect is None or connect.offset_lsn is None or found is None:
-        return None
-    end = postgres.server.wal_position
-    return Diagnosis(
-        f"connector {facts.names.connector} has stored position {lsn.text(connect.offset_lsn)}, but the "
-        f"server "
-        f"is only at {lsn.text(end)}: it was restored, or failed over to a standby that was behind; "
-        "events written up to the stored position will be skipped without an error",
-        found.next_step,
-        evidence={"stored_offset": connect.offset_lsn, "wal_position": end},
-        severity=found.severity,
-    )
-
-
-@VerdictKind(
     "history_diverged",
     "connector",
     "The stored offset does not fit this server's WAL",
@@ -411,29 +385,9 @@ def others_are_live(facts: Facts) -> bool:
     effect=Effect.NO_PROOF,
 )
 def shards_differ(facts: Facts) -> Finding | None:
-    return _found(facts, "shards_differ")
-
-
-@VerdictKind(
-    "reshard_unfinished",
-    "slot",
-    "A change of the number of shards is unfinished",
-    Severity.CRITICAL,
-    precedence=100,
-    setups=Setup.OUTBOX | Setup.OTHER_SHARDS,
-    alerts=("OutboxShardsDiffer",),
-    effect=Effect.NO_PROOF,
-)
-def reshard_unfinished(facts: Facts) -> Finding | None:
-    return _found(facts, "reshard_unfinished")
-
-
-def _found(facts: Facts, key: str) -> Finding | None:
     if facts.postgres is None:
         return None
-    found = shard_layout.judge(facts.postgres.layout, facts.names.shard_count)
-    if found is None or found.code != key:
-        return None
-    if not others_are_live(facts):
-        return found
-    return replace(found, severity=Severity.CRITICAL, cause=found.cause + time_left(facts))
+    finding = shard_layout.judge(facts.postgres.layout, facts.names.shard_count)
+    if finding is None or not others_are_live(facts):
+        return finding
+    return replace(finding, severity=Severity.CRITICAL, cause=finding.cause + time_left(facts))

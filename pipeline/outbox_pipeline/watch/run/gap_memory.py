@@ -30,7 +30,6 @@ from outbox_pipeline.watch.run.unread_expiry import UnreadExpiry
 
 APPLICATION_NAME = "outboxctl gaps"
 SLOT_RECREATED = "slot_recreated"
-_DIVERGED = frozenset({"offset_ahead_of_slot", "history_diverged"})
 
 
 def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
@@ -44,7 +43,7 @@ def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
         return []
     critical = [finding for finding in findings_of(facts) if finding.severity is Severity.CRITICAL]
     gaps = [] if compared else [_gap_of(facts, finding) for finding in critical if _skips(facts, finding)]
-    if any(finding.code in _DIVERGED for finding in critical):
+    if any(finding.code == "history_diverged" for finding in critical):
         cause = f"the stored offset {lsn.text(offset or 0)} was from before a restore or failover"
         gaps.append(Gap("history_diverged", cause, position=offset))
     return gaps
