@@ -59,7 +59,6 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "write-off": ("recovery:write_off_", "Accept the loss of missing events, with a reason."),
         "replay": ("retained_rows:replay_", "Publish retained events again, with the same ids."),
         "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
-        "parked": ("dead_letters:parked_events", "List, retry and discard parked events."),
         "slots": ("status:slots", "List every slot on the server and the WAL it keeps."),
     },
     "Operating": {

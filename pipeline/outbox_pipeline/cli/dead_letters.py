@@ -1,4 +1,4 @@
-"""`outboxctl dead-letters` and `parked`: list, retry and discard events that failed."""
+"""`outboxctl dead-letters`: list, retry and discard events that failed."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from outbox_pipeline.servers import Connection
 _OPTIONS = (
     dsn_option,
     consumer_database.table_option,
+    click.option("--parked", is_flag=True, help="Select parked events instead of dead letters."),
     click.option("--consumer", metavar="NAME", help="Only events of this consumer."),
     click.option("--type", "event_type", metavar="TYPE", help="Only events of this type."),
     click.option("--key", metavar="TEXT", help="Only events with this key."),
@@ -39,11 +40,9 @@ _OPTIONS = (
         metavar="N",
         help=f"Maximum number of events. [default: all; {options.PAGE_SIZE} for list and show]",
     ),
-    options.after_option,
 )
 
 
-_dry_run_letters = dry_run_option("Show how many dead letters are selected, and change nothing.")
 _dry_run_events = dry_run_option("Show how many events are selected, and change nothing.")
 
 
@@ -96,6 +95,7 @@ def _selecting(command: Callable[..., CommandResult]) -> Callable[..., CommandRe
     @functools.wraps(command)
     def wrapper(*args: Any, dsn: str, table: str, **given: Any) -> CommandResult:
         event_id = given.pop("event_id")
+        selects_parked = given.pop("parked")
         wanted = dead_letter.DeadLetterFilter(
             given.pop("consumer"),
             given.pop("event_type"),
@@ -104,11 +104,11 @@ def _selecting(command: Callable[..., CommandResult]) -> Callable[..., CommandRe
             moment(given.pop("since")),
             given.pop("error"),
             given.pop("limit"),
-            dead_letter.ListCursor(*options.cursor_numbers(given.pop("after") or "0-0-0", 3)),
+            dead_letter.ListCursor(*options.cursor_numbers(given.pop("after", None) or "0-0-0", 3)),
         )
         *_, group, verb = click.get_current_context().command_path.split()
         with _session(dsn, f"{group} {verb}", table) as conn:
-            return command(*args, _Selection(conn, table, wanted, group == parked_events.name), **given)
+            return command(*args, _Selection(conn, table, wanted, selects_parked), **given)
 
     for option in reversed(_OPTIONS):
         wrapper = option(wrapper)
@@ -120,10 +120,15 @@ def dead_letters() -> None:
     """List, retry (redrive) and discard the events that a consumer failed to handle.
 
     These events are called dead letters, or dead jobs if the consumer is a DurableInbox.
+
+    With --parked, the commands act on parked events instead. An event is parked if its handler failed with
+    on_failure="park", if it was a dead letter and is being retried, or if it waits behind such an event of
+    the same key.
     """
 
 
 @dead_letters.command("list")
+@options.after_option
 @_selecting
 def list_(selection: _Selection) -> CommandResult:
     """List dead letters and dead jobs, oldest first. Reads no payloads."""
@@ -131,6 +136,7 @@ def list_(selection: _Selection) -> CommandResult:
 
 
 @dead_letters.command()
+@options.after_option
 @_selecting
 @pass_invocation
 def show(invocation: Invocation, selection: _Selection) -> CommandResult:
@@ -141,13 +147,15 @@ def show(invocation: Invocation, selection: _Selection) -> CommandResult:
 @dead_letters.command()
 @_selecting
 @click.option("--rate", type=FiniteRange(min=0), default=0.0, help="Events per second; 0 means all at once.")
-@_dry_run_letters
+@_dry_run_events
 def redrive(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     """Retry dead letters. They keep their event ids and their order per key.
 
     A running consumer or worker handles them within about a second. An event that fails again becomes a dead
-    letter again.
+    letter again. With --parked, the events are retried now instead of after their delay.
     """
+    if selection.parked:
+        return _retry_parked(selection, rate, dry_run)
     with selection.conn.transaction():
         found = selection.find()
         if not dry_run and found:
@@ -155,80 +163,37 @@ def redrive(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     return selection.changed(found, "redriven", dry_run)
 
 
+def _retry_parked(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
+    if rate:
+        raise UsageError("--rate and --parked cannot be used together", remedy="limit the events with --max")
+    with selection.conn.transaction():
+        events = selection.find()
+        if not dry_run:
+            parked.retry(selection.conn, events, selection.table)
+    return selection.changed(events, "retried", dry_run)
+
+
 @dead_letters.command()
 @_selecting
 @yes_option
-@_dry_run_letters
+@_dry_run_events
 @pass_invocation
 def discard(invocation: Invocation, selection: _Selection, yes: bool, dry_run: bool) -> CommandResult:
-    """Delete dead letters.
+    """Delete dead letters, or parked events, without handling them.
 
-    The ids of their events stay in the inbox, so these events are skipped if they arrive again.
+    The ids of their events stay in the inbox, so these events are skipped if they arrive again. Events that
+    wait behind a parked event follow.
     """
-    found = selection.find()
-    if found and not dry_run:
-        invocation.confirm(f"Delete {len(found)} dead letters permanently?", "dead-letters discard", yes=yes)
+    events = selection.find()
+    if events and not dry_run:
+        question = f"Delete {len(events)} {selection.noun} permanently? They have not been handled."
+        invocation.confirm(question, "dead-letters discard", yes=yes)
         with selection.conn.transaction():
-            administration.discard(selection.conn, found, selection.table)
-    return selection.changed(found, "discarded", dry_run)
-
-
-@click.group("parked")
-def parked_events() -> None:
-    """List, retry and discard parked events.
-
-    An event is parked if its handler failed with on_failure="park", if it was redriven, or if it waits behind
-    such an event of the same key.
-    """
-
-
-@parked_events.command("list")
-@_selecting
-def list_parked(selection: _Selection) -> CommandResult:
-    """List parked events, in order per key. Reads no payloads."""
-    return selection.listed()
-
-
-@parked_events.command("show")
-@_selecting
-@pass_invocation
-def show_parked(invocation: Invocation, selection: _Selection) -> CommandResult:
-    """Show parked events in full, with payload and traceback."""
-    return selection.shown(invocation)
-
-
-@parked_events.command("retry")
-@_selecting
-@_dry_run_events
-def retry_parked(selection: _Selection, dry_run: bool) -> CommandResult:
-    """Retry parked events now. They keep their order per key.
-
-    A running consumer handles them within about a second.
-    """
-    with selection.conn.transaction():
-        found = selection.find()
-        if not dry_run:
-            parked.retry(selection.conn, found, selection.table)
-    return selection.changed(found, "retried", dry_run)
-
-
-@parked_events.command("discard")
-@_selecting
-@yes_option
-@_dry_run_events
-@pass_invocation
-def discard_parked(invocation: Invocation, selection: _Selection, yes: bool, dry_run: bool) -> CommandResult:
-    """Delete parked events without handling them. Later events of their keys follow.
-
-    Their ids stay in the inbox, so these events are skipped if they arrive again.
-    """
-    found = selection.find()
-    if found and not dry_run:
-        question = f"Delete {len(found)} parked events permanently? They have not been handled."
-        invocation.confirm(question, "parked discard", yes=yes)
-        with selection.conn.transaction():
-            found = parked.discard(selection.conn, found, selection.table)
-    return selection.changed(found, "discarded", dry_run)
+            if selection.parked:
+                events = parked.discard(selection.conn, events, selection.table)
+            else:
+                administration.discard(selection.conn, events, selection.table)
+    return selection.changed(events, "discarded", dry_run)
 
 
 @contextmanager

@@ -177,13 +177,13 @@ class Model(RuleBasedStateMachine):
     def discard(self, choice: int, place: str) -> None:
         if picked := self.pick(place, choice):
             aggregate, number = picked
-            command = "parked" if place == "parked" else "dead-letters"
-            self.outboxctl(command, "discard", "--yes", "--id", str(self.sent[number][1]))
+            options = ["--parked"] if place == "parked" else []
+            self.outboxctl("dead-letters", "discard", *options, "--yes", "--id", str(self.sent[number][1]))
             getattr(aggregate, place).remove(number)
 
     @rule()
     def retry(self) -> None:
-        self.outboxctl("parked", "retry")
+        self.outboxctl("dead-letters", "redrive", "--parked")
 
     @rule()
     def replay(self) -> None:

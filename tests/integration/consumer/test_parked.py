@@ -84,7 +84,7 @@ def test_redriven_events_go_first_and_keep_their_order_when_they_die_again(bench
         faults.clear()
         outboxctl(bench.dsn, "dead-letters redrive")
         until(lambda: len(bench.effects()) == 2)
-        outboxctl(bench.dsn, "parked retry")
+        outboxctl(bench.dsn, "dead-letters redrive --parked")
         until(lambda: len(bench.effects()) == 4)
     assert bench.effects() == [1, 2, 3, 4]
 
@@ -174,13 +174,13 @@ def test_the_commands_of_the_guide(bench: Bench, capsys: pytest.CaptureFixture[s
     with running(parking(bench, {1: LookupError("no such order")})) as app:
         send(bench, 1, 2, 3, key="order-17")
         until(lambda: app.counters.parked == 3)
-        first, *rest = printed("parked list")
+        first, *rest = printed("dead-letters list --parked")
         assert [one["event_id"] for one in (first, *rest)] == list(map(str, bench.sent))
         assert (first["consumer"], first["error"]) == ("billing", "LookupError: no such order")
-        assert printed(f"parked list --after {first['cursor']}") == rest
-        assert printed("parked show --max 1")[0]["payload"] == '{"n": 1}'
-        assert printed("parked list --consumer mail") == printed("dead-letters list") == []
-        assert len(printed("parked discard --dry-run")["discarded"]) == 3
+        assert printed(f"dead-letters list --parked --after {first['cursor']}") == rest
+        assert printed("dead-letters show --parked --max 1")[0]["payload"] == '{"n": 1}'
+        assert printed("dead-letters list --parked --consumer mail") == printed("dead-letters list") == []
+        assert len(printed("dead-letters discard --parked --dry-run")["discarded"]) == 3
         status = printed("inbox status")
         assert ([one["events"] for one in status["parked"]], status["queues"]) == ([3], [])
         (block,) = (

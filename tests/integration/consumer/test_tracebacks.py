@@ -31,28 +31,28 @@ def read_total(event: Event) -> None:
 
 def printed(bench: Bench, capsys: pytest.CaptureFixture[str], *words: str) -> str:
     with pytest.raises(SystemExit):
-        main([*words, "--dsn", from_file(bench.dsn)])
+        main(["dead-letters", *words, "--dsn", from_file(bench.dsn)])
     return capsys.readouterr().out
 
 
 def check_traceback(
-    bench: Bench, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, group: str
+    bench: Bench, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, *options: str
 ) -> None:
     failures = [record for record in caplog.records if hasattr(record, "event_id")]
     assert len(failures) >= 2
     assert all(record.exc_info for record in failures)
-    (shown,) = json.loads(printed(bench, capsys, group, "show", "--json"))
+    (shown,) = json.loads(printed(bench, capsys, "show", *options, "--json"))
     assert shown["error"].startswith("ValueError: later")
     assert "in read_total" in shown["traceback"]
     assert "outbox_consumers" not in shown["traceback"]
-    assert any(line.endswith("in failing") for line in printed(bench, capsys, group, "show").splitlines())
-    assert "Traceback" not in printed(bench, capsys, group, "list", "--json")
-    assert printed(bench, capsys, group, "list", "--json", "--error", "read_total") == "[]\n"
+    assert any(line.endswith("in failing") for line in printed(bench, capsys, "show", *options).splitlines())
+    assert "Traceback" not in printed(bench, capsys, "list", *options, "--json")
+    assert printed(bench, capsys, "list", *options, "--json", "--error", "read_total") == "[]\n"
 
 
 @pytest.mark.parametrize(
-    ("on_failure", "retry", "group"),
-    [("dead_letter", TWICE, "dead-letters"), ("park", TWICE, "dead-letters"), ("park", QUICK, "parked")],
+    ("on_failure", "retry", "options"),
+    [("dead_letter", TWICE, ()), ("park", TWICE, ()), ("park", QUICK, ("--parked",))],
 )
 def test_dead_letters_and_parked_events(
     bench: Bench,
@@ -60,15 +60,15 @@ def test_dead_letters_and_parked_events(
     caplog: pytest.LogCaptureFixture,
     on_failure: Any,
     retry: RetryStrategy,
-    group: str,
+    options: tuple[str, ...],
 ) -> None:
     app = bench.app(retry=retry)
     app.handler("Placed", on_failure=on_failure)(failing)
     bench.send({})
     bench.flush()
     with running(app):
-        until(lambda: app.counters.dead_letters or (group == "parked" and app.counters.failures > 1))
-    check_traceback(bench, capsys, caplog, group)
+        until(lambda: app.counters.dead_letters or (options and app.counters.failures > 1))
+    check_traceback(bench, capsys, caplog, *options)
 
 
 def test_dead_jobs(
@@ -87,7 +87,7 @@ def test_dead_jobs(
             queue.stop()
             worker.join()
         assert "in read_total" in (queue.dead(conn)[0].traceback or "")
-    check_traceback(bench, capsys, caplog, "dead-letters")
+    check_traceback(bench, capsys, caplog)
 
 
 def test_a_rejection_keeps_its_cause_and_one_by_the_consumer_has_no_traceback(bench: Bench) -> None:

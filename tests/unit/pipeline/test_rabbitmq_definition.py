@@ -54,7 +54,6 @@ WORKING = {
     "prune",
     "relay",
     "dead-letters",
-    "parked",
     "support-bundle",
 }
 WITHOUT_DEFINITION = {"adopt", "consume", "inbox", "schema", "completion", "runbook", "webhooks"}
