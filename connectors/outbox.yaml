@@ -59,5 +59,4 @@ watch:
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}
   groups: [billing]           # consumer groups to watch
-  reconcile: true  # compare every row with Kafka; this reads the topics once more
   disk: {size: unknown}  # of the server's disk, such as 200GB: gives the time until it is full

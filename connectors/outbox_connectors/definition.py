@@ -407,10 +407,9 @@ class RabbitMQ:
     cert_file: str = key(TEXT, "", "Client certificate. Used to log in if url contains no user.")
     key_file: str = key(TEXT, "", "Key of the client certificate.")
     exchange: str = key(types.EXCHANGE, "outbox.event", "Exchange to which every event is published.")
-    exchange_type: str = key(types.EXCHANGE_TYPE, "topic", "Type with which the exchange is declared.")
     routing_key: str = key(types.ROUTING_KEY, '"{aggregate_type}"',
         "Routing key of an event; may contain {aggregate_type}, {aggregate_id} and {event_type}.")
-    declare: bool = key(FLAG, "true", "Let apply and relay --init declare a durable exchange.")
+    declare: bool = key(FLAG, "true", "Let apply and relay --init declare a durable topic exchange.")
     queues: tuple[str, ...] = key(types.TEXTS, "",
         "Queues that must be bound to the exchange. The relay waits while one does not exist; with "
         "management_url, status also reports one that is not bound.")
@@ -462,9 +461,6 @@ class WatchSection:
     critical_left: timedelta = key(types.DURATION, "1h", _LEFT,
         inside=("critical", "Critical threshold."), name="seconds_left")
     groups: tuple[str, ...] = key(types.TEXTS, "", "Consumer groups to watch.")
-    reconcile: bool = key(FLAG, "true",
-        "Whether `outboxctl watch` and `status` compare every row with Kafka, which reads the topics once "
-        "more. With false, the best verdict is `unverified`.")
     disk: Disk = key(section(Disk), "", "The disk that holds the WAL.")
 # fmt: on
 

@@ -285,9 +285,6 @@ AMQP_URL_PATTERN: Final = r"amqps?://[^\s/?#]+(/[^\s/?#@]{0,255})?"
 EXCHANGE: Final = matching(
     r"[A-Za-z0-9._:-]{1,255}", "use at most 255 letters, digits, '.', '_', ':' and '-'"
 )
-EXCHANGE_TYPE: Final = matching(
-    "topic|direct|fanout|headers|x-[a-z-]{1,60}", "write topic, direct, fanout, headers or a plugin's x-type"
-)
 ROUTING_KEY: Final = matching(
     r"([A-Za-z0-9._:/-]|\{(aggregate_type|aggregate_id|event_type)\}){0,200}",
     "use letters, digits, . _ : / - and {aggregate_type}, {aggregate_id}, {event_type}",

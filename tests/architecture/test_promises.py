@@ -151,7 +151,6 @@ WATCH_METRICS = {
     "outbox_last_sample_timestamp_seconds",
     "outbox_oldest_event_seconds",
     "outbox_relay_dead_letter_rows",
-    "outbox_relay_oldest_unpublished_seconds",
     "outbox_relay_publishes",
     "outbox_relay_stripes",
     "outbox_relay_unowned_stripes",
@@ -162,8 +161,6 @@ WATCH_METRICS = {
     "outbox_slot_active",
     "outbox_slot_cap_bytes",
     "outbox_slot_catalog_xmin_age",
-    "outbox_slot_lost",
-    "outbox_slot_present",
     "outbox_slot_retained_bytes",
     "outbox_slot_safe_wal_bytes",
     "outbox_slot_standing_seconds",
@@ -184,8 +181,6 @@ WATCH_METRICS = {
     "outbox_watch_sample_duration_seconds",
     "outbox_watch_samples_total",
     "outbox_watch_ticks_total",
-    "outbox_watch_maintenance_runs_total",
-    "outbox_watch_verdict_changes_total",
 }
 CONSUMER_METRICS = {
     "outbox_consumer_batches_total",

@@ -48,10 +48,8 @@ def modes_of(verdict: str) -> set[Mode]:
 @pytest.mark.parametrize("verdict", sorted(set(declared()) - WITHOUT_A_STEP))
 def test_a_verdict_has_a_case_in_every_mode(verdict: str) -> None:
     if verdict in FOLLOWED_ELSEWHERE:
-        source, test = (
-            (TESTS / "integration/rabbitmq/test_confirms.py").read_text(),
-            FOLLOWED_ELSEWHERE[verdict],
-        )
+        source = (TESTS / "integration/rabbitmq/test_confirms.py").read_text()
+        test = FOLLOWED_ELSEWHERE[verdict]
         assert verdict in source.partition(f"def {test}(")[2].partition("\ndef ")[0]
         return
     played = {mode for case in CASES if case.verdict == verdict for mode in case.modes}

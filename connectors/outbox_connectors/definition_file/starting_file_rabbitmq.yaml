@@ -15,7 +15,6 @@ relay:
   url: ${OUTBOX_RABBITMQ_URL:-amqp://outbox@localhost:5672/}  # amqps:// for TLS
   password: ${env:OUTBOX_RABBITMQ_PASSWORD}  # or ${file:/path}
   exchange: outbox.event
-  exchange_type: topic
   routing_key: "{aggregate_type}"  # an event for which no queue is bound becomes a dead letter
   declare: true
   queues: []  # queues that must be bound; rows wait while one of them does not exist

@@ -7,7 +7,6 @@ import re
 import sys
 from collections.abc import Iterable
 from dataclasses import replace
-from datetime import datetime
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -38,17 +37,11 @@ _MAX_INPUT_BYTES = 5_000_000  # well above the limit of a payload, since JSON ma
 @click.option("--event-version", type=int, default=1, show_default=True, help="Version of the payload.")
 @click.option("--headers", metavar="JSON", help="Application headers, as one JSON document.")
 @click.option(
-    "--correlation-id", metavar="TEXT", help="Id of the business process that the event belongs to."
-)
-@click.option("--causation-id", metavar="TEXT", help="Id of the message that caused the event.")
-@click.option("--traceparent", metavar="TEXT", help="W3C trace context.")
-@click.option(
     "--id",
     "event_id",
     type=click.UUID,
     help="Id of the event; an id that exists already is refused. [default: generated]",
 )
-@click.option("--occurred-at", metavar="TIME", help="ISO 8601 time with a time zone. [default: now]")
 @click.option("--dry-run", is_flag=True, help="Check the event and show its record without writing it.")
 @pass_invocation
 def send(
@@ -57,7 +50,6 @@ def send(
     payload: str | None,
     tombstone: bool,
     headers: str | None,
-    occurred_at: str | None,
     dry_run: bool,
     **fields: Any,
 ) -> CommandResult:
@@ -80,7 +72,6 @@ def send(
     event = outbox.event(
         payload=_payload(payload, tombstone, definition.outbox.payload),
         headers=None if headers is None else _json("--headers", headers),
-        occurred_at=None if occurred_at is None else _moment(occurred_at),
         **fields,
     )
     contract.validate(event, definition.outbox.payload)
@@ -168,15 +159,6 @@ def _json(name: str, raw: str | bytes) -> JsonText | None:
     except ValueError as error:
         raise UsageError(f"{name} is not JSON: {error}", remedy="""quote it, like '{"total": 1}'""") from None
     return None if value is None else JsonText(text)
-
-
-def _moment(written: str) -> datetime:
-    try:
-        return datetime.fromisoformat(written)
-    except ValueError:
-        raise UsageError(
-            f"--occurred-at {written!r} is not a valid time", remedy="write it as 2026-11-29T12:00:00Z"
-        ) from None
 
 
 @click.command()

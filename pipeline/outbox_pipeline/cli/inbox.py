@@ -145,7 +145,8 @@ def _status_lines(status: dict[str, Any]) -> Lines:
     for entry in status["last_forgotten"]:
         yield f"forgotten on {entry['at']:%Y-%m-%d %H:%M} by {entry['by']}: {entry['detail']}"
     for one in status["parked"]:
-        yield f"parked events of {one['consumer']}: {one['events']:,}; see outboxctl dead-letters list --parked"
+        counted = f"parked events of {one['consumer']}: {one['events']:,}"
+        yield f"{counted}; see outboxctl dead-letters list --parked"
     for queue in status["queues"]:
         yield ""
         yield f"jobs of {queue['consumer']}, {queue['workers']} workers running"

@@ -31,7 +31,7 @@ from outbox_pipeline.provision import auxiliary, delivery_check, external_connec
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits
-from outbox_pipeline.servers.plan import Plan, Removal, State, text_of
+from outbox_pipeline.servers.plan import Plan, Removal, State
 
 _COLOURS = {State.PRESENT: "green", State.MISSING: "yellow", State.DIFFERENT: "yellow", State.BLOCKED: "red"}
 
@@ -61,10 +61,9 @@ def systems(definition: Definition, *, only_look: bool = False) -> Iterator[Pipe
 
 @click.command()
 @click.option("--sql", "as_sql", is_flag=True, help="Print the SQL statements, for a DBA to run.")
-@click.option("--verifier", is_flag=True, help="With --sql: include the role's password as a SCRAM verifier.")
 @_add_partitions
 @pass_invocation
-def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: bool) -> CommandResult:
+def plan(invocation: Invocation, as_sql: bool, add_partitions: bool) -> CommandResult:
     """Show what differs between the definition and the live system. Changes nothing.
 
     Exits 0 when nothing differs, 3 when something does, 6 when an object could not be read.
@@ -72,14 +71,12 @@ def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: b
     Given a folder or several -f options, shows the differences for each pipeline and exits 3 if any pipeline
     differs.
     """
-    if verifier and not as_sql:
-        raise UsageError("--verifier requires --sql")
     invocation.refuse_for_several({"--sql": as_sql})
     if invocation.several:
         return _plan_of_several(invocation, add_partitions)
     found = _plan(invocation.definition(), add_partitions)
     return CommandResult(
-        found.document(), _sql_lines(found, verifier) if as_sql else _plan_lines(found), found.exit_code
+        found.document(), _sql_lines(found) if as_sql else _plan_lines(found), found.exit_code
     )
 
 
@@ -435,9 +432,9 @@ def _plan_lines(found: Plan) -> Lines:
     yield f"{found.differences} {noun}" if found.differences else "nothing differs"
 
 
-def _sql_lines(found: Plan, verifier: bool) -> Lines:
+def _sql_lines(found: Plan) -> Lines:
     for planned in found.objects:
         if planned.state is State.BLOCKED:
             yield f"-- {planned.kind} {planned.name} is blocked: {planned.why}; {planned.remedy}"
         elif planned.sql:
-            yield from (text_of(planned.sql) if verifier else planned.statement).split("\n")
+            yield from planned.statement.split("\n")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TextIO
+from typing import Any
 
 import click
 
@@ -12,16 +12,13 @@ from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.operations import identity, prune, replay
 from outbox_pipeline.servers.postgres import outbox_shape
-from outbox_pipeline.servers.postgres.outbox_shape import EventId, OutboxShape
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher
 
 
 @click.command("replay")
 @click.option("--id", "ids", metavar="ID", multiple=True, help="Id of an event. Repeatable.")
-@click.option(
-    "--ids-from", type=click.File("r"), help="File with one event id per line; - is standard input."
-)
 @since_option
 @click.option("--until", metavar="TIME", help="Only events that occurred before this time (ISO 8601).")
 @click.option("--aggregate-type", metavar="TYPE", help="Only events of this aggregate type.")
@@ -70,7 +67,6 @@ def _selection(
     shape: OutboxShape,
     *,
     ids: tuple[str, ...],
-    ids_from: TextIO | None,
     since: str | None,
     until: str | None,
     aggregate_type: str | None,
@@ -83,19 +79,8 @@ def _selection(
     end = moment(until, "--until")
     if start and end and end <= start:
         raise UsageError(f"--until {until} is not after --since {since}")
-    named = [*map(shape.parse_id, ids), *(_ids(ids_from, shape) if ids_from else ())]
-    return replay.Selection(named if ids or ids_from else None, start, kind, key, end)
-
-
-def _ids(file: TextIO, shape: OutboxShape) -> list[EventId]:
-    found = []
-    for number, line in enumerate(file, 1):
-        if line.strip():
-            try:
-                found.append(shape.parse_id(line.strip()))
-            except UsageError as error:
-                raise UsageError(error.problem, where=f"{file.name}:{number}") from None
-    return found
+    named = [shape.parse_id(event_id) for event_id in ids]
+    return replay.Selection(named or None, start, kind, key, end)
 
 
 @click.command("prune")

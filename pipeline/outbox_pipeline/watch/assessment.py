@@ -264,12 +264,10 @@ class WatchCounts:
     pipeline: str = ""
     samples: int = 0
     sample_seconds: float = 0.0
-    changes: int = 0
     ticks: int = 0
     failed_ticks: int = 0
     restarts: int = 0
     refused_restarts: int = 0
-    maintenance_runs: int = 0
     maintenance_failures: int = 0
     maintenance_failures_in_a_row: int = 0
     last_maintenance_at: float | None = None  # epoch seconds
@@ -297,9 +295,7 @@ class AssessmentLog:
             change = VerdictChange(answer.facts.sample.at, answer.verdict)
             self.changes = (*self.changes, change)[-CHANGES_KEPT:]
         seconds = self._answered_at - began
-        self.counts = replace(
-            counts, samples=counts.samples + 1, sample_seconds=seconds, changes=counts.changes + changed
-        )
+        self.counts = replace(counts, samples=counts.samples + 1, sample_seconds=seconds)
         self.answer = answer  # last, so that a reader who sees it also sees its age and its change
         return answer
 

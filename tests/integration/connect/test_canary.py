@@ -158,7 +158,7 @@ def test_send_and_tail(pipeline: ConnectedPipeline, stack: Stack, database: Data
     first = control.run("send", "order", "42", "OrderPlaced", '{"total": 99, "note": "\\u001b[31m"}').strip()
     second = json.loads(control.run("--json", "send", "order", "42", "OrderForgotten", "--null"))["id"]
     third = control.run(
-        *("send", "payment", "7", "Paid", "-", "--headers", '{"tenant": "acme"}', "--correlation-id", "c-1"),
+        *("send", "payment", "7", "Paid", "-", "--headers", '{"tenant": "acme"}'),
         given='{"paid": 12345678901234567890.123, "limit": 1e400}',
     ).strip()
     with database.connect() as conn:
@@ -183,7 +183,6 @@ def test_send_and_tail(pipeline: ConnectedPipeline, stack: Stack, database: Data
         *["--json", "tail", "--from-beginning", "--aggregate", "payment", "--max", "1", "--timeout", "60"]
     )
     assert json.loads(only)["headers"] == {"tenant": "acme"}
-    assert json.loads(only)["correlation_id"] == "c-1"
 
     assert "0 of 1 records arrived within 1 s" in control.run(
         *["tail", "--max", "1", "--timeout", "1"], code=1

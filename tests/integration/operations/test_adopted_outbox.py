@@ -158,9 +158,9 @@ def test_send(untouched: Pipeline, kind: str) -> None:
     sent = pipeline.run(*event)
     assert sent.code == ExitCode.OK, sent.err
     assert f"{adopted.columns['aggregate_id']}: {key}" in sent.out
-    refused = pipeline.run(*event, "--correlation-id", "a")
+    refused = pipeline.run(*event, "--headers", '{"a": 1}')
     assert (refused.code, refused.err.count("\n")) == (ExitCode.USAGE, 1)
-    assert "correlation_id is given, but table" in refused.err
+    assert "headers is given, but table" in refused.err
     pipeline = pipeline.changed(outbox={"columns": {"event_type": ""}})
     refused = pipeline.run(*event, "--dry-run")
     if adopted is not NUMBERED:  # whose column `type` has

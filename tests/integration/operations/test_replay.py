@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections import Counter
 from datetime import UTC, datetime
 from uuid import UUID
@@ -11,7 +10,6 @@ from uuid import UUID
 import pytest
 
 from conformance.publishers import _arrived
-from fixtures.provision import run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import UsageError
 from outbox_pipeline.handle import Pipeline
@@ -61,13 +59,3 @@ def test_replay_of_ids_an_aggregate_and_a_time(new_relayed: NewRelayed) -> None:
         ("unknown", 0),
     ]
     assert "aggregate order k3" in log[1][1]
-
-
-def test_an_empty_list_of_ids_selects_nothing(new_relayed: NewRelayed) -> None:
-    relayed = new_relayed(archive=True)
-    relayed.write(3)
-    relayed.carry(Mode.ARCHIVE)
-    command = ["-f", str(relayed.path), "replay", "--reason", "test", "--since", "2000-01-01"]
-    answer = run_outboxctl([*command, "--ids-from", os.devnull], ())
-    assert (answer.code, answer.out) == (2, "")
-    assert "the list of ids is empty" in answer.err

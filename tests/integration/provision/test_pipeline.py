@@ -375,9 +375,6 @@ def test_the_script_for_a_dba(untouched: Pipeline) -> None:
     assert "CREATE TABLE" in shown.out
     assert "SCRAM-SHA-256" not in shown.out
     assert "\\password" in shown.out
-    with_verifier = untouched.run("plan", "--sql", "--verifier")
-    assert "PASSWORD 'SCRAM-SHA-256$4096:" in with_verifier.out
-    assert untouched.run("plan", "--verifier").code == 2
 
 
 def test_the_plan_as_json_has_its_agreed_fields(untouched: Pipeline) -> None:

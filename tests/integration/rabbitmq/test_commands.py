@@ -49,7 +49,10 @@ def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> Non
     missing = [one["kind"] for one in planned if one["state"] == "missing"]
     assert missing == ["table", "dedup", "index", "checkpoint", "relay", "index", "exchange"]
     assert "bind queues" in site.run("apply").err
-    assert "inequivalent arg 'type'" in site.run("plan", relay={"exchange_type": "fanout"}).out
+    with site.channel() as channel:
+        channel.exchange_declare("fanout", "fanout", durable=True)
+    assert "inequivalent arg 'type'" in site.run("plan", relay={"exchange": "fanout"}).out
+    assert site.run("plan", relay={"exchange": "fanout", "declare": False}).code == 0
     assert site.await_verdict("relay_not_running")["unseen"] == []
 
     site.bind("order")
@@ -88,7 +91,9 @@ def test_doctor_names_what_keeps_events_from_their_queues(unapplied: ToRabbitMQ)
     assert site.run("apply").code == 0
     site.bind("order")
     assert site.run("doctor").out == "no known problem found\n"
-    assert examined(exchange_type="fanout") == (5, {"exchange_blocked"})
+    with site.channel() as channel:
+        channel.exchange_declare("fanout", "fanout", durable=True)
+    assert examined(exchange="fanout") == (5, {"exchange_blocked"})
     assert examined(queues=["gone"]) == (4, {"exchange_unwritable"})
     assert examined(url="amqp://outbox@127.0.0.1:1") == (6, set())
     assert examined(queues=[QUEUE]) == (6, set())  # only the management API shows that it is bound

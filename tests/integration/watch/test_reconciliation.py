@@ -9,7 +9,6 @@ import psycopg
 import pytest
 
 from fixtures.relay import Relayed
-from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import auxiliary
@@ -28,23 +27,11 @@ from support.watch_samples import history_of
 pytestmark = pytest.mark.aged
 
 
-def stepped(definition: Definition) -> Standing:
-    with closing(ReconciliationSource(definition)) as source:
-        source.begin()
-        return source.result(PATIENCE_SECONDS)
-
-
-def switched_off(definition: Definition) -> Definition:
-    return replace(definition, watch=replace(definition.watch, reconcile=False))
-
-
 def test_missing_events_are_remembered_without_a_comparison(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     lost = by_hand.write(3)
     by_hand.decided()
     by_hand.publish()
-    off = stepped(switched_off(by_hand.definition))
-    assert (off.missing_ids, off.unavailable) == (tuple(lost), "watch.reconcile is false")
 
     nowhere = replace(by_hand.definition.kafka, client={"bootstrap.servers": f"127.0.0.1:{free_port()}"})
     with closing(ReconciliationSource(replace(by_hand.definition, destination=nowhere))) as source:
@@ -71,12 +58,13 @@ def test_a_role_that_may_only_read_compares_and_writes_nothing(relayed: Relayed)
 
 def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
-    definition = switched_off(by_hand.definition)
+    definition = by_hand.definition
+    uncompared = Standing(unavailable="the rows are not kept")
 
     def causes() -> dict[str, str]:
         """Look as a new process does."""
         with Sampler.of(definition, only_postgres=True) as sampler:
-            sample = replace(sampler.take(longest_seconds=PATIENCE_SECONDS), standing=stepped(definition))
+            sample = replace(sampler.take(longest_seconds=PATIENCE_SECONDS), standing=uncompared)
         facts = GapMemory(definition).noted(facts_of(history_of([sample]), sample, Thresholds()))
         return {found.code: found.cause for found in findings_of(facts)}
 

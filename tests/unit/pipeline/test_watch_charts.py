@@ -195,7 +195,6 @@ def test_text_is_measured_in_columns() -> None:
 def test_a_change_of_severity_is_listed() -> None:
     state = watched(stopped_for(600))
     assert [change.verdict.severity for change in state.changes] == [Severity.WARNING, Severity.CRITICAL]
-    assert state.counts.changes == 1  # the metric counts verdicts
     assert page.fragment(state.answer, state.changes).count("<p>The connector is paused or stopped</p>") == 2
 
 

@@ -269,14 +269,11 @@ def test_addresses() -> None:
     assert listen_address("[::1]:80") == ("::1", 80)
     assert listen_address(":80") == ("127.0.0.1", 80)
 
-
-def test_a_keeper_counts_changes_and_keeps_few() -> None:
     steps = [with_connect(HEALTHY, state="PAUSED") if n % 2 else HEALTHY for n in range(200)]
     samples = iter([replace(step, at=step.at + n) for n, step in enumerate(steps)])
     state = watching(lambda: next(samples))
     for _ in range(200):
         state.step()
-    assert state.counts.changes == 200
     assert len(state.changes) == 50
 
 

@@ -231,9 +231,7 @@ class ExchangeClient:
 
     def _declare(self, channel: Channel, *, passive: bool = False) -> None:
         broker = self._broker
-        self._wait(
-            partial(channel.exchange_declare, broker.exchange, broker.exchange_type, passive, durable=True)
-        )
+        self._wait(partial(channel.exchange_declare, broker.exchange, "topic", passive, durable=True))
 
     @contextmanager
     def _channel(self) -> Iterator[Channel]:
@@ -298,16 +296,15 @@ def plan(broker: RabbitMQ) -> ObjectPlan:
     except ExchangeMissing:
         if not broker.declare:
             return blocked(KIND, name, "does not exist", "create it, or set relay.declare: true")
-        statement = f"declare a durable {broker.exchange_type} exchange"
+        statement = "declare a durable topic exchange"
         warning = f"bind queues to {name} before the relay starts: unroutable events become dead letters"
         return ObjectPlan(KIND, name, State.MISSING, statement=statement, warnings=(warning,))
     except Unreachable as error:
         why = f"could not be read: {error.where}: {error.problem}"
         return blocked(KIND, name, why, error.remedy, unseen=True)
     if "arg 'type'" in difference or "arg 'durable'" in difference:
-        return blocked(
-            KIND, name, difference, "correct relay.exchange_type, or choose another relay.exchange"
-        )
+        remedy = "set relay.declare: false to use it as it is, or choose another relay.exchange"
+        return blocked(KIND, name, difference, remedy)
     return ObjectPlan(KIND, name, State.PRESENT)
 
 

@@ -92,7 +92,6 @@ def _by(label: str, name: str, text: str, values: Mapping[str, float], *, counte
 def _watch(counts: WatchCounts) -> Iterator[Metric]:
     for name, text, count in (
         ("samples", "Samples taken.", counts.samples),
-        ("verdict_changes", "Changes of verdict.", counts.changes),
         ("ticks", "Ticks written to the heartbeat table.", counts.ticks),
         ("failed_ticks", "Failed attempts to send a tick.", counts.failed_ticks),
         ("restarts", "Failed tasks restarted by --restart-failed.", counts.restarts),
@@ -101,7 +100,6 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
             "Restarts that were skipped because the safety check failed.",
             counts.refused_restarts,
         ),
-        ("maintenance_runs", "Successful maintenance runs of the outbox.", counts.maintenance_runs),
         (
             "maintenance_failures",
             "Failed maintenance runs of the outbox; see the log.",
@@ -179,8 +177,6 @@ def _slot(facts: Facts) -> Iterator[Metric]:
     held = slot if slot is not None and not slot.lost else None
     cap = postgres.server.settings.slot_cap_bytes
     yield from _gauges(
-        ("outbox_slot_present", "1 if the slot exists.", float(slot is not None)),
-        ("outbox_slot_lost", "1 if the slot is invalidated.", float(slot is not None and slot.lost)),
         ("outbox_slot_active", "1 if a process uses the slot.", float(slot is not None and slot.active)),
         ("outbox_slot_retained_bytes", "WAL the slot keeps.", facts.retained),
         ("outbox_slot_unconfirmed_bytes", "WAL that the connector has not confirmed.", facts.unconfirmed),
@@ -277,7 +273,6 @@ def _relay(facts: Facts) -> Iterator[Metric]:
     yield from _gauges(("outbox_relay_publishes", "1 if the relay publishes the outbox.", float(publishes)))
     if relay is None or not relay.set_up:
         return
-    waits = relay.oldest_seconds if relay.oldest_seconds is not None or not relay.stripes else 0.0
     unowned = relay.unowned if relay.stripes else None
     yield from _gauges(
         ("outbox_relay_workers", "Sessions of the relay's workers.", relay.workers),
@@ -287,12 +282,6 @@ def _relay(facts: Facts) -> Iterator[Metric]:
             "outbox_relay_dead_letter_rows",
             "Rows that could not be published. Counting stops at 10000.",
             relay.dead_letters,
-        ),
-        (
-            "outbox_relay_oldest_unpublished_seconds",
-            "Age of the oldest row that the relay has not published; 0 if there is none. Measured from "
-            "occurred_at on the database server's clock.",
-            waits if publishes else None,
         ),
     )
 

@@ -252,7 +252,6 @@ class RunningWatch:
             failed_ticks=self.ticks().failed,
             restarts=sum(shard.restarts.done for shard in self._shards),
             refused_restarts=sum(shard.restarts.refused for shard in self._shards),
-            maintenance_runs=self._maintenance_runs.done,
             maintenance_failures=self._maintenance_runs.failed,
             maintenance_failures_in_a_row=self._maintenance_runs.failed_in_a_row,
             last_maintenance_at=self._maintenance_runs.last_done_at,

@@ -74,11 +74,6 @@ class ReconciliationSource:
 
     def _run(self, step: Callable[[], Standing]) -> None:
         try:
-            if not self._definition.watch.reconcile:
-                self._latest = replace(
-                    self._reconciler.standing(), unavailable="watch.reconcile is false", remedy=""
-                )
-                return
             if self._latest is None:  # what is known to be missing must be reported even if Kafka hangs
                 self._latest = replace(self._reconciler.standing(), proven_at=None, waiting_for="Kafka")
             self._latest = step()
