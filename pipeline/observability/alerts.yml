@@ -4,7 +4,7 @@ groups:
   - name: outbox-shop
     rules:
       - alert: OutboxEventsAtRisk
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"other_database|slot_lost|two_publishers|slot_missing|slot_foreign|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|history_diverged|offset_behind_slot|offset_unreadable|configuration_drift|events_missing|records_expired"}) == 2
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"other_database|slot_lost|two_publishers|slot_missing|slot_foreign|publication_missing|table_missing|table_not_published|history_diverged|offset_behind_slot|offset_unreadable|configuration_drift|events_missing|records_expired"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.key }}: events of pipeline {{ $labels.pipeline }} are being lost or were lost"
@@ -73,7 +73,7 @@ groups:
           runbook: outboxctl runbook OutboxConnectorLeftStopped
 
       - alert: OutboxShardsDiffer
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"reshard_unfinished|shards_differ"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key="shards_differ"}) >= 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -104,14 +104,6 @@ groups:
           summary: "{{ $labels.key }}: a consumer group of pipeline {{ $labels.pipeline }} does not keep up"
           runbook: outboxctl runbook OutboxGroupBehind
 
-      - alert: OutboxWebhookBehind
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"webhook_failing|webhook_lagging"}) >= 1
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.key }}: a webhook endpoint of pipeline {{ $labels.pipeline }} does not get its events"
-          runbook: outboxctl runbook OutboxWebhookBehind
-
       - alert: OutboxRelayStopped
         expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"switch_unfinished|two_publishers|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|relay_not_running|relay_behind|relay_stripe_unowned"}) >= 1
         for: 5m
@@ -137,7 +129,7 @@ groups:
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"other_database|reshard_unfinished|shards_differ|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|rescue_window|publication_missing|table_missing|table_not_published|slot_taken|offset_ahead_of_slot|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|task_failed|connector_stopped|connector_frozen|decode_loop|connector_flapping|sink_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|time_running_out|relay_dead_letters|webhook_failing|webhook_lagging|events_unknown|reconciliation_stale|snapshot_running|catching_up|unverified|verifying|healthy|idle"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"other_database|shards_differ|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|rescue_window|publication_missing|table_missing|table_not_published|slot_taken|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|task_failed|connector_stopped|connector_frozen|decode_loop|connector_flapping|sink_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|time_running_out|relay_dead_letters|events_unknown|reconciliation_stale|snapshot_running|catching_up|unverified|verifying|healthy|idle"}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -204,6 +196,14 @@ groups:
         annotations:
           summary: "jobs of durable inbox {{ $labels.consumer }} have failed permanently: someone must decide what to do with them"
           runbook: outboxctl runbook OutboxJobsDead
+
+      - alert: OutboxWebhookBehind
+        expr: max by (job, endpoint) (outbox_webhook_oldest_waiting_seconds > 300 or outbox_webhook_dead > 0 or outbox_webhook_active == 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "webhook endpoint {{ $labels.endpoint }} does not get its events"
+          runbook: outboxctl runbook OutboxWebhookBehind
 
       - alert: OutboxWatchBlind
         expr: min by (pipeline, source) (outbox_source_up{pipeline="shop"}) == 0
