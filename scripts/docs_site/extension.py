@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 import re
 from pathlib import Path
 
@@ -30,12 +29,7 @@ def setup(app: Sphinx) -> None:
 
 
 def _expand_comments(app: Sphinx, page: str, source: list[str]) -> None:
-    text = re.sub(r"<!-- generated: (\S+) -->", lambda found: GENERATED[found[1]](), source[0])
-    source[0] = re.sub(r"<!-- not executed: (.+) -->", _not_executed_note, text)
-
-
-def _not_executed_note(found: re.Match[str]) -> str:
-    return f'<p class="not-executed">Not executed by the tests: {html.escape(found[1])}.</p>\n'
+    source[0] = re.sub(r"<!-- generated: (\S+) -->", lambda found: GENERATED[found[1]](), source[0])
 
 
 def _mark_examples(

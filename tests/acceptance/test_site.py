@@ -35,7 +35,7 @@ def test_nothing_is_loaded_from_another_host(built_site: Path) -> None:
         ("reference/definition", "postgres.connector.sslmode"),
         ("reference/verdicts", "PostgreSQL has invalidated the slot."),
         ("reference/alerts", "Nothing has been delivered for five minutes."),
-        ("how-to/relay", "Not executed by the tests"),
+        ("how-to/relay", '<span class="caption-text">When something is wrong'),
     ],
 )
 def test_generated_content(built_site: Path, page: str, content: str) -> None:

@@ -261,7 +261,8 @@ def test_the_guide_bills_a_repeated_event_once_and_audit_proves_it(
     unapplied: ToRabbitMQ, tmp_path: Path
 ) -> None:
     site, database = unapplied, unapplied.site.database
-    (tmp_path / "examples").symlink_to(pages.ROOT / "examples")
+    for saved in ("rabbitmq_billing.py", "billing.sql"):
+        (tmp_path / saved).write_bytes((pages.ROOT / "examples" / saved).read_bytes())
     (tmp_path / "dsn").write_text(database.conninfo)
     environ = {
         **site.servers.environ,
