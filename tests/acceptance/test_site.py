@@ -31,7 +31,7 @@ def test_nothing_is_loaded_from_another_host(built_site: Path) -> None:
     ("page", "content"),
     [
         ("reference/command-line", "Usage: outboxctl connectors offsets set"),
-        ("reference/api", 'id="outbox_consumers.Consumer.batches"'),
+        ("reference/api", 'id="outbox_consumers.Consumer.handler"'),
         ("reference/definition", "postgres.connector.sslmode"),
         ("reference/verdicts", "PostgreSQL has invalidated the slot."),
         ("reference/alerts", "Nothing has been delivered for five minutes."),
