@@ -16,12 +16,14 @@ if TYPE_CHECKING:
     from outbox_consumers.errors import Reject, Skip
     from outbox_consumers.event import Event
     from outbox_consumers.failures.dead_letter import DeadLetterLimit
+    from outbox_consumers.handlers.middleware import Attempt
     from outbox_consumers.handlers.retry import RetryStrategy
     from outbox_consumers.inbox.claims import claim, claim_async
     from outbox_consumers.loop.trial import Result
     from outbox_consumers.records.record_layout import RecordLayout
 
 __all__ = [
+    "Attempt",
     "Consumer",
     "DeadLetterLimit",
     "DurableInbox",
@@ -38,6 +40,7 @@ __all__ = [
 
 # Imported on first use, because pytest imports this package for its plug-in in every suite.
 _MODULES = {
+    "Attempt": "handlers.middleware",
     "Consumer": "consumer",
     "DeadLetterLimit": "failures.dead_letter",
     "DurableInbox": "durable",

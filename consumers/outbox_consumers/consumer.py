@@ -24,6 +24,7 @@ from outbox_consumers.failures.process_crashes import ProcessCrashes
 from outbox_consumers.handlers.attempt import Attempts
 from outbox_consumers.handlers.database import BookkeepingConnection, Database, connect, located
 from outbox_consumers.handlers.executor import Executor
+from outbox_consumers.handlers.middleware import M
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import check_handler, dsn_of, handler_transactions, orm_of
 from outbox_consumers.handlers.pool import Pool
@@ -279,6 +280,21 @@ class Consumer:
             return function
 
         return register
+
+    def middleware(self, function: M) -> M:
+        """Register a generator function `(attempt)` that surrounds each attempt of every handler.
+
+        The handler and its commit happen at the one `yield`, where their exception is raised. The first
+        middleware is the outermost. `def` suits all handlers, `async def` only asynchronous ones.
+
+        Before `yield`, an exception counts as the handler's, including `Skip` and `Reject`. After it the
+        outcome is fixed: catching the exception does not make the event done, and a new one is logged.
+        Only `Reject` is heeded: it turns a failure into a dead letter unless it was temporary.
+
+        Raises UsageError for any other kind of function. See `Attempt`.
+        """
+        self._routes.add_middleware(function)
+        return function
 
     def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:
         """Return a decorator that registers a function to upgrade old payloads of `event_type`.

@@ -41,6 +41,7 @@ ROOT = Path(__file__).parents[2]
 DEFINITION = loading.load(ROOT / "connectors" / "outbox.yaml", {})
 
 CONSUMER_NAMES = [
+    "Attempt",
     "Consumer",
     "DeadLetterLimit",
     "DurableInbox",

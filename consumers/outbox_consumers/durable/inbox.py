@@ -34,6 +34,7 @@ from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.administration import DeadJob, dead_job
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
 from outbox_consumers.handlers.database import Database, located
+from outbox_consumers.handlers.middleware import M
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import check_handler, dsn_of, orm_of
 from outbox_consumers.handlers.retry import RetryStrategy
@@ -202,6 +203,11 @@ class DurableInbox(JobApplication):
             return function
 
         return register
+
+    def middleware(self, function: M) -> M:
+        """Register a generator function `(attempt)` around each attempt. See `Consumer.middleware`."""
+        self._routes.add_middleware(function)
+        return function
 
     def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:
         """Register a function `(data)` that converts a payload from `from_version` to the next version.

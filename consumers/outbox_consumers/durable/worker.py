@@ -225,8 +225,9 @@ class JobWorker(RegisteredWorker):
 
         async def mark_done(transaction: HandlerTransaction) -> None:
             self._jobs.end(attempt, self._now())
-            # An ORM's callbacks must not run before the job is done.
-            attempt.wrote = transaction.begun or self._settings.orm is not None
+            # Neither an ORM's callbacks nor middleware may hear of success before the job is done.
+            observed = self._settings.orm is not None or bool(attempt.route.middleware)
+            attempt.wrote = transaction.begun or observed
             if attempt.wrote:
                 transaction.send_with_commit(self._queue.finish_statement(attempt.worker, attempt.job))
 

@@ -1,6 +1,7 @@
 """Make one attempt to handle an event. Consumers, parked events, jobs and tests all do it here.
 
     fresh context --> handler --> verify its transaction --> record that the event is done --> COMMIT
+                      '--------------------------- inside the middleware ---------------------------'
 
 The handler's first statement begins the transaction. The record is the fence: if another process was quicker,
 it fails, and the handler's writes are rolled back.
@@ -10,14 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TypeAlias
 
 from outbox_consumers.errors import HandlerInterrupted, Skip
 from outbox_consumers.event import Event
 from outbox_consumers.handlers import other_connections
 from outbox_consumers.handlers.executor import Call, Executor, HandlerCancelled, run_blocking
+from outbox_consumers.handlers.middleware import Attempt, MiddlewareStack
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.transaction import FoundAsynchronous, HandlerTransaction, NewTransaction
 
@@ -57,7 +58,7 @@ class Attempts:
         """
         context = self._context.copy()
         if call.asynchronous:
-            attempt = _returning_errors(self._attempt(call, route, events, record, before))
+            attempt = _returning_errors(self._in_middleware(call, route, events, record, before))
             if error := await asyncio.create_task(attempt, name="outbox handler", context=context):
                 raise error
         elif route.asynchronous:
@@ -66,12 +67,12 @@ class Attempts:
             )
         else:
             try:
-                context.run(run_blocking, self._attempt(call, route, events, record, before))
+                context.run(run_blocking, self._in_middleware(call, route, events, record, before))
             except FoundAsynchronous:
                 route.asynchronous = True
                 await self.make(call, route, events, record, before=before)
 
-    async def _attempt(
+    async def _in_middleware(
         self,
         call: Call,
         route: Route,
@@ -79,11 +80,44 @@ class Attempts:
         record: OwnWork | None,
         before: OwnWork | None,
     ) -> None:
+        if not route.middleware:
+            await self._attempt(call, route, events, record, before, {})
+            return
+        for event in events:
+            event._route = route  # a middleware reads `event.data` as the handler does
+        attempt = Attempt(events)
+        stack = MiddlewareStack(attempt)
+        try:
+            if await _enter(stack, call, route, events):
+                skipped = await self._attempt(call, route, events, record, before, attempt._settings)
+            else:
+                skipped = await self._attempt(call, None, events, record, before, {})
+        except BaseException as failure:
+            error = await stack.leave(failure)
+            for event in events:
+                event.forget_data()  # a middleware may have changed it
+        else:
+            error = await stack.leave(None, skipped=skipped)
+        if error is not None:
+            raise error
+
+    async def _attempt(
+        self,
+        call: Call,
+        route: Route | None,
+        events: Sequence[Event],
+        record: OwnWork | None,
+        before: OwnWork | None,
+        settings: Mapping[str, str],
+    ) -> bool:
+        """Return whether the event was skipped: by its handler, or because `route` is None."""
         transaction = self._new_transaction(call.asynchronous)
         try:
             if before is not None:
                 await before(transaction)
-            skipped = await _call_handler(call, transaction, route, events)
+            for name, value in settings.items():
+                await transaction.set_local(name, value)
+            skipped = route is None or await _call_handler(call, transaction, route, events)
             if skipped and await transaction.has_failed():  # done, but without the handler's writes
                 await transaction.close()
                 transaction = self._new_transaction(call.asynchronous)
@@ -105,6 +139,21 @@ class Attempts:
             await transaction.close()
             if not call.asynchronous:
                 other_connections.release_django()
+        return skipped
+
+
+async def _enter(stack: MiddlewareStack, call: Call, route: Route, events: Sequence[Event]) -> bool:
+    """Enter the middleware. Returns whether the handler is to be called: none of them has raised Skip."""
+    try:
+        await stack.enter(route.middleware)
+    except Skip:
+        if len(events) > 1:
+            raise
+        return False
+    finally:
+        if call.asynchronous and call.cancelled:  # also if a middleware has caught the cancellation
+            raise HandlerCancelled
+    return True
 
 
 async def _call_handler(
@@ -114,9 +163,8 @@ async def _call_handler(
     skipped = False
     running = other_connections.begin_call(route.event_type, transaction)
     try:
-        with nullcontext() if route.span is None else route.span(events):
-            route.prepare(events)
-            await transaction.call(route, events)
+        route.prepare(events)
+        await transaction.call(route, events)
     except Skip:
         if len(events) > 1:
             raise

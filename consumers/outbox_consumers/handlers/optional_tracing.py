@@ -11,8 +11,8 @@ from outbox_consumers.handlers.routes import Routes
 
 
 def trace_handlers(routes: Routes, consumer: str, group: str | None = None) -> None:
-    """Wrap each handler in `routes` in an OpenTelemetry span, if the application has set up tracing."""
+    """Put an OpenTelemetry span around each attempt, if the application has set up tracing."""
     if "opentelemetry.trace" in sys.modules:
         from outbox_consumers.handlers import tracing  # needs an extra; imported only where it is used
 
-        tracing.add_spans(routes.by_type.values(), consumer, group)
+        routes.set_tracing(tracing.middleware(consumer, group))

@@ -8,7 +8,6 @@ from __future__ import annotations
 import inspect
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace
@@ -19,6 +18,7 @@ from psycopg import Connection
 from outbox_connectors.event.payload_classes import is_payload_class, reader_of
 from outbox_consumers.errors import Reject, UnknownEventType, UsageError
 from outbox_consumers.event import Event
+from outbox_consumers.handlers.middleware import Middleware, check_middleware, is_async_middleware, name_of
 
 # The first parameter is a connection or a session of any driver or ORM.
 Handler: TypeAlias = Callable[[Any, Event], object]
@@ -52,7 +52,7 @@ class Route:
     version: int | None = None  # of the payload that the function takes; None: any
     upcasts: Mapping[int, Upcast] = field(default_factory=dict)  # by the version they start from
     payload_class: type | None = None  # of `event.data`; None: parsed JSON
-    span: Callable[[Sequence[Event]], AbstractContextManager[None]] | None = None  # traces a call
+    middleware: tuple[Middleware, ...] = ()  # the outermost first
     # Used by a worker of a DurableInbox.
     max_attempts: int = DEFAULT_JOB_ATTEMPTS
     timeout: float | None = None  # seconds for one call
@@ -115,6 +115,8 @@ class Routes:
         self.ignored = frozenset(type_name(declared).encode() for declared in ignore)
         self.by_type: dict[object, Route] = {}  # by the header's bytes
         self._upcasts: dict[str, dict[int, Upcast]] = defaultdict(dict)  # by type and version
+        self._middleware: list[Middleware] = []
+        self._tracing: list[Middleware] = []  # surrounds the application's middleware
         self.fallback = {"skip": None, "dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}[unknown]
         as_unknown = {"skip": None, "dead_letter": _REJECT_UNTYPED, "fail": _FAIL_UNKNOWN}[unknown]
         self.untyped = {"stop": as_unknown, "skip": None, "dead_letter": _REJECT_UNTYPED}[untyped]
@@ -147,8 +149,28 @@ class Routes:
             raise UsageError(f"two handlers for {route.event_type}", remedy="keep one of them")
         if key in self.ignored:
             raise UsageError(f"{route.event_type} has a handler and is in ignore=", remedy="keep one of them")
+        for middleware in self._middleware:
+            _check_can_surround(middleware, route)
         route.upcasts = self._upcasts[route.event_type]  # not a copy: later upcasts appear in it
+        route.middleware = (*self._tracing, *self._middleware)
         self.by_type[key] = route
+
+    def add_middleware(self, middleware: Middleware) -> None:
+        """Register a middleware inside the earlier ones. Raises UsageError if it cannot work."""
+        check_middleware(middleware)
+        for route in self.by_type.values():
+            _check_can_surround(middleware, route)
+        self._middleware.append(middleware)
+        self._update_middleware()
+
+    def set_tracing(self, middleware: Middleware | None) -> None:
+        """Set or remove the outermost middleware."""
+        self._tracing = [] if middleware is None else [middleware]
+        self._update_middleware()
+
+    def _update_middleware(self) -> None:
+        for route in self.by_type.values():
+            route.middleware = (*self._tracing, *self._middleware)
 
     def upcast(self, declared: str | type, from_version: int) -> Callable[[U], U]:
         event_type = type_name(declared)
@@ -236,6 +258,14 @@ def _annotated_class(function: Callable[..., object]) -> type | None:
 def generator_refused(route: Route) -> UsageError:
     """Return the error for a handler whose body would never run."""
     return UsageError(f"the handler of {route.event_type} is a generator", remedy="remove its `yield`")
+
+
+def _check_can_surround(middleware: Middleware, route: Route) -> None:
+    if is_async_middleware(middleware) and not route.asynchronous:
+        raise UsageError(
+            f"middleware {name_of(middleware)} is asynchronous, but the handler of {route.event_type} is not",
+            remedy="write the middleware with `def`, which suits both kinds of handlers",
+        )
 
 
 def _is_generator(function: object) -> bool:

@@ -1,4 +1,4 @@
-"""Wrap each handler call in an OpenTelemetry span. Requires the `otel` extra.
+"""The middleware that puts an OpenTelemetry span around each attempt. Requires the `otel` extra.
 
 The span is a child of the span in which the event was written. Span and attribute names follow
 OpenTelemetry's semantic conventions for messaging.
@@ -7,8 +7,7 @@ OpenTelemetry's semantic conventions for messaging.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterator
 from typing import Any, TypeAlias
 
 from opentelemetry import trace
@@ -17,9 +16,8 @@ from opentelemetry.trace import Link, SpanKind, StatusCode, Tracer
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from outbox_connectors.shared.clients.record_headers import header_value
-from outbox_consumers.errors import Skip
 from outbox_consumers.event import Event
-from outbox_consumers.handlers.routes import Route
+from outbox_consumers.handlers.middleware import Attempt, Middleware
 
 Attributes: TypeAlias = dict[str, Any]
 
@@ -29,64 +27,47 @@ _OPERATION = {"messaging.operation.name": "process", "messaging.operation.type":
 _propagator = TraceContextTextMapPropagator()
 
 
-def add_spans(routes: Iterable[Route], consumer: str, group: str | None) -> None:
-    """Put a span around each call of these routes' handlers, if a tracer provider is set.
+def middleware(consumer: str, group: str | None) -> Middleware | None:
+    """Return the middleware, or None if no tracer provider is set.
 
     `group` is the consumer group; None for the workers of a durable inbox.
     """
     if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-        return
-    attributes: Attributes = {"outbox.consumer": consumer}
+        return None
+    attributes: Attributes = _OPERATION | {"outbox.consumer": consumer}
     if group is not None:
         attributes["messaging.consumer.group.name"] = group
-    tracer = trace.get_tracer("outbox_consumers")
-    for route in routes:
-        route.span = functools.partial(_batch_span if route.batch_of else _event_span, tracer, attributes)
+    return functools.partial(_span, trace.get_tracer("outbox_consumers"), attributes)
 
 
-def _event_span(
-    tracer: Tracer, attributes: Attributes, events: Sequence[Event]
-) -> AbstractContextManager[None]:
-    return _span(tracer, events[0].type, attributes | _about(events[0]), parent=_context(events[0]))
-
-
-def _batch_span(
-    tracer: Tracer, attributes: Attributes, events: Sequence[Event]
-) -> AbstractContextManager[None]:
-    about = {**_KAFKA, "messaging.batch.message_count": len(events)}
-    kinds = {event.raw_type or b"" for event in events}
-    name = kinds.pop().decode(errors="backslashreplace") if len(kinds) == 1 else "events"
-    return _span(tracer, name, attributes | about, links=events)
-
-
-@contextmanager
-def _span(
-    tracer: Tracer,
-    event_type: str,
-    attributes: Attributes,
-    *,
-    parent: Context | None = None,
-    links: Sequence[Event] = (),
-) -> Iterator[None]:
-    contexts = [trace.get_current_span(_context(event)).get_span_context() for event in links]
+def _span(tracer: Tracer, attributes: Attributes, attempt: Attempt) -> Iterator[None]:
+    events = attempt.events
+    if events[0]._route.batch_of:
+        about: Attributes = {**_KAFKA, "messaging.batch.message_count": len(events)}
+        parent = Context()
+        linked = [trace.get_current_span(_context(event)).get_span_context() for event in events]
+    else:
+        about = _about(attempt.event)
+        parent = _context(attempt.event)
+        linked = []
+    types = {event.raw_type or b"" for event in events}
+    name = types.pop().decode(errors="backslashreplace") if len(types) == 1 else "events"
     with tracer.start_as_current_span(
-        f"process {event_type}",
-        context=Context() if parent is None else parent,
+        f"process {name}",
+        context=parent,
         kind=SpanKind.CONSUMER,
-        attributes=_OPERATION | attributes,
-        links=[Link(context) for context in contexts if context.is_valid],
+        attributes=attributes | about,
+        links=[Link(context) for context in linked if context.is_valid],
         record_exception=False,
         set_status_on_exception=False,
     ) as span:
         try:
             yield
-        except Skip:
-            span.set_attribute("outbox.outcome", "skipped")
-            raise
         except Exception as error:
             span.record_exception(error)
             span.set_status(StatusCode.ERROR, type(error).__name__)
-            raise
+        finally:
+            span.set_attribute("outbox.outcome", str(attempt.outcome))
 
 
 def _context(event: Event) -> Context:

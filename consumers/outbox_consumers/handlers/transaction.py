@@ -95,6 +95,12 @@ class HandlerTransaction(ABC):
         self._role_restored = True
         return await self._execute(statement, values, prepare=prepare)
 
+    async def set_local(self, name: str, value: str) -> None:
+        """Change a setting for the handler, until the transaction ends."""
+        self._role_restored = False
+        statement = "SELECT pg_catalog.set_config(%(name)s::text, %(value)s::text, true)"
+        await self._execute(statement, {"name": name, "value": value}, prepare=False)
+
     def send_with_commit(self, statement: str) -> None:
         """Execute a statement without parameters just before the commit, at no cost of a round trip."""
         self._with_commit.append(statement)

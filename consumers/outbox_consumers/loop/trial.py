@@ -22,8 +22,9 @@ from outbox_consumers.errors import Reject, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures.classification import Disposition, FailureKind, FailurePolicy, decide
 from outbox_consumers.failures.dead_letter import NO_FAILURES
-from outbox_consumers.handlers.attempt import Attempts, Superseded
+from outbox_consumers.handlers.attempt import Attempts
 from outbox_consumers.handlers.executor import Call, Executor, HandlerCancelled, run_blocking
+from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import Orm
 from outbox_consumers.handlers.psycopg_transaction import savepoints_in
 from outbox_consumers.handlers.retry import RetryStrategy
@@ -96,6 +97,7 @@ class Trial:
         self, new_transaction: NewTransaction, call: Call, events: Iterable[Event | OutboxEvent]
     ) -> Result:
         result, parked = Result(), set[bytes | None]()
+        trace_handlers(self.routes, self.consumer)
         with closing(Executor()) as executor:
             attempts = Attempts(new_transaction, executor)
             for event in map(_delivered, events):
@@ -104,44 +106,47 @@ class Trial:
                     result.skipped += 1
                 elif queue_of(event) in parked:
                     result.parked += 1
-                elif error := await self._attempt(attempts, call, route, event, result):
+                elif await self._is_duplicate(new_transaction(call.asynchronous), event):
+                    result.duplicates += 1
+                elif error := await self._attempt(attempts, call, route, event):
                     result.errors.append(error)
                     disposition = _disposition(route, error)
                     if disposition is Disposition.DEAD_LETTER:
                         result.dead += 1
-                        await self._attempt(attempts, call, _DO_NOTHING, event, Result())
+                        await self._attempt(attempts, call, _DO_NOTHING, event)
                     elif disposition is Disposition.PARKED:
                         parked |= {queue_of(event)} - {None}
                         result.parked += 1
                     else:
                         result.failed += 1
+                else:
+                    result.processed += 1
         return result
 
-    async def _attempt(
-        self, attempts: Attempts, call: Call, route: Route, event: Event, result: Result
-    ) -> Exception | None:
-        """Count an event that is done, or return its handler's error. Raises if the transaction is lost."""
-        claimed = False
+    async def _is_duplicate(self, transaction: HandlerTransaction, event: Event) -> bool:
+        """Try the claim and roll it back. As in a consumer, a duplicate gets no attempt."""
+        try:
+            return not await run_async(transaction, Inbox(self.consumer, self.table).claiming([event]))
+        except Exception as error:
+            if sqlstate_of(error) == psycopg.errors.UndefinedTable.sqlstate:
+                raise inbox_missing(self.table) from None
+            raise
+        finally:
+            await transaction.close()
+
+    async def _attempt(self, attempts: Attempts, call: Call, route: Route, event: Event) -> Exception | None:
+        """Return the error of the attempt, if any. Raises if the test's transaction is lost."""
 
         async def claim(transaction: HandlerTransaction) -> None:
-            nonlocal claimed
-            if not await run_async(transaction, Inbox(self.consumer, self.table).claiming([event])):
-                raise Superseded
-            claimed = True
+            await run_async(transaction, Inbox(self.consumer, self.table).claiming([event]))
 
         event._forget_data()
         try:
             await attempts.make(call, route, [event], None, before=claim)
-        except Superseded:
-            result.duplicates += 1
+        except OuterTransactionLost:
+            raise
         except Exception as error:
-            if not claimed and sqlstate_of(error) == psycopg.errors.UndefinedTable.sqlstate:
-                raise inbox_missing(self.table) from None
-            if not claimed or isinstance(error, OuterTransactionLost):
-                raise
             return error
-        else:
-            result.processed += 1
         return None
 
 

@@ -24,6 +24,8 @@ from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
 from outbox_connectors.definition_file import loading
 from outbox_consumers import Event, Reject, Skip
+from outbox_consumers.handlers.executor import run_blocking
+from outbox_consumers.handlers.middleware import Attempt, MiddlewareStack
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_pipeline import outbox
@@ -115,7 +117,7 @@ def test_a_span_has_the_outcome_of_the_handler(bench: Bench, spans: InMemorySpan
         StatusCode.UNSET,
         StatusCode.ERROR,
     ]
-    assert told(last[1], "outbox.outcome") == "skipped"
+    assert [told(last[offset], "outbox.outcome") for offset in range(3)] == ["done", "skipped", "rejected"]
     assert [event.name for event in last[2].events] == ["exception"]
 
 
@@ -191,17 +193,19 @@ def test_a_handler_of_several_types_is_traced_and_keeps_one_route(spans: InMemor
     route = routes.find(b"Unheard")
     assert route is not None
     assert route is routes.find(b"Placed") is routes.find(b"Moved")
-    assert route.span is not None
     for first in ("Moved", "Placed"):
-        with route.span([Event(first), Event("Moved")]):
-            pass
+        events = [Event(first), Event("Moved")]
+        route.prepare(events)
+        stack = MiddlewareStack(Attempt(events))
+        run_blocking(stack.enter(route.middleware))
+        run_blocking(stack.leave(None))
     assert [span.name for span in spans.get_finished_spans()] == ["process Moved", "process events"]
 
 
 def test_without_a_tracer_provider_a_handler_is_called_as_it_stands(bench: Bench) -> None:
     app = bench.applying()
     trace_handlers(app._routes, app.name)
-    assert [route.span for route in app._routes.by_type.values()] == [None]
+    assert [route.middleware for route in app._routes.by_type.values()] == [()]
 
 
 def test_nothing_of_opentelemetry_is_imported_by_a_consumer_that_does_not_use_it() -> None:

@@ -160,6 +160,11 @@ class DjangoTransaction(OrmTransaction):
     def _enter(self) -> None:
         if self._block is not None:
             return
+        if self.django_connection.in_atomic_block and not self._in_test:
+            raise UsageError(
+                "an attempt begins inside atomic(), where it cannot commit",
+                remedy="remove the atomic() around a middleware's `yield`",
+            )
         block = transaction.atomic(self.django_connection.alias)
         try:
             block.__enter__()

@@ -1,0 +1,186 @@
+"""Middleware: generator functions of the application that surround each attempt, including its commit.
+
+The outcome is decided by the attempt and only shown to them, so none of them can hide a failure.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Sequence
+from functools import partial
+from typing import Any, Literal, TypeAlias, TypeVar
+
+from outbox_consumers.errors import HandlerInterrupted, Reject, Stopped, UsageError
+from outbox_consumers.event import Event
+from outbox_consumers.handlers.retry import is_transient
+
+log = logging.getLogger("outbox_consumers")
+
+Outcome: TypeAlias = Literal["done", "skipped", "rejected", "failed", "cancelled"]
+Middleware: TypeAlias = Callable[["Attempt"], Iterator[None] | AsyncIterator[None]]
+M = TypeVar("M", bound=Middleware)
+_Running: TypeAlias = Generator[None, None, None] | AsyncGenerator[None, None]
+
+
+class Attempt:
+    """One call of a handler with its transaction, as middleware sees it.
+
+    `events` holds one event, or those of a batch handler's call. `outcome` is None before `yield`, and then:
+
+    - "done": the handler has returned, and its transaction is committed.
+    - "skipped": the same, after `Skip`.
+    - "rejected": it raised `Reject`, or the payload is invalid.
+    - "failed": any other exception, also from the commit.
+    - "cancelled": it was interrupted, for example at a shutdown.
+
+    After a failure of several events, each of them gets an attempt of its own.
+    """
+
+    def __init__(self, events: Sequence[Event]) -> None:
+        self.events = tuple(events)
+        self.outcome: Outcome | None = None
+        self._settings: dict[str, str] = {}
+
+    @property
+    def event(self) -> Event:
+        """The only event. Raises UsageError for several, so that a batch handler gets them one by one."""
+        if len(self.events) > 1:
+            raise UsageError(
+                f"a middleware asks for the only event of a batch of {len(self.events)}",
+                remedy="use attempt.events",
+            )
+        return self.events[0]
+
+    def set_local(self, name: str, value: str) -> None:
+        """Change a setting of PostgreSQL, such as `search_path` or `role`, in the handler's transaction.
+
+        The transaction then begins before the handler is called. Raises UsageError after `yield`.
+        """
+        if self.outcome is not None:
+            raise UsageError("set_local() was called after the attempt", remedy="call it before `yield`")
+        self._settings[name] = value
+
+
+class MiddlewareStack:
+    """The middleware of one attempt. Call `enter`, and then `leave` whatever has happened."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._entered: list[tuple[Middleware, _Running]] = []
+
+    async def enter(self, chain: Sequence[Middleware]) -> None:
+        """Run each middleware up to its `yield`. The error of one fails the attempt, and is raised."""
+        for middleware in chain:
+            running: Any = middleware(self._attempt)
+            try:
+                yielded = await _resume(running, None)
+            except (Exception, KeyboardInterrupt):
+                raise
+            except BaseException as error:
+                raise HandlerInterrupted(f"middleware {name_of(middleware)} ended with {error!r}") from error
+            if not yielded:
+                raise UsageError(
+                    f"middleware {name_of(middleware)} has returned without `yield`",
+                    remedy="to pass over an event, raise Skip",
+                )
+            self._entered.append((middleware, running))
+
+    async def leave(self, error: BaseException | None, *, skipped: bool = False) -> BaseException | None:
+        """Show the outcome to each entered middleware, the last one first, and return the attempt's error.
+
+        That is `error`, or a Reject that a middleware has raised for it. Their other errors are logged.
+        """
+        interrupt = None
+        for middleware, running in reversed(self._entered):
+            self._attempt.outcome = _outcome(error, skipped=skipped)
+            try:
+                await _finish(running, error)
+            except KeyboardInterrupt as raised:
+                interrupt = raised
+            except BaseException as raised:
+                if isinstance(raised, Reject) and _can_be_rejected(error):
+                    error = raised
+                else:
+                    log.exception(
+                        "middleware %s failed after its attempt, whose outcome remains %r",
+                        name_of(middleware), self._attempt.outcome,
+                    )  # fmt: skip
+        return interrupt or error
+
+
+def check_middleware(middleware: Middleware) -> None:
+    """Raise UsageError unless this is a generator function with one parameter."""
+    name = name_of(middleware)
+    remedy = "write a function (attempt) with one `yield`, and without @contextmanager"
+    if not (is_async_middleware(middleware) or _is_function_of_kind(middleware, inspect.isgeneratorfunction)):
+        raise UsageError(f"middleware {name} is not a generator function", remedy=remedy)
+    try:
+        inspect.signature(middleware).bind(None)
+    except TypeError as error:
+        raise UsageError(
+            f"middleware {name} cannot be called with one argument: {error}", remedy=remedy
+        ) from None
+
+
+def is_async_middleware(middleware: Middleware) -> bool:
+    return _is_function_of_kind(middleware, inspect.isasyncgenfunction)
+
+
+def name_of(middleware: Middleware) -> str:
+    return getattr(middleware, "__name__", type(middleware).__name__)
+
+
+def _is_function_of_kind(function: object, is_kind: Callable[[object], bool]) -> bool:
+    while isinstance(function, partial):
+        function = function.func
+    return is_kind(function) or is_kind(type(function).__call__)
+
+
+def _outcome(error: BaseException | None, *, skipped: bool) -> Outcome:
+    if error is None:
+        return "skipped" if skipped else "done"
+    if isinstance(error, Reject):
+        return "rejected"
+    return "failed" if isinstance(error, Exception) else "cancelled"
+
+
+def _can_be_rejected(error: BaseException | None) -> bool:
+    """An outage or a deadlock is no fault of the event, whatever `except Exception` in a middleware says."""
+    if not isinstance(error, Exception) or isinstance(error, Stopped):
+        return False
+    return not is_transient(error, connected=True)
+
+
+async def _finish(running: _Running, error: BaseException | None) -> None:
+    """Run a middleware from its `yield` to its end. Raises what it raises, unless that is `error`."""
+    traceback = None if error is None else error.__traceback__
+    try:
+        yielded_again = await _resume(running, error)
+    except BaseException as raised:
+        if raised is not error:
+            raise
+        return
+    finally:
+        if error is not None:
+            error.__traceback__ = traceback  # so that the stored one begins at the handler
+    if yielded_again:
+        if isinstance(running, AsyncGenerator):
+            await running.aclose()
+        else:
+            running.close()
+        raise UsageError("a middleware has a second `yield`", remedy="leave retries to the RetryStrategy")
+
+
+async def _resume(running: _Running, error: BaseException | None) -> bool:
+    """Let a generator continue, with `error` raised at its `yield`. Returns whether it has yielded."""
+    try:
+        if isinstance(running, AsyncGenerator):
+            await (anext(running) if error is None else running.athrow(error))
+        elif error is None:
+            next(running)
+        else:
+            running.throw(error)
+    except (StopIteration, StopAsyncIteration):
+        return False
+    return True
