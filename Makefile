@@ -52,8 +52,9 @@ alerts: install ## render the example pipeline's alert rules into pipeline/obser
 lock: ## complete constraints.txt after a change of dependencies, and write their hashes
 	@scripts/lock
 
-pin-images: install ## write the present digest of each image into compose.yaml and Dockerfile (needs their registries)
-	@.venv/bin/python scripts/supply_chain/image_digests.py compose.yaml Dockerfile
+pin-images: install ## write the present digest of each image into the Compose files and Dockerfile (needs their registries)
+	@.venv/bin/python scripts/supply_chain/image_digests.py compose.yaml Dockerfile \
+		connectors/outbox_connectors/definition_file/starting_servers.yaml
 
 dist: install ## dist/: the source archive, and the wheel built from it
 	@scripts/dist

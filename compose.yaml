@@ -6,8 +6,14 @@
 #   docker compose --profile rabbitmq up --wait postgres rabbitmq   the servers for a relay to RabbitMQ
 #   docker compose exec watch outboxctl status       the state of the pipeline
 #   docker compose exec watch outboxctl doctor       known problems of its set-up
-#   docker compose exec watch outboxctl tail         the events as they arrive
 #   docker compose --profile '*' down                stops all of it; --volumes also deletes the data
+#
+# Send a first event, and see it arrive (the watch's role may not write one):
+#
+#   docker compose run --rm provision outboxctl send order 42 OrderPlaced '{"total": 99}'
+#   docker compose exec watch outboxctl tail --from-beginning --max 1
+#
+# For a project of your own, `outboxctl init NAME --compose` writes a smaller file that needs no clone.
 #
 # Every port binds to 127.0.0.1. Settings, from the environment or a .env file:
 #
@@ -307,7 +313,7 @@ services:
     volumes:
       - ./pipeline/observability/grafana/datasource.yml:/etc/grafana/provisioning/datasources/outbox.yml:ro
       - ./pipeline/observability/grafana/dashboards.yml:/etc/grafana/provisioning/dashboards/outbox.yml:ro
-      - ./pipeline/observability/dashboard.json:/etc/grafana/dashboards/outbox.json:ro
+      - ./pipeline/outbox_pipeline/watch/output/dashboard.json:/etc/grafana/dashboards/outbox.json:ro
     mem_limit: 512m
     logging: *logging
     restart: unless-stopped

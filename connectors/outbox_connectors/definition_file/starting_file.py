@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import asdict, dataclass
 from importlib.resources import files
 from pathlib import Path
 
@@ -19,7 +20,17 @@ _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _NO_TEXT = frozenset({"on", "off", "yes", "no", "y", "n", "true", "false", "null"})
 
 
-def text(pipeline: str, *, database: str, destination: str = "kafka") -> str:
+@dataclass(frozen=True, slots=True)
+class Addresses:
+    """Where a new definition looks for the servers if the environment names none."""
+
+    admin: str = ""  # a libpq connection string
+    connector_host: str = "localhost"  # PostgreSQL's, as Kafka Connect sees it
+    kafka: str = "localhost:9092"
+    connect: str = "http://localhost:8083"
+
+
+def text(pipeline: str, *, database: str, addresses: Addresses, destination: str = "kafka") -> str:
     """Return the commented YAML of a new definition file for `pipeline`, using default settings.
 
     The topic names in the file start with the pipeline's name. A long name is shortened there, to fit Kafka's
@@ -27,6 +38,8 @@ def text(pipeline: str, *, database: str, destination: str = "kafka") -> str:
     """
     template = files(__package__).joinpath(f"starting_file_{destination}.yaml").read_text("utf-8")
     _check_names(pipeline, database)
+    for name, address in asdict(addresses).items():
+        template = template.replace(f"<{name}>", address)
     template = template.replace("pipeline: <pipeline>", f"pipeline: {scalar(pipeline)}")
     template = template.replace("<topic_scope>", pipeline[: MAX_TOPIC_AROUND_TYPE - len(".event.")])
     return template.replace("<pipeline>", pipeline).replace("<database>", scalar(database))

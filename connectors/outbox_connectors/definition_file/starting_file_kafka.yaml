@@ -10,10 +10,10 @@ pipeline: <pipeline>          # slot, publication, connector and topic prefix ar
 postgres:
   # A libpq connection string of a role that may create roles, tables, publications and slots.
   # Empty: libpq's own PGHOST, PGUSER, PGPASSFILE and so on.
-  admin: ${OUTBOX_PG_ADMIN:-}
+  admin: ${OUTBOX_PG_ADMIN:-<admin>}
 
   connector:                  # how Kafka Connect reaches the same database, seen from its worker
-    host: ${OUTBOX_CDC_HOST:-localhost}
+    host: ${OUTBOX_CDC_HOST:-<connector_host>}
     port: ${OUTBOX_CDC_PORT:-5432}
     database: <database>
     user: <pipeline>_cdc      # created with LOGIN and REPLICATION, which can read all data of the server
@@ -30,7 +30,7 @@ outbox:
 
 kafka:
   client:                     # any property of librdkafka, passed to Python clients unchanged
-    bootstrap.servers: ${OUTBOX_KAFKA_BOOTSTRAP:-localhost:9092}
+    bootstrap.servers: ${OUTBOX_KAFKA_BOOTSTRAP:-<kafka>}
   topic: <topic_scope>.event.{aggregate_type}   # the prefix keeps the topics of different pipelines apart
   defaults:
     partitions: 6
@@ -40,7 +40,7 @@ kafka:
     order: {}                 # an example: put your aggregate types here
 
 connect:
-  url: ${OUTBOX_CONNECT_URL:-http://localhost:8083}
+  url: ${OUTBOX_CONNECT_URL:-<connect>}
   managed_by: outboxctl       # operator for Strimzi; external for MSK Connect, Confluent Cloud, Debezium Server
 
 watch:

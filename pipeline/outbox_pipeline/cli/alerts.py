@@ -1,7 +1,8 @@
-"""`outboxctl alerts` and `runbook`: Prometheus alert rules, and what to do when one fires."""
+"""`outboxctl alerts`, `dashboard` and `runbook`: rules for Prometheus, a dashboard, and what to do."""
 
 from __future__ import annotations
 
+import json
 import re
 
 import click
@@ -29,6 +30,19 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> CommandResult:
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
     text = alerting.rules(invocation.definition(), file)
     return CommandResult({"file": file, "rules": text}, text.rstrip("\n").split("\n"))
+
+
+@click.command()
+def dashboard() -> CommandResult:
+    """Print the Grafana dashboard as JSON.
+
+    It shows any pipeline whose watch Prometheus scrapes. Needs neither a definition file nor a server.
+
+    Example: outboxctl dashboard > outbox-dashboard.json
+    """
+    from outbox_pipeline.watch.output import alerting  # loads every rule, which runbook does not need
+
+    return CommandResult(json.loads(alerting.dashboard()))
 
 
 @click.command("runbook")

@@ -5,8 +5,9 @@ from __future__ import annotations
 import click
 
 from outbox_connectors.definition_file.key_reference import json_schema
+from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.output import CommandResult, Lines
+from outbox_pipeline.cli.output import CommandResult, Line
 
 
 @click.command()
@@ -19,35 +20,65 @@ from outbox_pipeline.cli.output import CommandResult, Lines
     show_default=True,
     help="Where the events are published.",
 )
-@click.option("--dry-run", is_flag=True, help="Print the file and write nothing.")
+@click.option(
+    "--compose",
+    is_flag=True,
+    help="Also write compose.yaml, with PostgreSQL, Kafka and Kafka Connect for this machine, and their "
+    "passwords in the folder .outbox.",
+)
+@click.option("--dry-run", is_flag=True, help="Print the definition and write nothing.")
 @pass_invocation
 def init(
-    invocation: Invocation, pipeline: str, database: str | None, destination: str, dry_run: bool
+    invocation: Invocation,
+    pipeline: str,
+    database: str | None,
+    destination: str,
+    compose: bool,
+    dry_run: bool,
 ) -> CommandResult:
     """Write a commented definition file for PIPELINE to -f FILE. Never overwrites a file.
 
     The names of slot, publication, connector, topics and the connector's role are derived from PIPELINE. Also
     writes outbox.schema.json to the same folder, for autocompletion in editors.
     """
-    from outbox_connectors.definition_file import starting_file  # imports YAML
+    from outbox_connectors.definition_file import starting_file, starting_servers  # imports YAML
 
-    content = starting_file.text(pipeline, database=database or pipeline, destination=destination)
+    file = invocation.file
+    database = database or pipeline
+    addresses = starting_servers.ADDRESSES if compose else starting_file.Addresses()
+    content = starting_file.text(pipeline, database=database, addresses=addresses, destination=destination)
+    server_files = {}
+    if compose:
+        if destination != "kafka":
+            raise UsageError(f"--compose has no server for {destination}", remedy="leave out one of the two")
+        server_files = starting_servers.new_files(pipeline, database)
+        starting_servers.refuse_existing(file.parent)
     document = {
-        "file": str(invocation.file),
+        "file": str(file),
         "pipeline": pipeline,
         "written": not dry_run,
         "content": content,
+        "compose_files": [str(file.parent / name) for name in server_files],
     }
     if dry_run:
         return CommandResult({**document, "schema_file": None}, content.rstrip("\n").split("\n"))
-    starting_file.write(invocation.file, content)
-    schema = starting_file.write_schema(invocation.file.parent)
-    lines: Lines = [
-        f"written: {invocation.file}",
-        *([f"written: {schema}, for your editor"] if schema else []),
-        output.hint("next: review the definition, then run outboxctl plan and outboxctl apply"),
-        output.hint("without Kafka Connect, run outboxctl relay --init and outboxctl relay instead"),
-    ]
+    starting_file.write(file, content)
+    schema = starting_file.write_schema(file.parent)
+    lines: list[str | Line] = [f"written: {file}"]
+    if schema:
+        lines.append(f"written: {schema}, for your editor")
+    if compose:
+        starting_servers.write(file.parent, server_files)
+        lines += [
+            f"written: {file.parent / starting_servers.COMPOSE_FILE}, with the servers",
+            f"written: {file.parent / starting_servers.PRIVATE_FOLDER}/, with their passwords; git ignores it",
+            output.hint("next: in that folder, run docker compose up --wait, then outboxctl apply"),
+        ]
+    else:
+        lines += [
+            output.hint("next: review the definition, then run outboxctl plan and outboxctl apply"),
+            output.hint("without Kafka Connect, run outboxctl relay --init and outboxctl relay instead"),
+        ]
     return CommandResult({**document, "schema_file": str(schema) if schema else None}, lines)
 
 

@@ -62,7 +62,11 @@ class WorkerReport:
 
 @dataclass(frozen=True, slots=True)
 class RelayHealth:
-    """Whether a relay is healthy, and the values that determine it."""
+    """Whether a relay is healthy, and the values that determine it.
+
+    `alive` is for a liveness probe: it is false if a worker hangs, but not while a worker waits for its next
+    attempt to reach a server. `healthy` is for a readiness probe or an alert.
+    """
 
     pipeline: str
     healthy: bool
@@ -71,6 +75,7 @@ class RelayHealth:
     seconds_since_loop: float
     database: bool
     stripes: int
+    alive: bool
 
 
 class MonitoredRelay:
@@ -96,7 +101,8 @@ class MonitoredRelay:
         begun = [report for report in reports if report.came_round_at]
         silent = max((now - report.came_round_at for report in begun), default=0.0)
         database = bool(begun) and all(report.database for report in begun)
-        healthy = len(begun) >= self._wanted and database and silent <= SILENT_SECONDS
+        alive = silent <= SILENT_SECONDS
+        healthy = alive and database and len(begun) >= self._wanted
         return RelayHealth(
             self._pipeline,
             healthy,
@@ -105,6 +111,7 @@ class MonitoredRelay:
             round(silent, 3),
             database,
             sum(report.stripes for report in begun),
+            alive=alive,
         )
 
     def collect(self) -> Iterator[Metric]:

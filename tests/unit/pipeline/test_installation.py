@@ -38,6 +38,13 @@ def test_the_schema_lists_values_and_accepts_variables() -> None:
     assert [is_valid(value) for value in ("bytea", "${PAYLOAD}", None, "xml")] == [True, True, True, False]
 
 
+def test_the_dashboard_is_printed_as_grafana_imports_it() -> None:
+    printed = json.loads(run_outboxctl(["dashboard"], ()).out)
+    assert printed == run_outboxctl(["dashboard", "--json"], ()).document()
+    assert printed["uid"] == "outbox-pipeline"
+    assert printed["panels"]
+
+
 def test_pytest_loads_the_fixtures(pytestconfig: pytest.Config, outbox_event: Callable[..., Event]) -> None:
     assert "outbox-pipeline" in {
         dist.project_name for _, dist in pytestconfig.pluginmanager.list_plugin_distinfo()

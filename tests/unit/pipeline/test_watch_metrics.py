@@ -140,7 +140,7 @@ def test_a_scrape_is_quick() -> None:
 
 
 def test_rules_and_dashboard_use_only_what_is_exported() -> None:
-    text = (FOLDER / "dashboard.json").read_text() + (FOLDER / alerting.OWN).read_text()
+    text = alerting.dashboard() + (FOLDER / alerting.OWN).read_text()
     used = set(re.findall(r"outbox_[a-z_]+(?=[\[{,) ]|$)", text)) & {
         word for word in re.findall(r"\boutbox_[a-z_]+", text) if not word.startswith("outbox_not_")
     }
@@ -150,7 +150,7 @@ def test_rules_and_dashboard_use_only_what_is_exported() -> None:
 
 
 def test_the_dashboard_answers_first_and_has_no_second_panel_of_an_id() -> None:
-    dashboard = json.loads((FOLDER / "dashboard.json").read_text())
+    dashboard = json.loads(alerting.dashboard())
     first, *others = dashboard["panels"]
     assert "outbox_verdict" in first["targets"][0]["expr"]
     assert len({panel["id"] for panel in dashboard["panels"]}) == len(others) + 1

@@ -1,4 +1,4 @@
-"""Render the Prometheus alert rule templates with a pipeline's names and thresholds."""
+"""Prometheus alert rules with a pipeline's names and thresholds, and the Grafana dashboard."""
 
 from __future__ import annotations
 
@@ -17,6 +17,11 @@ def rules(definition: Definition, file: str = OWN) -> str:
     text = resources.files(__package__).joinpath(file).read_text("utf-8")
     first, *others = (_filled(text, one) for one in ((definition,) if file == OWN else definition.shards))
     return first + "".join(other.partition("\ngroups:\n")[2] for other in others)
+
+
+def dashboard() -> str:
+    """Return the Grafana dashboard as JSON. It serves every pipeline: Grafana offers them in a menu."""
+    return resources.files(__package__).joinpath("dashboard.json").read_text("utf-8")
 
 
 def _filled(text: str, definition: Definition) -> str:

@@ -1,0 +1,96 @@
+"""The files of `outboxctl init --compose` fit each other, and keep their passwords to themselves."""
+
+from __future__ import annotations
+
+import re
+import stat
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from psycopg.conninfo import conninfo_to_dict
+
+from fixtures.provision import Answer, run_outboxctl
+from outbox_connectors.definition_file import loading
+from support.pages import ROOT
+
+
+def init(folder: Path, *arguments: str) -> Answer:
+    return run_outboxctl(["-f", str(folder / "outbox.yaml"), "init", *arguments, "--compose"], ())
+
+
+def compose_of(folder: Path) -> dict[str, Any]:
+    document: dict[str, Any] = yaml.safe_load((folder / "compose.yaml").read_bytes())
+    return document
+
+
+def passwords_of(folder: Path) -> set[str]:
+    texts = (path.read_text("utf-8") for path in (folder / ".outbox").iterdir())
+    return {password for text in texts for password in re.findall(r"[0-9a-f]{48}", text)}
+
+
+@pytest.mark.parametrize("name", ["shop", "on", "1_0", "all"])
+def test_the_definition_leads_to_the_servers(tmp_path: Path, name: str) -> None:
+    assert init(tmp_path, name).code == 0
+    definition = loading.load(tmp_path / "outbox.yaml", {})
+    services = compose_of(tmp_path)["services"]
+    published = {service: settings["ports"][0].rpartition(":")[0] for service, settings in services.items()}
+    admin = conninfo_to_dict(definition.postgres.admin.value)
+    assert published == {
+        "postgres": f"{admin['host']}:{admin['port']}",
+        "kafka": definition.kafka.client["bootstrap.servers"],
+        "connect": definition.connect.url.removeprefix("http://"),
+    }
+    assert (tmp_path / str(admin["passfile"])).read_text("utf-8").startswith(f"{published['postgres']}:")
+    login = definition.postgres.connector
+    assert (login.host, login.database) == ("postgres", services["postgres"]["environment"]["POSTGRES_DB"])
+    assert f'CREATE ROLE "{login.user}"' in compose_of(tmp_path)["configs"]["connector_role"]["content"]
+
+
+def test_the_images_are_the_tested_ones_and_the_ports_are_local(tmp_path: Path) -> None:
+    init(tmp_path, "shop")
+    tested = compose_of(ROOT)["services"]
+    for name, service in compose_of(tmp_path)["services"].items():
+        assert service["image"] == tested[name]["image"]
+        assert "build" not in service
+        assert all(port.startswith("127.0.0.1:") for port in service["ports"])
+
+
+def test_passwords_are_private(tmp_path: Path) -> None:
+    answer = init(tmp_path, "shop", "--json")
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    listing = ["git", "ls-files", "--others", "--exclude-standard"]
+    committed = subprocess.check_output(listing, cwd=tmp_path, text=True).split()
+    assert committed == ["compose.yaml", "outbox.schema.json", "outbox.yaml"]
+    public = answer.out + answer.err + "".join((tmp_path / name).read_text("utf-8") for name in committed)
+    assert [password in public for password in passwords_of(tmp_path)] == [False, False]
+    assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / ".outbox").iterdir()} == {0o600}
+
+
+def test_new_passwords_come_with_new_volumes(tmp_path: Path) -> None:
+    """Compose would give a folder that was deleted and made again the volumes of the old one."""
+    first, second = tmp_path / "first", tmp_path / "second"
+    for folder in first, second:
+        folder.mkdir()
+        init(folder, "shop")
+    assert passwords_of(first).isdisjoint(passwords_of(second))
+    assert compose_of(first)["volumes"].keys().isdisjoint(compose_of(second)["volumes"])
+
+
+@pytest.mark.parametrize("existing", ["outbox.yaml", "compose.yaml", "docker-compose.yml", ".outbox"])
+def test_nothing_is_written_beside_an_earlier_file(tmp_path: Path, existing: str) -> None:
+    (tmp_path / existing).write_text("mine")
+    answer = init(tmp_path, "shop")
+    assert (answer.code, answer.err.count("\n")) == (2, 1)
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {existing: "mine"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [(["--dry-run"], 0), (["--destination", "rabbitmq"], 2), (["--database", "my $shop"], 2)],
+)
+def test_a_dry_run_or_a_refusal_writes_nothing(tmp_path: Path, arguments: list[str], code: int) -> None:
+    assert init(tmp_path, "shop", *arguments).code == code
+    assert list(tmp_path.iterdir()) == []
