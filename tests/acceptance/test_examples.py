@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import shutil
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,6 +14,8 @@ import pytest
 
 from fixtures.stack import Database, Stack
 from support import example_services, pages
+from support.compose_servers import terminal_with_docker
+from support.example_services import ExampleService
 from support.free_port import free_port
 from support.pages import ROOT
 from support.waiting import PATIENCE_SECONDS, until
@@ -58,20 +61,18 @@ def answers(client: httpx.Client) -> bool:
         return False
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("example", "publisher"), [("fastapi", "relay"), ("django", "relay"), ("django", "cdc")]
-)
-def test_each_order_gets_one_invoice(
-    stack: Stack, new_database: Callable[[Stack], Database], tmp_path: Path, example: str, publisher: str
-) -> None:
-    service, port = example_services.copy(example, tmp_path, new_database(stack)), free_port()
-    (block,) = pages.code(f"how-to/{example}", "sh")
+def blocks_of_guide(example: str) -> tuple[pages.CodeBlock, pages.CodeBlock]:
+    """Return the commands that start the servers, and those that run the service."""
+    blocks = pages.blocks(pages.read(f"how-to/{example}"))
+    start, run = (block for block in blocks if block.mark == "tested by tests/acceptance/test_examples.py")
+    return start, run
+
+
+def bill_twenty_orders(service: ExampleService, example: str, commands: str) -> None:
+    """Run the commands and place orders; each must get one invoice."""
+    port = free_port()
     with ExitStack() as running:
-        if publisher == "cdc":
-            block = re.sub(r"pytest.*\n.*relay --init\n.*relay &", "outboxctl apply --no-wait", block)
-            running.callback(service.run, "outboxctl destroy --yes --data")
-        for line in block.replace("8000", str(port)).splitlines():
+        for line in commands.replace("8000", str(port)).splitlines():
             if line.endswith("&"):
                 running.enter_context(service.running(line.removesuffix("&")))
             else:
@@ -93,4 +94,38 @@ def test_each_order_gets_one_invoice(
             orders[sent.json()["id"]] = total
         until(lambda: len(client.get("/invoices").json()) >= len(orders))
         invoices = client.get("/invoices").json()
+        replayed = service.run(f"outboxctl replay --aggregate order {min(orders)} --reason test")
     assert sorted((one["order_id"], one["total"]) for one in invoices) == sorted(orders.items())
+    assert "1 event published again" in replayed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("example", "publisher"), [("fastapi", "relay"), ("django", "relay"), ("django", "cdc")]
+)
+def test_each_order_gets_one_invoice(
+    stack: Stack, new_database: Callable[[Stack], Database], tmp_path: Path, example: str, publisher: str
+) -> None:
+    service = example_services.copy(example, tmp_path, new_database(stack))
+    commands = blocks_of_guide(example)[1].text
+    with ExitStack() as cleanup:
+        if publisher == "cdc":
+            commands = re.sub(r"pytest.*\n.*relay --init.*\n.*relay &", "outboxctl apply --no-wait", commands)
+            cleanup.callback(service.run, "outboxctl destroy --yes --data")
+        bill_twenty_orders(service, example, commands)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("example", example_services.NAMES)
+def test_the_whole_guide_on_docker(tmp_path: Path, example: str) -> None:
+    folder = tmp_path / example
+    left_out = shutil.ignore_patterns("outbox.yaml", "compose.yaml", "__pycache__", ".*")
+    shutil.copytree(ROOT / "examples" / example, folder, ignore=left_out)
+    start, run = blocks_of_guide(example)
+    with terminal_with_docker(folder) as terminal:
+        for command in start.commands():
+            terminal.run(command)
+        servers = Stack("compose", terminal.environ)
+        name = example_services.NAMES[example]
+        database = Database(name, servers.conninfo(name), servers)
+        bill_twenty_orders(ExampleService(folder, database), example, run.text)

@@ -84,7 +84,9 @@ def test_on_the_servers_of_the_tests(
     database = new_database(stack)
     service = ExampleService(tmp_path, database)
     program = PROGRAM.replace(LOGIN, f"dbname={database.name}").replace("127.0.0.1:17092", stack.kafka)
-    program = program.replace("shop.event", f"{database.name}.event")
+    program = program.replace("shop.event", f"{database.name}.event").replace(
+        '"billing"', repr(database.name)
+    )
     (tmp_path / "first_event.py").write_text(program, "utf-8")
     outboxctl = "env OUTBOX_PG_ADMIN=user=postgres outboxctl"
     service.run(f"{outboxctl} init {database.name} --compose")

@@ -71,7 +71,7 @@ def init(
         starting_servers.write(file.parent, server_files)
         lines += [
             f"written: {file.parent / starting_servers.COMPOSE_FILE}, with the servers",
-            f"written: {file.parent / starting_servers.PRIVATE_FOLDER}/, with their passwords; git ignores it",
+            f"written: {file.parent / starting_servers.PRIVATE_FOLDER}/, with passwords; git ignores it",
             output.hint("next: in that folder, run docker compose up --wait, then outboxctl apply"),
         ]
     else:

@@ -20,7 +20,7 @@ class Monitored(Protocol):
     """The interface of a process that reports health and metrics. HTTP server threads call its methods."""
 
     def health(self) -> Any:
-        """Return a dataclass with the attribute `healthy`, and `alive` if it can hang and still answer."""
+        """Return a dataclass with the attributes `healthy`, for readiness, and `alive`, for liveness."""
         ...
 
     def collect(self) -> Iterator[Metric]:
@@ -41,7 +41,7 @@ def serving(shown: Monitored, host: str, port: int) -> Iterator[int]:
         if path not in ("/", "/health", "/healthz", "/livez"):
             return Reply(HTTPStatus.NOT_FOUND, PLAIN, b"try /health or /metrics\n")
         health = shown.health()
-        passes = getattr(health, "alive", True) if path == "/livez" else health.healthy
+        passes = health.alive if path == "/livez" else health.healthy
         status = HTTPStatus.OK if passes else HTTPStatus.SERVICE_UNAVAILABLE
         return Reply(status, JSON, json.dumps(asdict(health)).encode())
 
