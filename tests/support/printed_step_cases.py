@@ -7,6 +7,7 @@ their output. What comes after that call is what the person does.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -486,6 +487,9 @@ def retention_passes_a_stopped_group(p: OperatedPipeline, follow: Follow) -> Non
     group_offsets.commit(kafka, group, p.topic, group_offsets.ends(kafka, p.topic))
     unread = p.write()
     until(lambda: not p.missing(unread), "the events that the group does not read")
+    # Young records that are deleted before they were compared would be missing, not expired.
+    written_at = time.time()
+    until(lambda: (p.status()["reconciliation"]["proven_at"] or 0) > written_at, "their comparison")
     group_offsets.expire(kafka, p.topic)
     follow()
     (working := threading.Event()).set()
