@@ -5,6 +5,8 @@ Choose one of three entry points:
 - `Consumer` reads from Kafka and calls your handlers.
 - `claim` only detects duplicates. Use it in your own transaction, with your own Kafka client.
 - `DurableInbox` stores events as jobs in PostgreSQL, for handlers that run for a long time.
+
+Every error that they raise on purpose is an `OutboxError`.
 """
 
 from importlib import import_module
@@ -13,14 +15,26 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from outbox_consumers.consumer import Consumer
     from outbox_consumers.durable import DurableInbox, Job
-    from outbox_consumers.errors import Reject, Skip
+    from outbox_consumers.errors import (
+        Failed,
+        FencedConsumer,
+        InboxUnusable,
+        OutboxError,
+        ReadOnlyDatabase,
+        Reject,
+        Skip,
+        Stopped,
+        Unreachable,
+        UnreadablePayload,
+        UsageError,
+    )
     from outbox_consumers.event import Event
-    from outbox_consumers.failures.dead_letter import DeadLetterLimit
     from outbox_consumers.handlers.middleware import Attempt
     from outbox_consumers.handlers.retry import RetryStrategy
     from outbox_consumers.inbox.claims import claim, claim_async
     from outbox_consumers.loop.trial import Result
     from outbox_consumers.records.record_layout import RecordLayout
+    from outbox_consumers.settings import DeadLetterLimit, Policies, Timeouts
 
 __all__ = [
     "Attempt",
@@ -28,12 +42,23 @@ __all__ = [
     "DeadLetterLimit",
     "DurableInbox",
     "Event",
+    "Failed",
+    "FencedConsumer",
+    "InboxUnusable",
     "Job",
+    "OutboxError",
+    "Policies",
+    "ReadOnlyDatabase",
     "RecordLayout",
     "Reject",
     "Result",
     "RetryStrategy",
     "Skip",
+    "Stopped",
+    "Timeouts",
+    "Unreachable",
+    "UnreadablePayload",
+    "UsageError",
     "claim",
     "claim_async",
 ]
@@ -42,15 +67,26 @@ __all__ = [
 _MODULES = {
     "Attempt": "handlers.middleware",
     "Consumer": "consumer",
-    "DeadLetterLimit": "failures.dead_letter",
+    "DeadLetterLimit": "settings",
     "DurableInbox": "durable",
     "Event": "event",
+    "Failed": "errors",
+    "FencedConsumer": "errors",
+    "InboxUnusable": "errors",
     "Job": "durable",
+    "OutboxError": "errors",
+    "Policies": "settings",
+    "ReadOnlyDatabase": "errors",
     "RecordLayout": "records.record_layout",
     "Reject": "errors",
     "Result": "loop.trial",
     "RetryStrategy": "handlers.retry",
     "Skip": "errors",
+    "Stopped": "errors",
+    "Timeouts": "settings",
+    "Unreachable": "errors",
+    "UnreadablePayload": "errors",
+    "UsageError": "errors",
     "claim": "inbox.claims",
     "claim_async": "inbox.claims",
 }

@@ -17,7 +17,7 @@ from outbox_connectors.shared.service.signals import Stopping
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.failures.dead_letter import DeadLetterLimit, DeadLetterLimiter, DeadLetters
+from outbox_consumers.failures.dead_letter import DeadLetterLimiter, DeadLetters
 from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.process_crashes import ProcessCrashes
@@ -37,10 +37,7 @@ from outbox_consumers.handlers.routes import (
     OnFailure,
     Route,
     Routes,
-    Stale,
     U,
-    Unknown,
-    Untyped,
     type_name,
 )
 from outbox_consumers.handlers.transaction import NewTransaction
@@ -54,7 +51,7 @@ from outbox_consumers.loop.inbox_tables import InboxTables
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import FINISH_SECONDS, Loop
 from outbox_consumers.loop.maintenance import IdRetention, InboxMaintenance
-from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
+from outbox_consumers.loop.offsets import OffsetRules, Offsets, Start
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -69,6 +66,7 @@ from outbox_consumers.processes.fleet import (
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 from outbox_consumers.records.subscription import Subscription
+from outbox_consumers.settings import Policies, Timeouts
 
 log = logging.getLogger("outbox_consumers")
 
@@ -103,7 +101,6 @@ class Consumer:
       topics that match are found within seconds.
     - `start` sets where a new consumer group starts reading, once. Partitions and topics that come later,
       and recreated topics, are read from their beginning.
-    - `expired` applies when Kafka has deleted records that the group has not read: "stop" or "continue".
     - `dsn` is a libpq connection string. If it is empty, the PG* environment variables apply.
     - `sessions` puts handlers into the transaction of your ORM: `sessionmaker(engine)`,
       `async_sessionmaker(engine)`, a scoped session such as Flask-SQLAlchemy's `db.session`, or
@@ -122,14 +119,8 @@ class Consumer:
 
     Events that cannot be handled normally:
 
-    - `ignore` lists the event types, by name or class, that are not meant for this consumer.
-    - `unknown` applies to any other type without a handler: "skip" (with one warning for each type),
-      "dead_letter" or "fail".
-    - `stale` applies to an event so old that the inbox no longer remembers its id: "dead_letter", "process"
-      or "skip".
-    - `untyped` applies to a record without a type: "stop", "skip" or "dead_letter". With "stop", the consumer
-      stops if no record so far has had a type, because the name of the type header is probably wrong. Once a
-      record has had a type, or if `unknown` is not "skip", `unknown` applies instead.
+    - `policies` says what happens to an event of an unknown type or of none, to one that is too old, and
+      after records have expired. See `Policies`, and `ignore` for the types that are meant for others.
     - `dead_letter` names a topic that gets a copy of each dead letter. The dead letter itself is stored in a
       table next to the inbox.
 
@@ -143,13 +134,7 @@ class Consumer:
     - `id_scope` says where an id that is not a UUID, such as 42, is unique. By default each topic is its own
       scope. "shop" puts all topics in one scope, and `{"orders": "shop", "payments": "shop"}` only those two.
 
-    Time-outs, in seconds:
-
-    - `lock_timeout` limits the wait for another transaction's claim or row.
-    - `idle_timeout` limits how long a frozen process may keep its transaction open.
-    - `commit_timeout` applies only with group.protocol=consumer. If Kafka accepts no offset commit for that
-      long, the consumer pauses fetching. Set it to the group's session time-out on the broker (45 by
-      default).
+    `timeouts` limits waits for locks, idle transactions and offset commits. See `Timeouts`.
     """
 
     def __init__(
@@ -167,18 +152,11 @@ class Consumer:
         table: str = DEFAULT_TABLE,
         id_retention: IdRetention = None,
         start: Start = "earliest",
-        expired: Expired = "stop",
-        ignore: Sequence[str | type] = (),
-        unknown: Unknown = "skip",
-        stale: Stale = "dead_letter",
-        untyped: Untyped = "stop",
         record: RecordLayout | str = "outbox",
         id_scope: str | Mapping[str, str] | None = None,
         dead_letter: str | None = None,
-        dead_letter_limit: DeadLetterLimit | None = None,
-        lock_timeout: float = 10.0,
-        idle_timeout: float = 60.0,
-        commit_timeout: float = 45.0,
+        policies: Policies | None = None,
+        timeouts: Timeouts | None = None,
         pooler: bool = False,
     ) -> None:
         if not name or "\0" in name:
@@ -189,24 +167,27 @@ class Consumer:
             raise UsageError(f"batch_size={batch_size}: a batch holds at least one event")
         if concurrency < 1 or pool_size < 1:
             raise UsageError(f"concurrency={concurrency}, pool_size={pool_size}: both must be at least 1")
+        policies = policies or Policies()
+        timeouts = timeouts or Timeouts()
         self.name = name
-        self._concurrency, self._pool_size = concurrency, pool_size
+        self._concurrency = concurrency
+        self._pool_size = pool_size
         self.topics = tuple(topics)
         self.counters = ConsumerCounters()
         patterns = any(topic.startswith("^") for topic in topics)
         self._settings = checked(kafka, name=name, batch_size=batch_size, patterns=patterns)
-        self._offset_rules = OffsetRules(start, expired)
+        self._offset_rules = OffsetRules(start, policies.expired)
         self._orm = orm_of(sessions)
         self._database = Database(
-            dsn_of(dsn, self._orm), name, table, lock_timeout, idle_timeout, pooler=pooler
+            dsn_of(dsn, self._orm), name, table, timeouts.lock, timeouts.idle, pooler=pooler
         )
         self._batch_size = batch_size
         self._retry = retry or RetryStrategy()
-        self._routes = Routes(unknown, stale, untyped, ignore)
+        self._routes = Routes(policies)
         self._id_rules = IdentityRules({} if id_scope is None else id_scope)
         self._layout = foreign_layout(record)
-        self._commit_timeout = commit_timeout
-        self._limit = dead_letter_limit or DeadLetterLimit()
+        self._commit_timeout = timeouts.commit
+        self._limit = policies.dead_letter_limit
         self._dead_letter_topic = dead_letter
         self._maintenance = InboxMaintenance(name, self._settings, self.topics, id_retention)
         self._stop = StopRequest()
@@ -295,6 +276,14 @@ class Consumer:
         """
         self._routes.add_middleware(function)
         return function
+
+    def ignore(self, *event_types: str | type) -> None:
+        """Name the event types, or their classes, that are not meant for this consumer.
+
+        Their events are skipped without a warning, whatever the policy `unknown` is. Raises UsageError for a
+        type that has a handler.
+        """
+        self._routes.ignore(event_types)
 
     def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:
         """Return a decorator that registers a function to upgrade old payloads of `event_type`.

@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import logging
 
-from outbox_connectors.errors import Failed, Refused, Unreachable, UsageError
+from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable, UsageError
 from outbox_connectors.shared.text.escaping import escape_log_record
 
 # Here, because whatever logs in this package imports this module. They all share one logger.
@@ -50,6 +50,7 @@ __all__ = [
     "MissingTopic",
     "NoConnection",
     "NotDelivered",
+    "OutboxError",
     "ReadOnlyDatabase",
     "RefusedSetting",
     "RefusedWindow",

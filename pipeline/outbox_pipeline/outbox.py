@@ -69,6 +69,7 @@ __all__ = [
     "JsonText",
     "OutboxEvent",
     "OutboxTable",
+    "UsageError",
     "add",
     "add_async",
     "add_many",

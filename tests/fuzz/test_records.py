@@ -20,7 +20,7 @@ from fuzz.runner import assert_printable, fuzz, outboxctl
 from outbox_connectors.definition_file import loading
 from outbox_connectors.record import HEADERS
 from outbox_connectors.shared.text.escaping import json_text
-from outbox_consumers import Consumer, DeadLetterLimit, DurableInbox, Event, RetryStrategy
+from outbox_consumers import Consumer, DeadLetterLimit, DurableInbox, Event, Policies, RetryStrategy
 from outbox_consumers.durable import steps
 from outbox_consumers.inbox import schema
 from outbox_pipeline.servers.kafka import topic_reader
@@ -97,10 +97,8 @@ def test_records_in_a_consumer_and_in_tail(
     copies = create_topic(bench.server, f"{bench.topic}.dead")
     app = bench.app(
         retry=RETRY,
-        unknown="dead_letter",
-        untyped="dead_letter",
+        policies=Policies(unknown="dead_letter", untyped="dead_letter", dead_letter_limit=NO_LIMIT),
         dead_letter=copies,
-        dead_letter_limit=NO_LIMIT,
     )
     app.handler("Placed", on_failure="dead_letter")(handle)
     app.handler("Parked", on_failure="park")(handle)
@@ -124,7 +122,12 @@ def test_records_in_a_durable_inbox(bench: Bench, caplog: pytest.LogCaptureFixtu
         schema.apply(conn, steps())
     kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
     inbox = DurableInbox(
-        "billing", kafka=kafka, topics=[bench.topic], dsn=bench.dsn, retry=RETRY, untyped="dead_letter"
+        "billing",
+        kafka=kafka,
+        topics=[bench.topic],
+        dsn=bench.dsn,
+        retry=RETRY,
+        policies=Policies(untyped="dead_letter"),
     )
     for event_type in ("Placed", "Parked"):
         inbox.handler(event_type)(handle)

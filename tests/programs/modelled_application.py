@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 
-from outbox_consumers import Consumer, DeadLetterLimit, Event, Reject, RetryStrategy
+from outbox_consumers import Consumer, DeadLetterLimit, Event, Policies, Reject, RetryStrategy
 
 kafka = {
     "bootstrap.servers": os.environ["BENCH_KAFKA"],
@@ -25,7 +25,7 @@ app = Consumer(
     topics=[os.environ["BENCH_TOPIC"]],
     dsn=os.environ["BENCH_DSN"],
     retry=RetryStrategy(wait=0.2, exponential_wait=0),
-    dead_letter_limit=DeadLetterLimit(in_a_row=10**6, ratio=1),
+    policies=Policies(dead_letter_limit=DeadLetterLimit(in_a_row=10**6, ratio=1)),
 )
 
 

@@ -8,7 +8,7 @@ import time
 
 import psycopg
 
-from outbox_consumers import Consumer, Event
+from outbox_consumers import Consumer, Event, Timeouts
 
 app = Consumer(
     "billing",
@@ -16,7 +16,7 @@ app = Consumer(
     dsn=os.environ["STORM_DSN"],
     topics=[os.environ["STORM_TOPIC"]],
     batch_size=50,
-    idle_timeout=1,
+    timeouts=Timeouts(idle=1),
     concurrency=int(os.environ["STORM_CONCURRENCY"]),
     pool_size=3,
 )

@@ -44,18 +44,16 @@ from outbox_consumers.handlers.routes import (
     Handler,
     Route,
     Routes,
-    Stale,
     U,
-    Unknown,
-    Untyped,
     type_name,
 )
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claiming, cursor_of, giving_back
 from outbox_consumers.loop.maintenance import IdRetention
-from outbox_consumers.loop.offsets import Expired, Start
+from outbox_consumers.loop.offsets import Start
 from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
+from outbox_consumers.settings import Policies, Timeouts
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
 
@@ -89,9 +87,9 @@ class DurableInbox(JobApplication):
     `concurrency` is how many handlers each worker runs at once. It, `pool_size` and `sessions` are as for
     `Consumer`.
 
-    `start`, `expired`, `record`, `ignore`, `unknown`, `untyped`, `id_scope` and `id_retention` apply to
-    events from Kafka, as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`.
-    The ids given to `put` are then kept for `id_retention`, by default forever.
+    `start`, `policies`, `record`, `id_scope` and `id_retention` apply to events from Kafka, as for
+    `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`. The ids given to `put` are
+    then kept for `id_retention`, by default forever.
     """
 
     def __init__(
@@ -109,11 +107,7 @@ class DurableInbox(JobApplication):
         pool_size: int = 10,
         batch_size: int = 1000,
         start: Start = "earliest",
-        expired: Expired = "stop",
-        ignore: Sequence[str | type] = (),
-        unknown: Unknown = "skip",
-        stale: Stale = "dead_letter",
-        untyped: Untyped = "stop",
+        policies: Policies | None = None,
         record: RecordLayout | str = "outbox",
         id_scope: str | Mapping[str, str] | None = None,
         lease: float = 30.0,
@@ -131,6 +125,7 @@ class DurableInbox(JobApplication):
             )
         if concurrency < 1 or pool_size < 1:
             raise UsageError(f"concurrency={concurrency}, pool_size={pool_size}: both must be at least 1")
+        policies = policies or Policies()
         orm = orm_of(sessions)
         database = Database(dsn_of(dsn, orm), name, table, lock_timeout, idle_timeout=0)
         super().__init__(name, database, grace, id_retention)
@@ -140,18 +135,17 @@ class DurableInbox(JobApplication):
         self._pool_size = pool_size
         self._lease = lease
         self._retention = retention
-        self._stale: OnStale = "stop" if stale == "dead_letter" else stale
+        self._stale: OnStale = "stop" if policies.stale == "dead_letter" else policies.stale
         self._layout = foreign_layout(record)
-        self._routes = Routes(ignore=ignore)
+        self._routes = Routes()
         self._writer = JobWriter(name, table, notify)
         # All event types share this batch handler, so that one INSERT stores events of different types.
         self._store = Route(name, self._writer.enqueue, batch_size)
         if kafka is not None or topics:
             self._receiver = Consumer(
                 name, kafka=kafka or {}, topics=topics, dsn=self.dsn, table=table, batch_size=batch_size,
-                start=start, expired=expired, unknown=unknown, stale=stale, untyped=untyped,
-                id_scope=id_scope, lock_timeout=lock_timeout,
-                record=record, ignore=ignore, id_retention=id_retention,
+                start=start, record=record, id_scope=id_scope, id_retention=id_retention, policies=policies,
+                timeouts=Timeouts(lock=lock_timeout),
             )  # fmt: skip
 
     def __repr__(self) -> str:
@@ -209,6 +203,16 @@ class DurableInbox(JobApplication):
         self._routes.add_middleware(function)
         return function
 
+    def ignore(self, *event_types: str | type) -> None:
+        """Name the event types, or their classes, that are not meant for this inbox.
+
+        Their events are skipped without a warning, whatever the policy `unknown` is. Raises UsageError for a
+        type that has a handler.
+        """
+        self._routes.ignore(event_types)
+        if self._receiver is not None:
+            self._receiver.ignore(*event_types)
+
     def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:
         """Register a function `(data)` that converts a payload from `from_version` to the next version.
 
@@ -241,7 +245,7 @@ class DurableInbox(JobApplication):
         `conn` is a connection or session on the inbox's database, as for `claim`. This method never commits
         the caller's transaction, and raises UsageError outside one; with `allow_autocommit` it then uses a
         transaction of its own. If it raises, the `id` remains unused. A stale `id` raises Stopped unless
-        `stale` is "process" or "skip".
+        the policy `stale` is "process" or "skip".
         """
         jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
         transaction = transaction_of(conn, "put()", allow_autocommit=allow_autocommit, expect_commit=True)

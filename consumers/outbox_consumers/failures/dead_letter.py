@@ -30,6 +30,7 @@ from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
+from outbox_consumers.settings import DeadLetterLimit
 
 log = logging.getLogger("outbox_consumers")
 
@@ -60,18 +61,6 @@ class FailureHistory:
 
 
 NO_FAILURES: Final = FailureHistory()
-
-
-@dataclass(frozen=True, slots=True)
-class DeadLetterLimit:
-    """Dead letter thresholds at which the consumer assumes a systemic failure and stops.
-
-    `in_a_row` is the maximum number of consecutive dead letters. `ratio` is the maximum fraction of dead
-    letters among roughly the last thousand events.
-    """
-
-    in_a_row: int = 100
-    ratio: float = 0.5
 
 
 class DeadLetterLimiter:

@@ -19,6 +19,7 @@ from outbox_connectors.event.payload_classes import is_payload_class, reader_of
 from outbox_consumers.errors import Reject, UnknownEventType, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.middleware import Middleware, check_middleware, is_async_middleware, name_of
+from outbox_consumers.settings import Policies
 
 # The first parameter is a connection or a session of any driver or ORM.
 Handler: TypeAlias = Callable[[Any, Event], object]
@@ -28,9 +29,6 @@ AsyncBatchHandler: TypeAlias = Callable[[Any, list[Event]], Awaitable[object]]
 Upcast: TypeAlias = Callable[[Any], Any]
 U = TypeVar("U", bound=Upcast)
 OnFailure: TypeAlias = Literal["block", "park", "dead_letter", "stop"]
-Unknown: TypeAlias = Literal["skip", "dead_letter", "fail"]
-Stale: TypeAlias = Literal["dead_letter", "process", "skip"]
-Untyped: TypeAlias = Literal["stop", "skip", "dead_letter"]
 
 # For handlers whose attempts are limited, where no number is given.
 DEFAULT_ATTEMPTS: Final = 5
@@ -98,31 +96,28 @@ class Routes:
       type has been seen. This catches a misconfigured name for the type header.
     """
 
-    def __init__(
-        self,
-        unknown: Unknown = "skip",
-        stale: Stale = "dead_letter",
-        untyped: Untyped = "stop",
-        ignore: Iterable[str | type] = (),
-    ) -> None:
-        policies = (("unknown", unknown, Unknown), ("stale", stale, Stale), ("untyped", untyped, Untyped))
-        for name, value, kind in policies:
-            if value not in (choices := get_args(kind)):
-                remedy = f"use {', '.join(choices[:-1])} or {choices[-1]}"
-                raise UsageError(f"{name}={value!r} is not a valid policy", remedy=remedy)
-        if isinstance(ignore, str | type):
-            raise UsageError("ignore must be a list of event types", remedy='write ignore=["OrderViewed"]')
-        self.ignored = frozenset(type_name(declared).encode() for declared in ignore)
+    def __init__(self, policies: Policies | None = None) -> None:
+        policies = policies or Policies()
+        self.ignored: frozenset[bytes] = frozenset()
         self.by_type: dict[object, Route] = {}  # by the header's bytes
         self._upcasts: dict[str, dict[int, Upcast]] = defaultdict(dict)  # by type and version
         self._middleware: list[Middleware] = []
         self._tracing: list[Middleware] = []  # surrounds the application's middleware
-        self.fallback = {"skip": None, "dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}[unknown]
-        as_unknown = {"skip": None, "dead_letter": _REJECT_UNTYPED, "fail": _FAIL_UNKNOWN}[unknown]
-        self.untyped = {"stop": as_unknown, "skip": None, "dead_letter": _REJECT_UNTYPED}[untyped]
-        self.stops_untyped = untyped == "stop" and as_unknown is None
-        self.trusts_stale = stale == "process"
-        self.stale = REJECT_STALE if stale == "dead_letter" else None
+        self.fallback = _FOR_UNKNOWN[policies.unknown]
+        self.untyped = _FOR_UNTYPED[policies.unknown if policies.untyped == "stop" else policies.untyped]
+        self.stops_untyped = policies.untyped == "stop" and policies.unknown == "skip"
+        self.trusts_stale = policies.stale == "process"
+        self.stale = REJECT_STALE if policies.stale == "dead_letter" else None
+
+    def ignore(self, event_types: Iterable[str | type]) -> None:
+        """Skip these types. Raises UsageError for one that has a handler."""
+        for declared in event_types:
+            if isinstance(declared, list | tuple | set):
+                raise UsageError("ignore takes no list", remedy='write ignore("OrderViewed", "CartViewed")')
+            name = type_name(declared)
+            if name.encode() in self.by_type:
+                raise _handled_and_ignored(name)
+            self.ignored |= {name.encode()}
 
     def add(self, route: Route, declared: str | type = "") -> None:
         """Register a handler, which may be a function or a coroutine function.
@@ -148,7 +143,7 @@ class Routes:
         if key in self.by_type:
             raise UsageError(f"two handlers for {route.event_type}", remedy="keep one of them")
         if key in self.ignored:
-            raise UsageError(f"{route.event_type} has a handler and is in ignore=", remedy="keep one of them")
+            raise _handled_and_ignored(route.event_type)
         for middleware in self._middleware:
             _check_can_surround(middleware, route)
         route.upcasts = self._upcasts[route.event_type]  # not a copy: later upcasts appear in it
@@ -268,6 +263,10 @@ def _check_can_surround(middleware: Middleware, route: Route) -> None:
         )
 
 
+def _handled_and_ignored(event_type: str) -> UsageError:
+    return UsageError(f"{event_type} has a handler and is ignored", remedy="remove one of the two")
+
+
 def _is_generator(function: object) -> bool:
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
@@ -280,12 +279,16 @@ def _rejecting(reason: str) -> Route:
 
 
 def _fail_unknown(conn: Connection[Any], event: Event) -> None:
-    raise UnknownEventType(f"no handler for {event!r}", remedy='add a handler, or set unknown="skip"')
+    raise UnknownEventType(
+        f"no handler for {event!r}", remedy='add a handler, or set Policies(unknown="skip")'
+    )
 
 
 _FAIL_UNKNOWN: Final = Route("", _fail_unknown)
 _REJECT_UNKNOWN: Final = _rejecting("no handler for this event type")
 _REJECT_UNTYPED: Final = _rejecting("the record has no event type")
+_FOR_UNKNOWN: Final = {"skip": None, "dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}  # by policy
+_FOR_UNTYPED: Final = {"skip": None, "dead_letter": _REJECT_UNTYPED, "fail": _FAIL_UNKNOWN}
 REJECT_UNREADABLE: Final = _rejecting("the headers of the record cannot be read: a header name is not UTF-8")
 REJECT_STALE: Final = _rejecting(
     "the event is older than the inbox's retention window: it may have been handled before"

@@ -122,7 +122,7 @@ class HandlerTransaction(ABC):
         if self._status() == Status.UNKNOWN and (sqlstate_of(error) is None or is_transient(error)):
             self._note_activity()
             if 0 < self._settings.idle_timeout <= self._longest_pause:
-                text = "the handler kept its transaction idle for longer than idle_timeout"
+                text = "the handler kept its transaction idle for longer than Timeouts(idle=...)"
                 return psycopg.errors.IdleInTransactionSessionTimeout(text)
             return no_connection(error)
         if sqlstate_of(error) == psycopg.errors.InFailedSqlTransaction.sqlstate:

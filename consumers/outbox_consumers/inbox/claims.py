@@ -177,7 +177,7 @@ def stale_event(what: str) -> Stopped:
     """Return the error for a stale event where no dead letter can be made."""
     return Stopped(
         f"{what} is older than the inbox's retention window: it may have been handled before",
-        remedy='set stale="process" to handle such events, or stale="skip" to drop them',
+        remedy='set the policy stale="process" to handle such events, or stale="skip" to drop them',
     )
 
 

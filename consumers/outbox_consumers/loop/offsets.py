@@ -10,23 +10,23 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, TypeAlias, get_args
+from typing import Any, Final, Literal, TypeAlias
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.shared.clients.watermarks import watermarks
 from outbox_consumers import sql
-from outbox_consumers.errors import Stopped, UsageError
+from outbox_consumers.errors import Stopped
 from outbox_consumers.handlers.database import BookkeepingConnection, Database
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.settings import Expired, require_choice
 
 log = logging.getLogger("outbox_consumers")
 
 Start: TypeAlias = Literal["earliest", "latest"]
-Expired: TypeAlias = Literal["stop", "continue"]
 
 REQUEST_SECONDS: Final = 10.0
 _MARK: Final = "topic_id="
@@ -40,11 +40,7 @@ class OffsetRules:
     expired: Expired = "stop"
 
     def __post_init__(self) -> None:
-        for name, value, kind in (("start", self.start, Start), ("expired", self.expired, Expired)):
-            if value not in get_args(kind):
-                raise UsageError(
-                    f"{name}={value!r} is not valid", remedy=f"use {' or '.join(get_args(kind))}"
-                )
+        require_choice("start", self.start, Start)
 
 
 @dataclass(slots=True)
@@ -118,7 +114,7 @@ class Offsets:
         if lost > 0 and self.rules.expired == "stop":
             raise Stopped(
                 problem,
-                remedy='set expired="continue" to go on without these records, '
+                remedy='set the policy expired="continue" to go on without these records, '
                 "then publish their events again with outboxctl replay",
             )
         first = [self.marked(place.topic, place.partition, low)]

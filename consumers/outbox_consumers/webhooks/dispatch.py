@@ -27,9 +27,10 @@ from outbox_consumers.handlers.database import Database, Status, located
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
 from outbox_consumers.loop.maintenance import IdRetention
-from outbox_consumers.loop.offsets import Expired, Start
+from outbox_consumers.loop.offsets import Start
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
+from outbox_consumers.settings import Expired, Policies
 from outbox_consumers.webhooks.addresses import Resolve, resolve_host
 from outbox_consumers.webhooks.delivery_policy import AttemptResult, DeliveryPolicy
 from outbox_consumers.webhooks.delivery_worker import DeliveryCounts, DeliveryWorker, MonitoredDeliveries
@@ -59,8 +60,8 @@ class Webhooks(JobApplication):
 
     Delivered jobs and the delivery log are kept for `retention` seconds. During that time,
     `Endpoints.retry` can send an event again. `resolve` returns the IP addresses of a host name,
-    and `clock` returns the time in epoch seconds. The other arguments are the same as for
-    `DurableInbox`.
+    and `clock` returns the time in epoch seconds. `expired` is as in `Policies`, and the other arguments
+    are the same as for `DurableInbox`.
     """
 
     def __init__(
@@ -105,7 +106,7 @@ class Webhooks(JobApplication):
                 table=table,
                 id_retention=id_retention,
                 start=start,
-                expired=expired,
+                policies=Policies(expired=expired),
                 record=record,
             )
             self._receiver._routes.add_fallback(Route(ALL_EVENTS, self._fan_out.enqueue, EVENTS_AT_ONCE))

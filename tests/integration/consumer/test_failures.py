@@ -13,7 +13,7 @@ from confluent_kafka import Consumer as KafkaConsumer
 from confluent_kafka.admin import NewTopic
 
 from fixtures.consumer import QUICK, Bench, running, write_effect
-from outbox_consumers import Consumer, DeadLetterLimit, Event, Reject, RetryStrategy
+from outbox_consumers import Consumer, DeadLetterLimit, Event, Policies, Reject, RetryStrategy
 from outbox_consumers.errors import Failed, Stopped, TooManyDeadLetters, UnknownEventType
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.handlers.routes import OnFailure
@@ -227,7 +227,9 @@ def test_stop_ends_the_consumer_which_continues_there_when_restarted(bench: Benc
 def test_a_limiter_stops_the_consumer_when_everything_fails(bench: Bench) -> None:
     broken = Broken(*range(40))
     bench.send_many(40)
-    app = failing(bench, broken, "dead_letter", dead_letter_limit=DeadLetterLimit(in_a_row=5))
+    app = failing(
+        bench, broken, "dead_letter", policies=Policies(dead_letter_limit=DeadLetterLimit(in_a_row=5))
+    )
     with pytest.raises(TooManyDeadLetters, match="5 events in a row became dead letters"):
         app.run()
     assert len(letters(bench)) == 5
@@ -241,8 +243,8 @@ def test_unknown_types_as_dead_letters_or_as_a_reason_to_stop(bench: Bench) -> N
     bench.send({"n": 1}, partition=0)
     bench.flush()
     with pytest.raises(UnknownEventType, match="no handler for <Event Unheard"):
-        bench.applying(unknown="fail").run()
-    with running(bench.applying(unknown="dead_letter")) as app:
+        bench.applying(policies=Policies(unknown="fail")).run()
+    with running(bench.applying(policies=Policies(unknown="dead_letter"))) as app:
         until(lambda: app.counters.processed == 1 and app.counters.dead_letters == 1)
     assert letters(bench)[0]["error"] == "Reject: no handler for this event type"
 
@@ -254,7 +256,7 @@ def test_a_parked_event_without_a_handler_stops_the_consumer_like_one_from_kafka
     patient = RetryStrategy(max_attempts=1000, wait=0.05, exponential_wait=0)
     with running(failing(bench, broken, "park", retry=patient)) as app:
         until(lambda: app.counters.parked == 1)
-    other = bench.app(unknown="fail")
+    other = bench.app(policies=Policies(unknown="fail"))
     other.handler("Other")(lambda conn, event: None)
     with pytest.raises(UnknownEventType, match="no handler for <Event Placed"):
         other.run()
@@ -290,7 +292,7 @@ def test_a_copy_of_a_dead_letter_goes_to_its_topic_before_the_offset_is_stored(b
     event_id = bench.send({"n": 0}, partition=2)
     bench.flush()
     limit = DeadLetterLimit(in_a_row=1)  # of letters that are written, not of those the topic did not take
-    app = failing(bench, broken, "dead_letter", dead_letter=topic, dead_letter_limit=limit)
+    app = failing(bench, broken, "dead_letter", dead_letter=topic, policies=Policies(dead_letter_limit=limit))
     with pytest.raises(Failed, match=f"no such dead letter topic: {topic}; create it"):
         app.run()
     admin = administrator({"bootstrap.servers": bench.server.kafka})

@@ -21,7 +21,7 @@ from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Stack
-from outbox_consumers import Event
+from outbox_consumers import Event, Timeouts
 from outbox_consumers.errors import FencedConsumer
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -251,7 +251,7 @@ def test_a_partition_held_for_long_is_paused_and_comes_back(bench: Bench) -> Non
 def test_with_the_consumer_protocol_a_member_stops_while_kafka_accepts_no_commits(bench: Bench) -> None:
     """The client has no session timer there: a member that is cut off would go on for ever."""
     settings = {"group.protocol": "consumer", "auto.commit.interval.ms": 2500}
-    app = bench.applying(kafka=settings, commit_timeout=0.5)
+    app = bench.applying(kafka=settings, timeouts=Timeouts(commit=0.5))
     with running(app):
         bench.send({"n": 0})
         bench.flush()

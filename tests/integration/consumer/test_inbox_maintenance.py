@@ -16,7 +16,7 @@ from psycopg.conninfo import make_conninfo
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running
-from outbox_consumers import DurableInbox, claim
+from outbox_consumers import DurableInbox, Timeouts, claim
 from outbox_consumers.errors import UsageError
 from outbox_consumers.inbox import job_tables, retention, row_security, schema
 from outbox_consumers.loop import maintenance
@@ -108,7 +108,7 @@ def test_an_open_transaction_on_the_inbox_holds_up_neither_the_deletion_nor_the_
     with ExitStack() as stack:
         busy = stack.enter_context(psycopg.connect(bench.dsn))
         claim(busy, "other", [uuid7()])
-        app = stack.enter_context(running(bench.applying(lock_timeout=0.7)))
+        app = stack.enter_context(running(bench.applying(timeouts=Timeouts(lock=0.7))))
         for number in range(20):
             bench.send({"n": number})
             bench.flush()

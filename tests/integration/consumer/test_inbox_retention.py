@@ -17,7 +17,7 @@ from uuid_utils.compat import uuid7
 from fixtures.consumer import Bench, running
 from fixtures.stack import Database
 from outbox_connectors.shared.clients import table_locks
-from outbox_consumers import claim
+from outbox_consumers import Policies, claim
 from outbox_consumers.errors import Stopped
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.inbox import retention, schema
@@ -204,7 +204,7 @@ def test_the_id_of_a_dead_letter_does_not_expire(bench: Bench) -> None:
     dead = bench.send({}, kind="Unknown", id=uuid4())
     bench.send({"n": 1}, id=uuid4())
     bench.flush()
-    with running(bench.applying(unknown="dead_letter")) as app:
+    with running(bench.applying(policies=Policies(unknown="dead_letter"))) as app:
         until(lambda: app.counters.processed + app.counters.dead_letters == 2)
     with bench.database.connect() as conn:
         conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
@@ -250,7 +250,7 @@ def test_events_from_before_the_window_go_where_the_consumer_wants_them(
     bench.send({"n": 2}, id=uuid4())
     bench.send({"n": 3})
     bench.flush()
-    with running(bench.applying(stale=stale, concurrency=concurrency)) as app:
+    with running(bench.applying(policies=Policies(stale=stale), concurrency=concurrency)) as app:
         until(lambda: sum((app.counters.processed, app.counters.dead_letters, app.counters.duplicates)) == 3)
     assert sorted(bench.effects()) == ([1, 2, 3] if stale == "process" else [2, 3])
     with bench.database.connect() as conn:
@@ -271,7 +271,7 @@ def send_stale_events(bench: Bench) -> None:
 
 def test_a_stale_event_is_counted_once(bench: Bench) -> None:
     send_stale_events(bench)
-    app = bench.app(stale="skip")
+    app = bench.app(policies=Policies(stale="skip"))
     app.handler("Placed")(lambda conn, event: 1 / (event.attempt - 1))
     with running(app):
         until(lambda: app.counters.processed)

@@ -14,7 +14,7 @@ from confluent_kafka.admin import AdminClient, NewPartitions
 
 from fixtures.consumer import Bench, create_topic, make_bench, running, write_effect
 from fixtures.stack import Database, Stack
-from outbox_consumers import Consumer, DurableInbox, durable
+from outbox_consumers import Consumer, DurableInbox, Policies, durable
 from outbox_consumers.errors import Failed, Stopped, UsageError
 from outbox_consumers.inbox import schema
 from outbox_consumers.webhooks import Webhooks
@@ -128,7 +128,7 @@ def test_expired_records_stop_the_consumer_until_it_may_continue(bench: Bench, a
     expire(bench, admin, 8)
     with pytest.raises(Stopped, match=f'offsets 4 to 7 of {bench.topic}/0, .*expired="continue"'):
         bench.applying().run()
-    app = consume(bench, 9, expired="continue")
+    app = consume(bench, 9, policies=Policies(expired="continue"))
     assert bench.effects() == [1, 2, 3, 8, 9]
     assert app.health().expired == 4
     metrics = {
@@ -158,7 +158,7 @@ def test_every_reader_stops_at_expired_records(bench: Bench, admin: AdminClient)
 @pytest.mark.slow
 def test_records_that_expire_behind_a_failing_event(bench: Bench, admin: AdminClient) -> None:
     """Those that the consumer holds are handled, and all others are counted."""
-    app, broken = bench.app(expired="continue", batch_size=2), [True]
+    app, broken = bench.app(policies=Policies(expired="continue"), batch_size=2), [True]
 
     @app.handler("Placed")
     def placed(conn: Any, event: Any) -> None:
@@ -225,7 +225,9 @@ def test_the_offset_passes_markers_and_aborted_records_but_no_failing_event(benc
     assert app.counters.processed == 2
 
 
-@pytest.mark.parametrize("wrong", [{"start": "end"}, {"expired": "skip"}])
-def test_unknown_values_are_refused(wrong: dict[str, Any]) -> None:
-    with pytest.raises(UsageError, match="is not valid"):
-        Consumer("billing", kafka={"bootstrap.servers": "x"}, topics=["orders"], **wrong)
+def test_unknown_values_are_refused() -> None:
+    wrong: Any = "end"
+    with pytest.raises(UsageError, match="start='end' is not valid"):
+        Consumer("billing", kafka={"bootstrap.servers": "x"}, topics=["orders"], start=wrong)
+    with pytest.raises(UsageError, match="expired='end' is not valid"):
+        Policies(expired=wrong)

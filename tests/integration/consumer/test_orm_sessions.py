@@ -26,7 +26,7 @@ from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running
 from fixtures.stack import Database, Stack
-from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
+from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy, Timeouts
 from outbox_consumers.errors import InboxUnusable, Unreachable, UsageError
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.inbox import job_tables, schema
@@ -105,7 +105,7 @@ def test_lost_connections_deadlocks_and_redrives_repeat_no_effect(bench: Bench, 
 def test_a_handler_that_idles_too_long_fails_instead_of_looking_like_an_outage(
     bench: Bench, orm: Orm
 ) -> None:
-    app = app_of(bench, orm.sessions, idle_timeout=3)
+    app = app_of(bench, orm.sessions, timeouts=Timeouts(idle=3))
     idle = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'"
 
     def placed(held: Any, event: Event) -> None:

@@ -15,7 +15,7 @@ from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database, Stack
 from outbox_connectors.shared.clients.drivers import run
 from outbox_connectors.shared.service.signals import Interruption
-from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
+from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy, Timeouts
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.dead_letter import DeadLetterFilter
 from outbox_consumers.failures.parked import Parked
@@ -140,7 +140,9 @@ def test_a_handler_that_outlasts_the_idle_timeout_fails(
     bench: Bench, on_failure: OnFailure, concurrency: int
 ) -> None:
     app = bench.app(
-        idle_timeout=0.5, concurrency=concurrency, retry=RetryStrategy(max_attempts=2, exponential_wait=0)
+        timeouts=Timeouts(idle=0.5),
+        concurrency=concurrency,
+        retry=RetryStrategy(max_attempts=2, exponential_wait=0),
     )
 
     @app.handler("Placed", on_failure=on_failure)

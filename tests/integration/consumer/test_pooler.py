@@ -14,7 +14,7 @@ import pytest
 
 from fixtures.consumer import Bench, running
 from fixtures.pooler import PGBOUNCER, left_in, pgbouncer
-from outbox_consumers import Consumer, Event
+from outbox_consumers import Consumer, Event, Timeouts
 from outbox_consumers.errors import UndeclaredPooler
 from support.durable_workers import JobDatabase, new_inbox
 from support.durable_workers import write_effect as write_job_effect
@@ -63,7 +63,7 @@ def test_members_that_share_two_server_connections_lose_and_repeat_nothing(bench
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_settings_of_a_transaction_end_with_it(bench: Bench, concurrency: int, pooled: str) -> None:
     app = bench.app(
-        dsn=pooled, pooler=True, lock_timeout=7, idle_timeout=8, concurrency=concurrency, pool_size=2
+        dsn=pooled, pooler=True, timeouts=Timeouts(lock=7, idle=8), concurrency=concurrency, pool_size=2
     )
     told: list[tuple[Any, ...] | None] = []
 

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from fixtures.consumer import QUICK, Bench, running
-from outbox_consumers import DurableInbox, Event, Reject, RetryStrategy
+from outbox_consumers import DurableInbox, Event, Policies, Reject, RetryStrategy
 from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline.cli import main
 from support.secret_files import from_file
@@ -91,7 +91,7 @@ def test_dead_jobs(
 
 
 def test_a_rejection_keeps_its_cause_and_one_by_the_consumer_has_no_traceback(bench: Bench) -> None:
-    app = bench.app(unknown="dead_letter")
+    app = bench.app(policies=Policies(unknown="dead_letter"))
 
     @app.handler("Placed")
     def placed(conn: object, event: Event) -> None:

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from fixtures.consumer import Bench, running, write_effect
-from outbox_consumers import Event
+from outbox_consumers import Event, Timeouts
 from support.waiting import PATIENCE_SECONDS, until
 
 
@@ -155,7 +155,7 @@ def test_a_savepoint_of_the_handler_works(bench: Bench) -> None:
 
 
 def test_a_backlog_for_a_slow_handler_reaches_no_time_out(bench: Bench) -> None:
-    app = bench.app(idle_timeout=1.5)
+    app = bench.app(timeouts=Timeouts(idle=1.5))
     calls: list[int] = []
 
     @app.handler("Placed")
@@ -245,7 +245,7 @@ def test_a_lock_held_by_another_consumer_is_waited_for_and_then_tried_again(benc
     event_id = bench.send({"n": 1}, partition=0)
     bench.send({"n": 2}, partition=1)
     bench.flush()
-    app = bench.applying(lock_timeout=0.2)
+    app = bench.applying(timeouts=Timeouts(lock=0.2))
     with psycopg.connect(bench.dsn) as zombie:
         zombie.execute("INSERT INTO inbox (event_id, consumer) VALUES (%s, 'billing')", (event_id,))
         zombie.execute("INSERT INTO effect (event_id, consumer, n) VALUES (%s, 'billing', 1)", (event_id,))
@@ -262,7 +262,7 @@ def test_a_frozen_zombie_is_ended_by_the_server_and_the_next_one_goes_on(bench: 
     bench.send({"n": 2}, partition=0)
     bench.flush()
     frozen, wake = threading.Event(), threading.Event()
-    zombie = bench.app(idle_timeout=0.5)
+    zombie = bench.app(timeouts=Timeouts(idle=0.5))
 
     @zombie.handler("Placed")
     def stuck(conn: psycopg.Connection[Any], event: Event) -> None:

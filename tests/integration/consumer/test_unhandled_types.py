@@ -10,7 +10,7 @@ import pytest
 from prometheus_client.exposition import generate_latest
 
 from fixtures.consumer import Bench, running
-from outbox_consumers import Consumer, DurableInbox, Event
+from outbox_consumers import Consumer, DurableInbox, Event, Policies
 from outbox_consumers.errors import UsageError
 from outbox_consumers.processes.skipped_types import MAX_TYPES, OTHER_TYPES
 from support.waiting import until
@@ -32,7 +32,9 @@ def test_each_undeclared_type_gets_one_warning_and_all_are_counted(
     for kind in ["Refunded", "Viewed", "Placed", "Shipped", "Refunded", "Viewed", "Refunded"]:
         bench.send({"n": 1}, kind=kind, partition=0)
     bench.flush()
-    with running(bench.applying(ignore=[Viewed], concurrency=concurrency)) as app:
+    app = bench.applying(concurrency=concurrency)
+    app.ignore(Viewed)
+    with running(app):
         until(lambda: app.counters.skipped == 6)
     refunded, shipped = warnings_in(caplog)
     assert f"no handler for Refunded: skipping such events, from record {bench.topic}/0/0 on" in refunded
@@ -48,7 +50,9 @@ def test_an_ignored_type_is_no_dead_letter(bench: Bench) -> None:
     bench.send({}, kind="Viewed")
     unknown = bench.send({}, kind="Refunded")
     bench.flush()
-    with running(bench.applying(ignore=["Viewed"], unknown="dead_letter")) as app:
+    app = bench.applying(policies=Policies(unknown="dead_letter"))
+    app.ignore("Viewed")
+    with running(app):
         until(lambda: (app.counters.skipped, app.counters.dead_letters) == (1, 1))
     assert bench.query("SELECT event_id FROM inbox") == [(unknown,)]
 
@@ -67,7 +71,8 @@ def test_a_stranger_s_types_fill_neither_the_log_nor_the_metrics(
 
 
 def test_a_decorator_without_parentheses_is_refused() -> None:
-    app = Consumer("billing", kafka={"bootstrap.servers": "nowhere"}, topics=["orders"], ignore=["Placed"])
+    app = Consumer("billing", kafka={"bootstrap.servers": "nowhere"}, topics=["orders"])
+    app.ignore("Placed")
 
     def viewed(conn: object, event: Event[Viewed]) -> None: ...
 
@@ -75,5 +80,8 @@ def test_a_decorator_without_parentheses_is_refused() -> None:
     for decorator in decorators:
         with pytest.raises(UsageError, match="the decorator of viewed names no event type"):
             decorator(viewed)
-    with pytest.raises(UsageError, match="Placed has a handler and is in ignore="):
+    with pytest.raises(UsageError, match="Placed has a handler and is ignored"):
         app.handler("Placed")(lambda conn, event: None)
+    app.handler(Viewed)(lambda conn, event: None)
+    with pytest.raises(UsageError, match="Viewed has a handler and is ignored"):
+        app.ignore("Viewed")

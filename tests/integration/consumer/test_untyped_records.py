@@ -17,11 +17,11 @@ from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, RecordHeaders, create_topic, running, write_effect
 from outbox_connectors.errors import ExitCode
-from outbox_consumers import Consumer, DurableInbox, Event, RecordLayout
+from outbox_consumers import Consumer, DurableInbox, Event, Policies, RecordLayout
 from outbox_consumers.durable import steps
 from outbox_consumers.errors import UnknownEventType, UntypedRecords, UsageError
-from outbox_consumers.handlers.routes import Untyped
 from outbox_consumers.inbox.schema import apply
+from outbox_consumers.settings import Untyped
 from support.waiting import PATIENCE_SECONDS, until
 
 APP = """
@@ -217,7 +217,7 @@ def test_tombstones_and_messages_of_the_connector_stop_no_consumer(bench: Bench)
 @pytest.mark.parametrize("untyped", ["skip", "dead_letter"])
 def test_records_that_are_no_events_can_be_skipped_or_kept(bench: Bench, untyped: Untyped) -> None:
     send(bench, "", 3)
-    with running(bench.applying(untyped=untyped)) as app:
+    with running(bench.applying(policies=Policies(untyped=untyped))) as app:
         until(lambda: app.counters.untyped == 3 or app.counters.dead_letters == 3)
     kept = bench.query("SELECT error FROM inbox_dead_letter")
     assert kept == ([] if untyped == "skip" else [("Reject: the record has no event type",)] * 3)
@@ -226,8 +226,8 @@ def test_records_that_are_no_events_can_be_skipped_or_kept(bench: Bench, untyped
 def test_records_without_a_type_follow_what_is_said_of_unknown_ones(bench: Bench) -> None:
     send(bench, "", 2)
     with pytest.raises(UnknownEventType):
-        bench.applying(unknown="fail").run()
-    with running(bench.applying(unknown="dead_letter")) as app:
+        bench.applying(policies=Policies(unknown="fail")).run()
+    with running(bench.applying(policies=Policies(unknown="dead_letter"))) as app:
         until(lambda: app.counters.dead_letters == 2)
 
 
@@ -244,10 +244,8 @@ def test_names_of_headers_cannot_forge_a_line(bench: Bench, caplog: pytest.LogCa
 
 
 def test_unknown_values_of_untyped_are_refused() -> None:
-    kafka = {"bootstrap.servers": "x"}
-    settings: list[dict[str, Any]] = [
-        {"untyped": "ignore"}, {"id_scope": ""},
-    ]  # fmt: skip
-    for wrong in settings:
-        with pytest.raises(UsageError):
-            Consumer("billing", kafka=kafka, topics=["orders"], **wrong)
+    wrong: Any = "ignore"
+    with pytest.raises(UsageError, match="use stop, skip or dead_letter"):
+        Policies(untyped=wrong)
+    with pytest.raises(UsageError, match="each scope must be a non-empty string"):
+        Consumer("billing", kafka={"bootstrap.servers": "x"}, topics=["orders"], id_scope="")

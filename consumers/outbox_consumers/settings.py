@@ -1,0 +1,82 @@
+"""The groups of settings that most consumers leave at their defaults."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal, TypeAlias, get_args
+
+from outbox_consumers.errors import UsageError
+
+Unknown: TypeAlias = Literal["skip", "dead_letter", "fail"]
+Untyped: TypeAlias = Literal["stop", "skip", "dead_letter"]
+Stale: TypeAlias = Literal["dead_letter", "process", "skip"]
+Expired: TypeAlias = Literal["stop", "continue"]
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetterLimit:
+    """Dead letter thresholds at which the consumer assumes a systemic failure and stops.
+
+    `in_a_row` is the maximum number of consecutive dead letters. `ratio` is the maximum fraction of dead
+    letters among roughly the last thousand events.
+    """
+
+    in_a_row: int = 100
+    ratio: float = 0.5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policies:
+    """What happens to events that cannot be handled normally.
+
+        Consumer(..., policies=Policies(unknown="dead_letter"))
+
+    - `unknown` applies to a type that has no handler and is not ignored: "skip" (with one warning for each
+      type), "dead_letter" or "fail".
+    - `untyped` applies to a record without a type: "stop", "skip" or "dead_letter". With "stop", the consumer
+      stops if no record so far has had a type, because the name of the type header is probably wrong. Once a
+      record has had a type, or if `unknown` is not "skip", `unknown` applies instead.
+    - `stale` applies to an event so old that the inbox no longer remembers its id: "dead_letter", "process"
+      or "skip".
+    - `expired` applies when Kafka has deleted records that the group has not read: "stop" or "continue".
+    - `dead_letter_limit` says how many dead letters stop the consumer.
+
+    Raises UsageError for any other value.
+    """
+
+    unknown: Unknown = "skip"
+    untyped: Untyped = "stop"
+    stale: Stale = "dead_letter"
+    expired: Expired = "stop"
+    dead_letter_limit: DeadLetterLimit = field(default_factory=DeadLetterLimit)
+
+    def __post_init__(self) -> None:
+        require_choice("unknown", self.unknown, Unknown)
+        require_choice("untyped", self.untyped, Untyped)
+        require_choice("stale", self.stale, Stale)
+        require_choice("expired", self.expired, Expired)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timeouts:
+    """The time-outs of a consumer, in seconds.
+
+        Consumer(..., timeouts=Timeouts(idle=300))
+
+    - `lock` limits the wait for another transaction's claim or row.
+    - `idle` limits how long a transaction may stay open without a statement, as in a frozen process.
+    - `commit` applies only with group.protocol=consumer. If Kafka accepts no offset commit for that long, the
+      consumer pauses fetching. Set it to the group's session time-out on the broker (45 by default).
+    """
+
+    lock: float = 10.0
+    idle: float = 60.0
+    commit: float = 45.0
+
+
+def require_choice(name: str, value: object, literal: object) -> None:
+    """Raise UsageError unless `value` is one of the values of the type `literal`."""
+    choices = get_args(literal)
+    if value not in choices:
+        remedy = f"use {', '.join(choices[:-1])} or {choices[-1]}"
+        raise UsageError(f"{name}={value!r} is not valid", remedy=remedy)
