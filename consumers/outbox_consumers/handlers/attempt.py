@@ -95,7 +95,7 @@ class Attempts:
         except BaseException as failure:
             error = await stack.leave(failure)
             for event in events:
-                event.forget_data()  # a middleware may have changed it
+                event._forget_data()  # a middleware may have changed it
         else:
             error = await stack.leave(None, skipped=skipped)
         if error is not None:
