@@ -34,7 +34,7 @@ outbox:
   writers: [shop_app]         # roles that get INSERT
   payload: jsonb              # or bytea, for Avro, Protobuf and other binary payloads
   partition: none             # or daily: old rows are then removed with DROP TABLE, not DELETE
-  keep: 7 days                # longer than the longest outage you want to recover from
+  retention: 7 days           # longer than the longest outage you want to recover from
 
 kafka:
   client:                     # any property of librdkafka, passed to Python clients unchanged
@@ -43,7 +43,7 @@ kafka:
   defaults:
     partitions: 6
     replication_factor: 1     # use 3 if there are at least three brokers
-    config: {retention.ms: 1209600000}  # must exceed outbox.keep, or old rows cannot be pruned
+    config: {retention.ms: 1209600000}  # must exceed outbox.retention, or old rows cannot be pruned
   aggregates:                 # topics that apply creates; others are created by their first event
     order: {}
     payment: {partitions: 3}
@@ -53,7 +53,7 @@ connect:
   exactly_once: ${OUTBOX_EXACTLY_ONCE:-false}   # no event twice in a topic; the workers must enable it too
 
 watch:
-  ticker: 10s                 # heartbeat interval of `outboxctl watch`; with `off`, the connector sends them
+  heartbeat_interval: 10s     # of `outboxctl watch`; with `off`, the connector sends them
   roles: [shop_watch]         # created with what `watch` and `status` need; it cannot change an event
   role_password: ${OUTBOX_WATCH_PASSWORD:-}
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full

@@ -23,7 +23,7 @@ kafka:
     bootstrap.servers: ${OUTBOX_KAFKA_BOOTSTRAP:-kafka1:9092,kafka2:9092,kafka3:9092}
   defaults:
     partitions: 6
-    # Also applies to the topics of ticks and of the relay, and to topics that their first event creates.
+    # Also applies to the topics of heartbeats and of the relay, and to topics that their first event creates.
     replication_factor: 3
     config:
       # With 1, an event may be on a single disk when the slot moves past it. With 3, one failure stops all writes.

@@ -86,8 +86,8 @@ class ManagedBy(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class KeptProperty:
-    """An entry of `connect.keep`."""
+class PreservedProperty:
+    """An entry of `connect.preserve`."""
 
     stored: str  # `absent`, `secret` or a `${provider:...}` reference
     value: str | None = None  # the effective value, if the definition provides one
@@ -259,7 +259,7 @@ class Outbox:
         "Type of the payload column: jsonb or bytea. For an existing json or text column write jsonb.")
     partition: Partitioning = key(types.one_of(Partitioning), "none",
         "Partitioning of the table: none or daily. With daily, `outboxctl prune` drops old partitions.")
-    keep: timedelta = key(types.SOME_TIME, "7 days",
+    retention: timedelta = key(types.SOME_TIME, "7 days",
         "How long rows are kept. Choose a time longer than the longest outage that you want to recover from "
         "and shorter than the topics' retention.ms.")
     prune_expired: bool = key(FLAG, "false",
@@ -368,7 +368,7 @@ class Connect:
     adopted: bool = key(FLAG, "false",
         "Marks a pre-existing connector. It gets only the properties derived from this file, and none of "
         "our defaults. `outboxctl adopt` sets this.")
-    keep: Mapping[str, KeptProperty] = key(replace(types.PROPERTIES, parse=KeptProperty), "",
+    preserve: Mapping[str, PreservedProperty] = key(replace(types.PROPERTIES, parse=PreservedProperty), "",
         "Properties of an adopted connector that `outboxctl apply` leaves unchanged. Map each property name "
         "to what Kafka Connect holds for it: the word `absent` (not set), the word `secret` (a plaintext "
         "secret), or its ${provider:...} reference. When outboxctl needs the real value, such as the "
@@ -447,14 +447,14 @@ class Disk:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchSection:
-    """The section `watch`. `ticker` is None for off."""
+    """The section `watch`. `heartbeat_interval` is None for off."""
 
-    ticker: timedelta | None = key(types.TICKER, "10s",
+    heartbeat_interval: timedelta | None = key(types.HEARTBEAT_INTERVAL, "10s",
         "Interval of the heartbeats that `outboxctl watch` sends, 1s to 1h. With off, the connector sends "
         "its own heartbeats.")
     roles: tuple[str, ...] = key(types.IDENTIFIERS, "",
         "Roles that run `outboxctl watch` and `status`. `apply` creates them if they are missing, and grants "
-        "what monitoring needs. If empty, the roles in outbox.writers may send ticks.")
+        "what monitoring needs. If empty, the roles in outbox.writers may send heartbeats.")
     role_password: Secret = key(SECRET, "", "Password for the roles of watch.roles that `apply` creates.")
     warn_left: timedelta = key(types.DURATION, "4h", _LEFT,
         inside=("warn", "Warning threshold."), name="seconds_left")
@@ -565,7 +565,7 @@ class Definition:
 
     @property
     def heartbeat_table(self) -> TableName:
-        """The table whose rows advance an idle slot (ticks) and prove delivery (canaries)."""
+        """The table whose rows advance an idle slot (heartbeats) and prove delivery (canaries)."""
         return TableName(self.outbox.table.schema, self.outbox.table.name + HEARTBEAT_SUFFIX)
 
     @property

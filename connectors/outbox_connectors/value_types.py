@@ -225,7 +225,7 @@ def _some_time(text: str) -> timedelta:
     return found
 
 
-def _ticker(text: str) -> timedelta | None:
+def _heartbeat_interval(text: str) -> timedelta | None:
     if text.lower() in ("off", "no", "false"):
         return None
     if not timedelta(seconds=1) <= (found := quantities.duration(text)) <= timedelta(hours=1):
@@ -314,14 +314,14 @@ DURATION: Final = _text(
     _DURATION_WORDS, remedy="write it like 30s, 4h, 7 days or 1h 30m", parse=quantities.duration
 )
 SOME_TIME: Final = replace(DURATION, parse=_some_time)
-TICKER: Final = ValueType(
+HEARTBEAT_INTERVAL: Final = ValueType(
     ("string", "boolean"),
     {
         "not": {"const": True},
         "pattern": _or_variable(f"off|no|false|Off|OFF|{_DURATION_WORDS}"),
     },
     remedy=f"{DURATION.remedy}, or off",
-    parse=_ticker,
+    parse=_heartbeat_interval,
 )
 DISK_PATH: Final = _text(r"unknown|/.*", remedy="write unknown or an absolute path", parse=_free_from)
 DISK_SIZE: Final = _text(

@@ -26,12 +26,12 @@ groups:
           summary: "it is not known whether some events of pipeline {{ $labels.pipeline }} reached Kafka"
           runbook: outboxctl runbook OutboxEventsUnknown
 
-      - alert: OutboxRescueWindow
-        expr: max by (pipeline, shard) (outbox_finding{pipeline="shop", key="rescue_window"}) == 2
+      - alert: OutboxSlotUnreserved
+        expr: max by (pipeline, shard) (outbox_finding{pipeline="shop", key="slot_unreserved"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "the slot of pipeline {{ $labels.pipeline }} will be lost at the next checkpoint; it can still be saved until then"
-          runbook: outboxctl runbook OutboxRescueWindow
+          runbook: outboxctl runbook OutboxSlotUnreserved
 
       - alert: OutboxEndIsNear
         expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"pinned_by_transaction|wal_kept_by_other_slot|time_running_out"}) == 2
@@ -57,7 +57,7 @@ groups:
           runbook: outboxctl runbook OutboxTimeRunsOutSoon
 
       - alert: OutboxDeliveryStopped
-        expr: max by (pipeline, shard) (outbox_verdict{pipeline="shop", key=~"slot_taken|postgres_unreachable|task_failed|connector_frozen|decode_loop|connector_flapping|sink_not_acking|kafka_unreachable|connect_unreachable|connector_down"}) == 1
+        expr: max by (pipeline, shard) (outbox_verdict{pipeline="shop", key=~"slot_taken|postgres_unreachable|task_failed|connector_frozen|decode_loop|connector_flapping|kafka_not_acking|kafka_unreachable|connect_unreachable|connector_down"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -93,7 +93,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "pipeline {{ $labels.pipeline }} is idle and no ticks advance its slot, so WAL piles up"
+          summary: "pipeline {{ $labels.pipeline }} is idle and no heartbeats advance its slot, so WAL piles up"
           runbook: outboxctl runbook OutboxHeartbeatMissing
 
       - alert: OutboxGroupBehind
@@ -117,7 +117,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "events of pipeline {{ $labels.pipeline }} could not be published; requeue or discard these dead letters"
+          summary: "events of pipeline {{ $labels.pipeline }} could not be published; retry or discard these dead letters"
           runbook: outboxctl runbook OutboxRelayDeadLetters
 
       - alert: OutboxRelayUnhealthy
@@ -129,7 +129,7 @@ groups:
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"other_database|shards_differ|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|rescue_window|publication_missing|table_missing|table_not_published|slot_taken|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|task_failed|connector_stopped|connector_frozen|decode_loop|connector_flapping|sink_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|time_running_out|relay_dead_letters|events_unknown|reconciliation_stale|snapshot_running|catching_up|unverified|verifying|healthy|idle"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"other_database|shards_differ|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|slot_unreserved|publication_missing|table_missing|table_not_published|slot_taken|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|task_failed|connector_stopped|connector_frozen|decode_loop|connector_flapping|kafka_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|time_running_out|relay_dead_letters|events_unknown|reconciliation_stale|snapshot_running|catching_up|unverified|verifying|healthy|idle"}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -148,7 +148,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "a tick of pipeline {{ $labels.pipeline }} takes {{ $value | humanizeDuration }} from commit to Kafka"
+          summary: "a heartbeat of pipeline {{ $labels.pipeline }} takes {{ $value | humanizeDuration }} from commit to Kafka"
           runbook: outboxctl runbook OutboxSlow
 
       - alert: OutboxConsumerBlocked
@@ -218,5 +218,5 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no ticks from it"
+          summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no heartbeats from it"
           runbook: outboxctl runbook OutboxWatchGone

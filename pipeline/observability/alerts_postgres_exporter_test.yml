@@ -75,7 +75,7 @@ tests:
       - eval_time: 15m
         alertname: OutboxSlotMissing
         exp_alerts: []
-  - name: OutboxSlotRescueWindow fires
+  - name: OutboxExporterSlotUnreserved fires
     interval: 1m
     input_series:
       - series: 'pg_replication_slots_safe_wal_size_bytes{instance="db:9187", slot_name="shop_outbox", slot_type="logical"}'
@@ -84,13 +84,13 @@ tests:
         values: '1x10'
     alert_rule_test:
       - eval_time: 2m
-        alertname: OutboxSlotRescueWindow
+        alertname: OutboxExporterSlotUnreserved
         exp_alerts:
           - exp_labels: {severity: critical, instance: db:9187, slot_name: shop_outbox, slot_type: logical}
             exp_annotations:
               summary: "slot shop_outbox will be lost at the next checkpoint; it can still be saved until then"
-              runbook: outboxctl runbook OutboxSlotRescueWindow
-  - name: OutboxSlotRescueWindow keeps quiet
+              runbook: outboxctl runbook OutboxExporterSlotUnreserved
+  - name: OutboxExporterSlotUnreserved keeps quiet
     interval: 1m
     input_series:
       - series: 'pg_replication_slots_safe_wal_size_bytes{instance="db:9187", slot_name="shop_outbox", slot_type="logical"}'
@@ -99,18 +99,18 @@ tests:
         values: '0x10'
     alert_rule_test:
       - eval_time: 2m
-        alertname: OutboxSlotRescueWindow
+        alertname: OutboxExporterSlotUnreserved
         exp_alerts: []
-  - name: OutboxSlotRescueWindow keeps quiet for a slot that never reserved WAL and shows a bogus number
+  - name: OutboxExporterSlotUnreserved keeps quiet for a slot that never reserved WAL and shows a bogus number
     interval: 1m
     input_series:
       - series: 'pg_replication_slots_safe_wal_size_bytes{instance="db:9187", slot_name="shop_outbox", slot_type="logical"}'
         values: '-900000x10'
     alert_rule_test:
       - eval_time: 2m
-        alertname: OutboxSlotRescueWindow
+        alertname: OutboxExporterSlotUnreserved
         exp_alerts: []
-  - name: OutboxSlotRescueWindow resolves when its metric vanishes
+  - name: OutboxExporterSlotUnreserved resolves when its metric vanishes
     interval: 1m
     input_series:
       - series: 'pg_replication_slots_safe_wal_size_bytes{instance="db:9187", slot_name="shop_outbox", slot_type="logical"}'
@@ -119,7 +119,7 @@ tests:
         values: '1x2 _x20'
     alert_rule_test:
       - eval_time: 15m
-        alertname: OutboxSlotRescueWindow
+        alertname: OutboxExporterSlotUnreserved
         exp_alerts: []
   - name: OutboxSlotDiesSoon fires
     interval: 1m

@@ -127,36 +127,36 @@ tests:
       - eval_time: 80m
         alertname: OutboxEventsUnknown
         exp_alerts: []
-  - name: OutboxRescueWindow fires
+  - name: OutboxSlotUnreserved fires
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="rescue_window"}'
+      - series: 'outbox_finding{pipeline="shop", key="slot_unreserved"}'
         values: '2x30'
     alert_rule_test:
       - eval_time: 1m
-        alertname: OutboxRescueWindow
+        alertname: OutboxSlotUnreserved
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
               summary: "the slot of pipeline shop will be lost at the next checkpoint; it can still be saved until then"
-              runbook: outboxctl runbook OutboxRescueWindow
-  - name: OutboxRescueWindow keeps quiet
+              runbook: outboxctl runbook OutboxSlotUnreserved
+  - name: OutboxSlotUnreserved keeps quiet
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="rescue_window"}'
+      - series: 'outbox_finding{pipeline="shop", key="slot_unreserved"}'
         values: '0x30'
     alert_rule_test:
       - eval_time: 1m
-        alertname: OutboxRescueWindow
+        alertname: OutboxSlotUnreserved
         exp_alerts: []
-  - name: OutboxRescueWindow resolves when its metric vanishes
+  - name: OutboxSlotUnreserved resolves when its metric vanishes
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="rescue_window"}'
+      - series: 'outbox_finding{pipeline="shop", key="slot_unreserved"}'
         values: '2x0 _x90'
     alert_rule_test:
       - eval_time: 80m
-        alertname: OutboxRescueWindow
+        alertname: OutboxSlotUnreserved
         exp_alerts: []
   - name: OutboxTimeRunsOut fires
     interval: 1m
@@ -370,7 +370,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
-              summary: "pipeline shop is idle and no ticks advance its slot, so WAL piles up"
+              summary: "pipeline shop is idle and no heartbeats advance its slot, so WAL piles up"
               runbook: outboxctl runbook OutboxHeartbeatMissing
   - name: OutboxHeartbeatMissing keeps quiet
     interval: 1m
@@ -506,7 +506,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
-              summary: "events of pipeline shop could not be published; requeue or discard these dead letters"
+              summary: "events of pipeline shop could not be published; retry or discard these dead letters"
               runbook: outboxctl runbook OutboxRelayDeadLetters
   - name: OutboxRelayDeadLetters keeps quiet
     interval: 1m
@@ -630,7 +630,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
-              summary: "a tick of pipeline shop takes 9s from commit to Kafka"
+              summary: "a heartbeat of pipeline shop takes 9s from commit to Kafka"
               runbook: outboxctl runbook OutboxSlow
   - name: OutboxSlow keeps quiet
     interval: 1m
@@ -870,7 +870,7 @@ tests:
   - name: OutboxDeliveryStopped does not begin anew when the cause gets a better name
     interval: 1m
     input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="sink_not_acking"}'
+      - series: 'outbox_verdict{pipeline="shop", key="kafka_not_acking"}'
         values: '1x4 0x20'
       - series: 'outbox_verdict{pipeline="shop", key="kafka_unreachable"}'
         values: '0x4 1x20'
@@ -904,7 +904,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no ticks from it"
+              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no heartbeats from it"
               runbook: outboxctl runbook OutboxWatchGone
   - name: OutboxWatchGone fires when the watch is stuck
     interval: 1m
@@ -919,7 +919,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no ticks from it"
+              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no heartbeats from it"
               runbook: outboxctl runbook OutboxWatchGone
   - name: OutboxWatchGone keeps quiet
     interval: 1m

@@ -204,7 +204,8 @@ def add(
     `dedup_key` keeps a retried request from writing its event twice. If an event with the same key,
     aggregate type and event type was written before, nothing is written and the result is None. The
     transaction remains usable: roll it back to undo the rest of the request. A key is remembered for
-    `outbox.keep` (7 days by default) or longer. If an open transaction has the key, the call waits for it.
+    `outbox.retention` (7 days by default) or longer. If an open transaction has the key, the call waits for
+    it.
 
     `event_id` defaults to a new UUIDv7, and `occurred_at` to the current time on this machine. An id of your
     own does not make a retry safe: the table need not reject a second one.

@@ -99,12 +99,14 @@ def status_and_doctor_are_clean(project: Project) -> str:
     def clean(*service: str) -> bool:
         for command in ("status", "doctor"):
             said[command] = json.loads(project.compose(*service, "outboxctl", "--json", command, check=False))
-        reported = (one.get(key) for one in said.values() for key in ("findings", "unseen", "notes"))
+        reported = (one.get(key) for one in said.values() for key in ("findings", "unreachable", "notes"))
         return said["status"]["verdict"] == "healthy" and not any(reported)
 
     for service in (("exec", "--no-TTY", "watch"), ("run", "--rm", "--no-deps", "--no-TTY", "provision")):
         passed = until(partial(clean, *service), WAIT_SECONDS)
-        status = {key: said["status"][key] for key in ("verdict", "cause", "findings", "unseen", "notes")}
+        status = {
+            key: said["status"][key] for key in ("verdict", "cause", "findings", "unreachable", "notes")
+        }
         require(passed, f"in {service[-1]}, status says {status}, doctor says {said['doctor']}")
     return "status is healthy and doctor finds nothing, as shop_watch and as the superuser"
 

@@ -68,7 +68,7 @@ class DemoStack(ABC):
 
     @abstractmethod
     def stop_applications(self) -> None:
-        """Stop the consumer and the ticker with SIGTERM. Safe to repeat."""
+        """Stop the consumer and the heartbeat sender with SIGTERM. Safe to repeat."""
 
     @abstractmethod
     def next_commands(self) -> Sequence[str]:
@@ -82,12 +82,12 @@ class DemoStack(ABC):
 class LocalStack(DemoStack):
     """scripts/stack, and the applications as processes of this machine."""
 
-    def __init__(self, name: str, watch_options: Sequence[str] = ("--tick-only",)) -> None:
+    def __init__(self, name: str, watch_options: Sequence[str] = ("--heartbeat-only",)) -> None:
         self.name, self._watch_options = name, watch_options
         self.environ: Mapping[str, str] = {}
         self._logs: list[IO[bytes]] = []
         self._billing: subprocess.Popen[bytes] | None = None
-        self._ticker: subprocess.Popen[bytes] | None = None
+        self._heartbeat_sender: subprocess.Popen[bytes] | None = None
 
     def up(self) -> None:
         self.control("up")
@@ -95,7 +95,7 @@ class LocalStack(DemoStack):
         self.outboxctl("apply")
         self.outboxctl("inbox", "init", PGDATABASE="billing", **self._login("billing_app"))
         watcher = {"PGUSER": "shop_watch", "PGPASSWORD": self.environ["OUTBOX_WATCH_PASSWORD"]}
-        self._ticker = self._spawn("ticker", [*OUTBOXCTL, "watch", *self._watch_options], watcher)
+        self._heartbeat_sender = self._spawn("watch", [*OUTBOXCTL, "watch", *self._watch_options], watcher)
 
     def start_shop(self, *options: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "examples/shop.py", *options]
@@ -124,7 +124,7 @@ class LocalStack(DemoStack):
         self.control("start", "connect", quiet=True)
 
     def stop_applications(self) -> None:
-        for child in (self._billing, self._ticker):
+        for child in (self._billing, self._heartbeat_sender):
             if child is not None and child.poll() is None:
                 child.terminate()
                 try:

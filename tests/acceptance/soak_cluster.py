@@ -192,7 +192,7 @@ def test_nothing_is_lost_doubled_or_reordered(cluster: Stack, tmp_path: Path) ->
     relayed, admin = new_pipeline(cluster, "relayed", tmp_path), admin_of(cluster)
     succeed(cdc, "apply", "--no-wait")
     succeed(relayed, "relay", "--init", "--stripes", "2")
-    with under_load(cdc, "watch", "--tick-only") as first, under_load(relayed, "relay") as second:
+    with under_load(cdc, "watch", "--heartbeat-only") as first, under_load(relayed, "relay") as second:
         loaded = {"CDC": first, "relay": second}
         gaps_after(lambda: None, loaded)  # until everything has started
         print(f"\nlongest delay from commit to effect\nno kill: {gaps_after(lambda: None, loaded)}")
@@ -217,7 +217,7 @@ def test_nothing_is_lost_doubled_or_reordered(cluster: Stack, tmp_path: Path) ->
 
 def replica_findings(pipeline: Pipeline) -> set[str]:
     report = pipeline.run("doctor", "--json").document()
-    assert report["unseen"] == []
+    assert report["unreachable"] == []
     return {one["code"] for one in report["findings"] if re.search("_replicas?$", one["code"])}
 
 

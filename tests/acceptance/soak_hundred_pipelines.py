@@ -109,7 +109,7 @@ def test_the_sick_ones_come_first(folder: Path) -> None:
     with served_watch(folder, "--interval", "10") as watch:
         until(
             lambda: len(watch.metric("outbox_commit_to_kafka_seconds")) == len(NAMES),
-            "ticks for all",
+            "heartbeats for all",
             pause_seconds=5,
         )
         assert run_outboxctl(["-f", str(folder / f"{PAUSED}.yaml"), "connectors", "pause"], ()).code == 0

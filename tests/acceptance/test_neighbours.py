@@ -236,9 +236,9 @@ def set_up(ours: Operator, second: Pipeline) -> None:
 
 
 def look(ours: Operator) -> None:
-    tick = "SELECT id FROM outbox_heartbeat"
-    before = rows(ours.pipeline.site.database, tick)
-    ours.serve("watch --no-history", lambda: rows(ours.pipeline.site.database, tick) != before)
+    last_heartbeat = "SELECT id FROM outbox_heartbeat"
+    before = rows(ours.pipeline.site.database, last_heartbeat)
+    ours.serve("watch --no-history", lambda: rows(ours.pipeline.site.database, last_heartbeat) != before)
     for line in (
         "doctor",
         "status --interval 0.2 --no-history",
@@ -279,11 +279,11 @@ def consume(ours: Operator) -> None:
         f"inbox forget --consumer {name} --since 2020-01-01 --reason test --yes",
         "webhooks add acme https://acme.invalid --event Placed --secret ${env:ACME_SECRET}",
         "webhooks rotate acme --secret ${env:ACME_NEXT_SECRET}",
-        *(f"webhooks {verb} acme" for verb in ("pause", "resume", "deliveries", "redeliver")),
+        *(f"webhooks {verb} acme" for verb in ("pause", "resume", "deliveries", "retry")),
         "webhooks test acme --app neighbourly:hooks --dry-run",
         "webhooks list",
         "webhooks remove acme --yes",
-        *(f"dead-letters {verb} --consumer {name}" for verb in ("list", "show", "redrive", "discard --yes")),
+        *(f"dead-letters {verb} --consumer {name}" for verb in ("list", "show", "retry", "discard --yes")),
         *(f"parked {verb} --consumer {name}" for verb in ("list", "show", "retry", "discard --yes")),
     ):
         ours.run(line, file=False)
@@ -296,7 +296,7 @@ def change_the_publisher(ours: Operator, application: Application) -> None:
     archived = "SELECT count(*) FROM outbox_history"
     before = rows(application.database, archived)
     ours.serve("relay --mode archive", lambda: rows(application.database, archived) != before)
-    for verb in ("list", "requeue --all", "discard --all --yes"):
+    for verb in ("list", "retry --all", "discard --all --yes"):
         ours.run(f"dead-letters outbox {verb}")
     with application.open_transaction():
         ours.run("switch --to cdc")
@@ -307,7 +307,7 @@ def change_the_publisher(ours: Operator, application: Application) -> None:
     ours.run("write-off --reason test")
     with application.open_transaction():
         ours.run("reshard 2")
-    ours.pipeline = ours.pipeline.changed(postgres={"shards": 2}, outbox={"keep": "1s"})
+    ours.pipeline = ours.pipeline.changed(postgres={"shards": 2}, outbox={"retention": "1s"})
     ours.run("audit")
     ours.run("prune")
 

@@ -107,7 +107,9 @@ class WholePipeline:
             "PYTHONPATH": str(ROOT / "tests" / "programs"),
         }
         self.consumer = Process(("consume", "ledger_consumer:app"), self.env, folder / "consumer.log")
-        self.ticker = Process(("watch", "--tick-only"), self.env, folder / "ticker.log")
+        self.heartbeat_sender = Process(
+            ("watch", "--heartbeat-only"), self.env, folder / "heartbeat sender.log"
+        )
 
     def prepare(self) -> None:
         for options in (["--no-wait"], []):  # the second apply only waits for a canary
@@ -135,10 +137,10 @@ def whole_pipeline(tmp_path: Path) -> Iterator[WholePipeline]:
     try:
         whole_pipeline.prepare()
         whole_pipeline.consumer.start()
-        whole_pipeline.ticker.start()
+        whole_pipeline.heartbeat_sender.start()
         yield whole_pipeline
     finally:
-        for process in (whole_pipeline.consumer, whole_pipeline.ticker):
+        for process in (whole_pipeline.consumer, whole_pipeline.heartbeat_sender):
             with contextlib.suppress(AssertionError, OSError):
                 process.kill()
         run(STACK, "reset")
@@ -177,4 +179,4 @@ def test_nothing_is_lost_or_doubled_while_everything_is_killed(whole_pipeline: W
     assert result.out_of_order() == []
     assert len(result.written) > SECONDS * RATE / 10, "the writer hardly wrote: the run proves nothing"
     assert whole_pipeline.consumer.stop() == 0
-    assert whole_pipeline.ticker.stop() == 0
+    assert whole_pipeline.heartbeat_sender.stop() == 0

@@ -65,7 +65,7 @@ def test_validation_passes_what_the_checks_find(
             assert code in {finding.code for finding in check(config, debezium=V370)}
 
 
-@pytest.mark.parametrize("extra", ["", "outbox: {payload: bytea}\nwatch: {ticker: off}\n"])
+@pytest.mark.parametrize("extra", ["", "outbox: {payload: bytea}\nwatch: {heartbeat_interval: off}\n"])
 def test_every_option_we_set_is_one(
     stack: Stack, new_database: Callable[[Stack], Database], pipeline_name: str, extra: str
 ) -> None:

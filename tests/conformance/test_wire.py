@@ -171,7 +171,7 @@ def test_bytea_rows_of_a_partitioned_outbox_with_heartbeats(
     relayed = new_relayed(outbox={"payload": "bytea", "partition": "daily"}, kafka=KAFKA)
     expected, by_relay = relay(relayed, made, "payload")
     check(relayed.definition.kafka, expected, by_relay)
-    extra = "outbox: {payload: bytea, partition: daily}\nwatch: {ticker: off}\n"
+    extra = "outbox: {payload: bytea, partition: daily}\nwatch: {heartbeat_interval: off}\n"
     quick = "  config: {heartbeat.interval.ms: 1000}\n"  # 10 s in the profile, which would be a long test
     with connected_pipeline(stack, new_database(stack), pipeline_name, quick + extra, LISTED) as other:
         insert(other.conn, made, "bytea")

@@ -38,7 +38,7 @@ ENDINGS = {
     "status": ("--interval", "0.2", "--no-history"),
     **dict.fromkeys(("apply", "destroy", "switch", "reshard", "recover", "replay", "send"), ("--dry-run",)),
 }
-LEFT_OUT = ("maintenance", "tick_only")  # with these the watch would run
+LEFT_OUT = ("maintenance", "heartbeat_only")  # with these the watch would run
 
 
 def values(parameter: click.Parameter) -> st.SearchStrategy[str]:

@@ -34,7 +34,7 @@ PATTERN_KEYS = (
 
 
 def with_values(document: Any, values: dict[str, str]) -> Any:
-    """Return a copy of a definition with other values for keys such as `outbox.keep`."""
+    """Return a copy of a definition with other values for keys such as `outbox.retention`."""
     document = edited(document, [])
     for path, value in values.items():
         *sections, name = path.split(".")

@@ -63,7 +63,7 @@ def test_a_working_connector_gets_advice_that_fits_and_its_losses_are_seen(
         opened.callback(client.delete, pipeline_name)
         report = tutorial.run("doctor")
         codes = [finding["code"] for finding in report["findings"]]
-        assert (codes.count("old_debezium"), report["unseen"]) == (1, [])
+        assert (codes.count("old_debezium"), report["unreachable"]) == (1, [])
         assert ("renamed_option" in codes) == (versions.debezium != "1.9")  # database.server.name
 
         refused = run_outboxctl(["connectors", "offsets", "reset", pipeline_name, "--yes"], ())

@@ -123,7 +123,7 @@ def offset_from_before_a_restore(scene: Scene) -> Iterator[None]:
 def watching(scene: Scene, log: IO[str], *arguments: str) -> Iterator[None]:
     """Run `outboxctl watch` beside the scene."""
     program = str(Path(sys.executable).with_name("outboxctl"))
-    fixed = ["watch", "--no-tick", "--no-maintenance", "--no-history", "--interval", "1"]
+    fixed = ["watch", "--no-heartbeat", "--no-maintenance", "--no-history", "--interval", "1"]
     process = subprocess.Popen(
         [program, "-f", str(scene.file), *fixed, *arguments],
         stdout=log,

@@ -120,7 +120,9 @@ def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
                 assert_time_left(pinned)
             tutorial.expect(*NO_FAULT)
             with tutorial.database.server.frozen("kafka"):
-                assert_time_left(tutorial.expect("kafka_unreachable", "sink_not_acking", with_time_left=True))
+                assert_time_left(
+                    tutorial.expect("kafka_unreachable", "kafka_not_acking", with_time_left=True)
+                )
             tutorial.expect(*NO_FAULT)
             with tutorial.failed_task():
                 assert_time_left(tutorial.expect("task_failed", with_time_left=True))

@@ -190,7 +190,7 @@ def test_a_writer_that_mostly_rolls_back(scene: Scene) -> None:
 def test_prune_under_load(scene: Scene) -> None:
     """Rows vanish from the table while they are looked for: their records stay."""
     keep = scene.file.read_text()
-    scene.file.write_text(keep.replace("writers: []", "writers: []\n  keep: 5s"))
+    scene.file.write_text(keep.replace("writers: []", "writers: []\n  retention: 5s"))
     try:
         with scene.load(), repeated(lambda: scene.outboxctl("prune"), pause_seconds=5):
             scene.expect("healthy")

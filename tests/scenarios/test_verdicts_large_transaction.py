@@ -1,4 +1,4 @@
-"""One large transaction, delivered while ticks go on: no row is lost at a crash."""
+"""One large transaction, delivered while heartbeats go on: no row is lost at a crash."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.servers.postgres import lsn
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample
-from outbox_pipeline.watch.sources.sampling import TICKER_NAME
+from outbox_pipeline.watch.sources.sampling import HEARTBEAT_SENDER
 from outbox_pipeline.watch.verdict import Verdict
 from support.run_length import LONG
 from support.waiting import PATIENCE_SECONDS, until
@@ -33,11 +33,11 @@ INSERT = """
 
 
 @contextmanager
-def ticking(scene: Scene) -> Iterator[None]:
+def sending_heartbeats(scene: Scene) -> Iterator[None]:
     stop = threading.Event()
 
     def go() -> None:
-        with scene.connect(TICKER_NAME) as conn:
+        with scene.connect(HEARTBEAT_SENDER) as conn:
             while not stop.wait(0.2):
                 heartbeats.write(conn, scene.definition)
 
@@ -79,7 +79,7 @@ def written(scene: Scene) -> tuple[threading.Thread, list[float]]:
     def go() -> None:
         with psycopg.connect(scene.stack.conninfo(scene.database)) as conn:
             conn.execute(INSERT, (ROWS,))
-            time.sleep(3)  # ticks are read and confirmed meanwhile, beyond its rows
+            time.sleep(3)  # heartbeats are read and confirmed meanwhile, beyond its rows
         done.append(time.monotonic())
 
     thread = threading.Thread(target=go, daemon=True)
@@ -88,7 +88,7 @@ def written(scene: Scene) -> tuple[threading.Thread, list[float]]:
 
 
 def test_a_large_transaction_that_is_delivered_is_no_alarm(scene: Scene) -> None:
-    with ticking(scene):
+    with sending_heartbeats(scene):
         scene.expect("healthy", "idle", "verifying")  # the outbox is empty at first
         before, began, said = produced(scene), time.monotonic(), []
         thread, _ = written(scene)
@@ -107,13 +107,13 @@ def test_a_large_transaction_that_is_delivered_is_no_alarm(scene: Scene) -> None
 
 @pytest.mark.parametrize("delivered", DELIVERED)
 def test_a_crash_inside_a_large_transaction_loses_nothing(scene: Scene, delivered: int) -> None:
-    """Ticks are confirmed beyond rows of a transaction that is still open; the server sends it again."""
-    with ticking(scene):
+    """Heartbeats are confirmed beyond rows of a transaction that is still open; the server sends it again."""
+    with sending_heartbeats(scene):
         scene.expect("healthy", "idle", "verifying")  # the outbox is empty at first
         before, began = produced(scene), time.monotonic()
         thread, _ = written(scene)
         if delivered == 0:
-            until(lambda: time.monotonic() - began > 6, "ticks within the transaction")
+            until(lambda: time.monotonic() - began > 6, "heartbeats within the transaction")
         while delivered and produced(scene) < before + delivered:
             show(scene, began, scene.look())
             time.sleep(0.2)

@@ -65,7 +65,7 @@ def test_broker_killed_as_status_tells_it(scene: Scene) -> None:
         assert scene.await_status("healthy")["exit"] == 0
         scene.stack.kill("kafka")
         try:
-            told = scene.await_status("kafka_unreachable", "sink_not_acking")
+            told = scene.await_status("kafka_unreachable", "kafka_not_acking")
             assert told["exit"] in (4, 5)
             assert told["next_step"]["advice"]
         finally:

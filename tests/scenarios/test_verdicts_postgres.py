@@ -77,12 +77,12 @@ def test_cap_passed_then_saved_then_lost(stage: Stage) -> None:
     """The window between passing the cap and the next checkpoint, how to get out of it, and its end."""
     stage.set(max_slot_wal_keep_size="4MB")
     stage.burn(60)
-    verdict = stage.expect("rescue_window")
+    verdict = stage.expect("slot_unreserved")
     assert "pg_reload_conf" in str(verdict.next_step)
     stage.set(max_slot_wal_keep_size="2GB")
     stage.expect("connector_down")
     stage.set(max_slot_wal_keep_size="4MB")
-    stage.expect("rescue_window")
+    stage.expect("slot_unreserved")
     verdict = stage.expect("slot_lost", stage.checkpoint)
     assert "wal_removed" in verdict.cause
     assert verdict.seconds_left is None
@@ -182,11 +182,11 @@ def test_table_renamed(stage: Stage) -> None:
 
 def test_sink_down(stage: Stage) -> None:
     with stage.consumer(Manner.NEVER_CONFIRMS):
-        stage.expect("sink_not_acking", stage.insert)
+        stage.expect("kafka_not_acking", stage.insert)
 
 
 def test_connector_frozen(stage: Stage) -> None:
-    stage.set(wal_sender_timeout="0")  # or the server ends the session, on a slow machine unseen
+    stage.set(wal_sender_timeout="0")  # or the server ends the session, on a slow machine unreachable
     with stage.consumer() as client:
         stage.expect("healthy", stage.insert)
         client.manner = Manner.FROZEN

@@ -74,7 +74,7 @@ def test_the_oldest_event_is_the_oldest_that_is_not_on_kafka(scene: Scene) -> No
         assert age <= waited + 70.0  # and the time between two confirmations
         scene.client.resume(scene.definition.connect.connector)
         until(lambda: (oldest_event(scene) or 99.0) < 5.0, "delivered", pause_seconds=0.5)
-    # Ticks go on, as under a watch: PostgreSQL counts inserts late, so the counts alone may never agree.
+    # Heartbeats go on, as under a watch: PostgreSQL counts inserts late, so the counts alone may never agree.
     with scene.load(events=False):
         until(lambda: oldest_event(scene) == 0.0, "every event is on Kafka", pause_seconds=0.5)
 

@@ -215,8 +215,8 @@ def test_a_slot_on_a_standby_has_wal_kept_and_time_left(
         slot = until(lambda: status_after_wal("connector_down"))["slot"]
         assert 0 < slot["retained_bytes"] < limit
         assert slot["seconds_left"]["earliest"] > 0
-        assert until(lambda: status_after_wal("rescue_window"))["slot"]["retained_bytes"] > limit
-        assert "rescue_window" in run_outboxctl(["--slot", "own", "doctor"], ()).out
+        assert until(lambda: status_after_wal("slot_unreserved"))["slot"]["retained_bytes"] > limit
+        assert "slot_unreserved" in run_outboxctl(["--slot", "own", "doctor"], ()).out
         until(lambda: status_after_wal("slot_lost"))
 
 

@@ -33,7 +33,7 @@ MOST_STEPS: Final = 5  # for one fault
 
 
 class AgingPipeline(OperatedPipeline):
-    """`keep` is half of the retention. Topic `order` is busy, and `invoice` runs empty between its events."""
+    """Rows live half as long as records. Topic `order` is busy, and `invoice` runs empty at times."""
 
     def __init__(self, stack: Stack, folder: Path, retention_seconds: int) -> None:
         super().__init__(stack, folder, Mode.CONNECTOR)
@@ -54,10 +54,13 @@ class AgingPipeline(OperatedPipeline):
         config = {"retention.ms": str(self.retention_seconds * 1000), "segment.ms": "5000"}
         self.edit(
             postgres={"admin": self.database.conninfo},
-            outbox={"keep": f"{self.retention_seconds // 2}s", "prune_expired": LONG},  # the bolder setting
+            outbox={
+                "retention": f"{self.retention_seconds // 2}s",
+                "prune_expired": LONG,
+            },  # the bolder setting
             kafka={"defaults": {"partitions": 3, "config": config}, "aggregates": {"invoice": {}}},
             connect={"config": {"poll.interval.ms": 50}},
-            watch={"ticker": "1s"},
+            watch={"heartbeat_interval": "1s"},
         )
         self.run("apply", "--no-wait")
 

@@ -56,7 +56,7 @@ kafka:
 connect:
   url: {OUTBOX_CONNECT_URL}
 watch:
-  ticker: 10s
+  heartbeat_interval: 10s
 """
 
 
@@ -79,7 +79,7 @@ class ProvisionedPipeline:
     open: psycopg.Connection | None = None  # a transaction that outlives the crash
     long: list[UUID] = field(default_factory=list)  # its events
     first_refused: int = 0  # number (from 1) of the first event that the topic refuses
-    ticked_at: int = 0  # WAL position of the last tick
+    heartbeat_at: int = 0  # WAL position of the last heartbeat
 
     @property
     def topic(self) -> str:
@@ -120,9 +120,9 @@ class ProvisionedPipeline:
         self.first_refused = len(self.written) + refused
         self.written.extend(events)
 
-    def tick(self) -> None:
-        """Send what the ticker sends."""
-        self.ticked_at = heartbeats.write(self.conn, self.definition).position
+    def send_heartbeat(self) -> None:
+        """Send what the heartbeat sender sends."""
+        self.heartbeat_at = heartbeats.write(self.conn, self.definition).position
 
     def commit_open(self) -> None:
         """End the transaction that outlived the crash."""
@@ -198,8 +198,8 @@ class CrashPipelines:
         provision.apply_postgres(Pipeline(conn, definition))
         definition = next(shard for shard in definition.shards if _gets_the_events(conn, shard))
         pipeline = ProvisionedPipeline(definition, conn)
-        ticks_topic = TopicSpec(definition.heartbeat_topic, 1, 1, {})
-        topics.create(definition.kafka, [TopicSpec(pipeline.topic, 1, 1, SMALL_MESSAGES), ticks_topic])
+        heartbeats_topic = TopicSpec(definition.heartbeat_topic, 1, 1, {})
+        topics.create(definition.kafka, [TopicSpec(pipeline.topic, 1, 1, SMALL_MESSAGES), heartbeats_topic])
         version = self.client.debezium_version()
         assert version is not None
         changed = replace(definition, connect=replace(definition.connect, config=overrides))

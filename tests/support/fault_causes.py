@@ -35,8 +35,8 @@ def delete_connector(p: OperatedPipeline) -> None:
     """Delete it. An adopted connector takes its password along, so the operator writes a reference to it."""
     p.client.delete(p.connector)
     if p.mode is Mode.ADOPTED:
-        keep = yaml.safe_load(p.file.read_text())["connect"]["keep"]
-        p.edit(connect={"keep": {**keep, "database.password": "${env:OUTBOX_CDC_PASSWORD}"}})
+        preserve = yaml.safe_load(p.file.read_text())["connect"]["preserve"]
+        p.edit(connect={"preserve": {**preserve, "database.password": "${env:OUTBOX_CDC_PASSWORD}"}})
 
 
 def reconfigure(p: OperatedPipeline, changes: dict[str, str]) -> None:

@@ -76,7 +76,7 @@ class HandPublished:
     def decided(self, reconciler: Reconciler | None = None) -> Standing:
         """Step, as a new process unless one is given, until no row is in flight."""
         with Reconciler(self.definition) as new:
-            standing = (reconciler or new).step(PATIENCE_SECONDS, wait=True, tick=self.confirm)
+            standing = (reconciler or new).step(PATIENCE_SECONDS, wait=True, send_heartbeat=self.confirm)
         assert (standing.in_flight, standing.proven_at is not None) == (0, True), standing
         return standing
 

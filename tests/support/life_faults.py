@@ -170,7 +170,7 @@ def rollback_and_delete(p: AgingPipeline) -> None:
 
 @harmless
 def long_transaction(p: AgingPipeline) -> None:
-    """Its row is older than `keep` when it becomes visible."""
+    """Its row is older than `outbox.retention` when it becomes visible."""
     with p.database.connect() as conn:
         with conn.transaction():
             event_id = p.add(conn, "invoice")

@@ -48,7 +48,7 @@ STEADY_SECONDS = 5.0  # an operator acts on a further verdict only if it stays f
 # These commands change nothing, and their exit code says what they found.
 LOOKS = ("connectors status", "doctor", "plan", "audit")
 FOUND = (ExitCode.DIFFERENT, ExitCode.WARNING, ExitCode.CRITICAL, ExitCode.UNREACHABLE)
-SERVICES = ("relay", "watch", "watch --tick-only")
+SERVICES = ("relay", "watch", "watch --heartbeat-only")
 
 
 class Mode(StrEnum):
@@ -87,7 +87,7 @@ class OperatedPipeline:
     # -- setting up and taking down
 
     def set_up(self) -> None:
-        """Create the pipeline, and start the relay or the ticker."""
+        """Create the pipeline, and start the relay or the heartbeat sender."""
         with psycopg.connect(self.stack.conninfo(), autocommit=True) as conn:
             conn.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(self.name)))
         kafka_tools(self.folder / "bin", self.stack.name)
@@ -97,7 +97,9 @@ class OperatedPipeline:
             self.file.write_text(DEFINITION.format(name=self.name, database=self.name, **self.stack.environ))
             self.edit(connect={"config": {"poll.interval.ms": 50}})
         shards = 2 if self.mode is Mode.SHARDS else 1
-        self.edit(postgres={"admin": self.database.conninfo, "shards": shards}, watch={"ticker": "1s"})
+        self.edit(
+            postgres={"admin": self.database.conninfo, "shards": shards}, watch={"heartbeat_interval": "1s"}
+        )
         if self.mode is Mode.RELAY:
             self.run("relay", "--init", "--archive", "--stripes", "4")
             aged.age(self.definition, self.database.conninfo)
@@ -108,7 +110,7 @@ class OperatedPipeline:
             self.run("apply")
             if self.mode is not Mode.ADOPTED:
                 aged.age(self.definition, self.database.conninfo)
-            self.start("watch --tick-only")
+            self.start("watch --heartbeat-only")
 
     def _adopt(self) -> None:
         with Reader(server_access(self.stack.connect_url, self.stack.kafka, None).kafka) as reader:

@@ -341,7 +341,7 @@ def high_ids(scene: Scene) -> Repair:
 def pruned(scene: Scene) -> Repair:
     """Prune everything that may be pruned. It may fail, as during a fault."""
     hasty = scene.file.with_name("hasty.yaml")
-    hasty.write_text(scene.file.read_text().replace("writers: []", "writers: []\n  keep: 1s"))
+    hasty.write_text(scene.file.read_text().replace("writers: []", "writers: []\n  retention: 1s"))
     done = replace(scene, file=hasty).outboxctl("prune")
     assert done.returncode != ExitCode.USAGE, done.stderr
     print(f"  prune -> {done.returncode}: {done.stdout[:200].strip()}", flush=True)

@@ -91,7 +91,7 @@ def a_checkpoint_after_the_cap(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case("rescue_window", CAPTURED)
+@case("slot_unreserved", CAPTURED)
 def no_checkpoint_yet_after_the_cap(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("CHECKPOINT")
     pass_the_cap(p)
@@ -289,7 +289,7 @@ def proof_older_than_the_limit(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(reconciliation_stale=300.0)
 
 
-@case("sink_not_acking", CAPTURED, Mode.CONNECTOR)
+@case("kafka_not_acking", CAPTURED, Mode.CONNECTOR)
 def empty_topic_deleted(p: OperatedPipeline, follow: Follow) -> None:
     edit_for_now(p, kafka={"aggregates": {"refund": {}}})
     p.run("apply")
@@ -307,7 +307,7 @@ def topic_deleted(p: OperatedPipeline, follow: Follow) -> None:
 
 
 @case("heartbeat_missing", CAPTURED, Mode.CONNECTOR)
-def quiet_outbox_without_ticker(p: OperatedPipeline, follow: Follow) -> None:
+def quiet_outbox_without_heartbeat_sender(p: OperatedPipeline, follow: Follow) -> None:
     p.kill("watch")
     p.writing.clear()
     p.lower(stuck=6.0)
@@ -317,7 +317,7 @@ def quiet_outbox_without_ticker(p: OperatedPipeline, follow: Follow) -> None:
     moved = (
         "SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND confirmed_flush_lsn - '0/0' >= %s"
     )
-    until(lambda: p.sql(moved, end), "a tick")
+    until(lambda: p.sql(moved, end), "a heartbeat")
 
 
 @case("heartbeat_missing", (Mode.CONNECTOR,))
@@ -327,7 +327,7 @@ def heartbeat_table_left_out(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(stuck=6.0)
     follow(lambda: next_segment(p))
     p.lower(stuck=3600.0)
-    assert p.status()["tick"]["allowed"]
+    assert p.status()["heartbeat"]["allowed"]
 
 
 @case("connector_frozen", CAPTURED, person="gets no answer from Connect, and restarts the worker")
@@ -382,7 +382,7 @@ def worker_killed(p: OperatedPipeline, follow: Follow) -> None:
 @case("kafka_unreachable", ALL, person="starts the broker")
 def broker_killed(p: OperatedPipeline, follow: Follow) -> None:
     if p.mode is not Mode.RELAY:
-        stop_connector(p)  # or the verdict is sink_not_acking, for as long as it holds the slot
+        stop_connector(p)  # or the verdict is kafka_not_acking, for as long as it holds the slot
     p.stack.kill("kafka")
     follow()
     p.stack.start("kafka")
@@ -561,7 +561,7 @@ def rows_above_the_topics_limit(p: OperatedPipeline, follow: Follow) -> None:
     until(lambda: len(p.sql("SELECT FROM {table}_dead_letter")) == 4, "the dead letters")
     assert "large" in follow()
     p.run("relay", "--init")
-    p.run("dead-letters", "outbox", "requeue", "--all")
+    p.run("dead-letters", "outbox", "retry", "--all")
 
 
 # -- another publisher, another number of shards

@@ -53,7 +53,7 @@ class Foretold:
 
 def pause(verdict: Verdict) -> None:
     """Wait between two rounds; longer once the cap is passed and a checkpoint is due."""
-    time.sleep(0.2 if verdict.key == "rescue_window" else 0.1)
+    time.sleep(0.2 if verdict.key == "slot_unreserved" else 0.1)
 
 
 def write(conn: psycopg.Connection[Any], megabytes: int) -> int:

@@ -25,7 +25,7 @@ from outbox_pipeline.watch.sources.sample import (
     WatchedNames,
 )
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import Unseen, Verdict
+from outbox_pipeline.watch.verdict import UnreachableSource, Verdict
 
 MIB = 1024 * 1024
 NOW = 1_800_000_000.0
@@ -41,7 +41,7 @@ NAMES = WatchedNames(
     connector_user="shop_cdc",
     groups=("billing",),
     topics=("outbox.event.order",),
-    ticker="outboxctl watch shop",
+    heartbeat_sender="outboxctl watch shop",
 )
 SETTINGS = ServerSettings(
     wal_level="logical",
@@ -127,7 +127,7 @@ POSTGRES = PostgresSample(
     transactions=(),
     outbox=OUTBOX,
     publication=PUBLICATION,
-    tickers=0,
+    heartbeat_senders=0,
 )
 RELAY = RelaySample(
     stored=StoredPublisher("relay", "switch to relay", NOW - 3600),
@@ -261,9 +261,9 @@ def verdict(*samples: Sample, thresholds: Thresholds | None = None) -> Verdict:
     return Assessor(thresholds or Thresholds(), history_of(past)).step(present).verdict
 
 
-CONNECT_GONE = Unseen("connect", "http://connect:8083: connection refused", "check connect.url")
-KAFKA_GONE = Unseen("kafka", "kafka:9092: connection refused", "check bootstrap.servers")
-POSTGRES_GONE = Unseen("postgres", "db:5432: connection refused", "check host and port")
+CONNECT_GONE = UnreachableSource("connect", "http://connect:8083: connection refused", "check connect.url")
+KAFKA_GONE = UnreachableSource("kafka", "kafka:9092: connection refused", "check bootstrap.servers")
+POSTGRES_GONE = UnreachableSource("postgres", "db:5432: connection refused", "check host and port")
 
 
 def outranked(answer: Verdict) -> set[str]:

@@ -53,7 +53,7 @@ def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
     new.shell("outboxctl inbox init --durable")
     new.shell("outboxctl replay --since 2020-01-01T00:00:00Z --reason 'the inbox must know these ids'")
     with new.consuming():
-        new.shell("outboxctl dead-letters redrive --consumer billing")
+        new.shell("outboxctl dead-letters retry --consumer billing")
         new.write(200)
         new.await_effects()
         new.shell("outboxctl apply && outboxctl inbox init --durable")

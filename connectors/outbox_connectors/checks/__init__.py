@@ -108,7 +108,7 @@ _OF_THE_ROUTER: Final = frozenset(
         "route_regex",
     )
 )
-_OF_MESSAGES: Final = frozenset(("excluded_ticks", "no_heartbeat", "foreign_messages", "bare_heartbeat"))
+_OF_MESSAGES: Final = frozenset(("excluded_heartbeats", "no_heartbeat", "foreign_messages", "bare_heartbeat"))
 
 
 def _about_a_reference(finding: Finding, view: View) -> bool:
@@ -154,7 +154,7 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
     remedy = f"upgrade to {FIXES_COPY_PAGES} or later"
     if has_outbox:
         cause += "The reconciliation names such rows, and outboxctl recover publishes them"
-        remedy += "; until then, run outboxctl watch, leave watch.ticker on and keep the outbox's row trigger"
+        remedy += "; until then, let outboxctl watch send the heartbeats and keep the outbox's row trigger"
     else:
         cause += "Without an outbox, such rows cannot be named"
     return [mistake("old_debezium", W, cause, remedy, _VERSIONS)]
@@ -163,23 +163,24 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
 def retention(definition: Definition, live: Sequence[TopicSpec] = ()) -> list[Finding]:
     """Return a warning for each topic that does not keep records longer than the outbox keeps rows.
 
-    `outboxctl prune` deletes a row once it is older than `outbox.keep`, but only after finding its record in
-    the topic, unless `outbox.prune_expired` is set. The `live` topics have their settings from the broker.
+    `outboxctl prune` deletes a row once it is older than `outbox.retention`, but only after finding its
+    record in the topic, unless `outbox.prune_expired` is set. The `live` topics have their settings from the
+    broker.
     """
     if definition.outbox.prune_expired:
         return []
     found = []
     for spec in live or (definition.kafka.defaults, *definition.kafka.aggregates.values()):
         kept = spec.config.get("retention.ms", "-1")
-        keep_ms = round(definition.outbox.keep.total_seconds() * 1000)
+        outbox_ms = round(definition.outbox.retention.total_seconds() * 1000)
         expires = "delete" in spec.config.get("cleanup.policy", "delete")
-        if expires and re.fullmatch("[0-9]{1,19}", kept) and int(kept) <= keep_ms:
+        if expires and re.fullmatch("[0-9]{1,19}", kept) and int(kept) <= outbox_ms:
             cause = (
-                f"topic {spec.name} keeps records for {kept} ms, which is not longer than outbox.keep "
-                f"({keep_ms} ms): a row whose record has expired is never pruned"
+                f"topic {spec.name} keeps records for {kept} ms, which is not longer than outbox.retention "
+                f"({outbox_ms} ms): a row whose record has expired is never pruned"
             )
             remedy = (
-                f"set its retention.ms well above {keep_ms}, or outbox.keep below it; "
+                f"set its retention.ms well above {outbox_ms}, or outbox.retention below it; "
                 "or let prune believe the checkpoint, with outbox.prune_expired: true"
             )
             found.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))

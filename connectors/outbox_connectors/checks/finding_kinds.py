@@ -45,7 +45,7 @@ _CODES: Final = {
         "connector_class",
         "contract_columns",
         "contract_headers",
-        "excluded_ticks",
+        "excluded_heartbeats",
         "expand_json",
         "filtered_publication",
         "flush_lsn_source",
@@ -257,7 +257,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
         "find out whether the connector captures the query's writes; nothing to do if so",
     ),
     "heartbeat_query_unused": (None, _HEARTBEAT.format("__debezium-heartbeat.<topic.prefix>")),
-    "excluded_ticks": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),
+    "excluded_heartbeats": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),
     "no_heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
     "foreign_messages": (
         None,

@@ -82,7 +82,7 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
             "excludes does not advance the slot"
         )
         remedy = "use message.prefix.include.list with the heartbeat's prefix"
-        yield mistake("excluded_ticks", C, cause, remedy)
+        yield mistake("excluded_heartbeats", C, cause, remedy)
     elif not view.get("message.prefix.include.list"):
         cause = (
             "the connector neither sends heartbeats nor captures a heartbeat table: WAL "

@@ -3,7 +3,7 @@
 # value     {name} is filled in by profile.py from the definition and the versions found
 # why       the reason for the value, or what happens with another one
 # set_by    the key of the definition file that sets this property; change it there, not in connect.config
-# form      set only if outboxctl watch sends the heartbeats (ticker), or only if the connector does (heartbeat)
+# form      set only if outboxctl watch sends the heartbeats (watch), or only if the connector does (connector)
 # payload   set only if the payload column has this type
 # since     the first Debezium version for which it is set; absent: all. A version ignores what it does not know yet
 # until     the first Debezium version for which it is no longer set; absent: it is set for all later ones
@@ -112,24 +112,24 @@
 # -- what keeps the slot moving --
 - key: heartbeat.interval.ms
   value: "0"
-  form: ticker
+  form: watch
   protects: true
   why: The connector's own heartbeat is off, because it stores offsets from which a restart can lose rows (dbz#76). outboxctl watch writes to the heartbeat table instead.
 - key: heartbeat.interval.ms
   value: "1000"
-  form: heartbeat
+  form: connector
   until: "3.7"
   protects: true
   why: Before Debezium 3.7, a restart can lose rows of a transaction that wrote directly after the last stored commit. A short interval soon stores a later one.
 - key: heartbeat.interval.ms
   value: "10000"
-  form: heartbeat
+  form: connector
   since: "3.7"
   protects: true
   why: A crash can lose rows if the last heartbeat fell between a transaction's BEGIN and its first row. A long interval makes that rare.
 - key: heartbeat.action.query
   value: WITH older AS (DELETE FROM {heartbeat_table} WHERE shard = '{shard}') INSERT INTO {heartbeat_table} (id, shard) VALUES (gen_random_uuid(), '{shard}')
-  form: heartbeat
+  form: connector
   protects: true
   why: Since PostgreSQL 15, the connector receives nothing while only other tables change, so the slot stalls. A row in the heartbeat table advances it.
 - key: message.prefix.exclude.list

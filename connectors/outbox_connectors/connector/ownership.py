@@ -93,7 +93,7 @@ def heartbeat_topics(definition: Definition) -> list[str]:
     if definition.ownership.our_connector:
         for shard in definition.shards:
             topics.append(shard.heartbeat_topic)
-            if shard.watch.ticker is None:  # with the default topic.heartbeat.prefix
+            if shard.watch.heartbeat_interval is None:  # with the default topic.heartbeat.prefix
                 topics.append(f"__debezium-heartbeat.{shard.connect.topic_prefix}")
         return topics
     config = render_for_oldest(definition)
@@ -106,7 +106,7 @@ def heartbeat_topics(definition: Definition) -> list[str]:
 
 
 def has_heartbeat_table(definition: Definition) -> bool:
-    """Return whether the pipeline has a heartbeat table, and so can have ticks and canaries.
+    """Return whether the pipeline has a heartbeat table, and so can have heartbeats and canaries.
 
     Always True for a connector that `apply` created.
     """

@@ -52,8 +52,8 @@ class Property:
     def applies(self, form: str, payload: str, debezium: Version) -> bool:
         """Return whether a connector with the given settings and Debezium version needs this property.
 
-        `form` says how the replication slot is advanced while the outbox is idle. "ticker" means that
-        `outboxctl watch` sends ticks. "heartbeat" means that Debezium uses its own heartbeats.
+        `form` says how the replication slot is advanced while the outbox is idle. "watch" means that
+        `outboxctl watch` sends heartbeats. "connector" means that Debezium uses its own heartbeats.
         `payload` is the type of the payload column.
         """
         if self.form not in ("", form) or self.payload not in ("", payload):
@@ -133,7 +133,7 @@ def _chosen(
     definition: Definition, debezium: Version, postgres_major: int, captured: Sequence[TableName]
 ) -> list[tuple[Property, str]]:
     values = _values(definition, postgres_major, captured)
-    form = "heartbeat" if definition.watch.ticker is None else "ticker"
+    form = "connector" if definition.watch.heartbeat_interval is None else "watch"
     applying = (prop for prop in properties() if prop.applies(form, definition.outbox.payload, debezium))
     # An empty value means that the definition does not have this optional setting.
     return [(prop, value) for prop in applying if (value := _filled(prop.value, values))]
@@ -194,7 +194,7 @@ def _topic_creation(definition: Definition) -> dict[str, str]:
     defaults = definition.kafka.defaults
     config = {f"topic.creation.default.{key}": value for key, value in defaults.config.items()}
     heartbeats = [pattern(definition.heartbeat_topic)]
-    if definition.watch.ticker is None:
+    if definition.watch.heartbeat_interval is None:
         heartbeats.append(pattern(f"__debezium-heartbeat.{definition.connect.topic_prefix}"))
     retention = {"retention.ms": str(HEARTBEAT_TOPIC_RETENTION_MS)}
     spec = TopicSpec("", 1, defaults.replication_factor, retention)
@@ -275,11 +275,14 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
     """Return a warning if the connector would use Debezium's built-in heartbeats.
 
     Known bugs in Debezium can lose events when these heartbeats are enabled. A default definition gets
-    no warning: it sets `watch.ticker`, so ticks from `outboxctl watch` replace the heartbeats.
+    no warning: it sets `watch.heartbeat_interval`, so `outboxctl watch` sends the heartbeats.
     """
-    if definition.watch.ticker is not None or "heartbeat.interval.ms" not in render_for_oldest(definition):
+    sent_by_watch = definition.watch.heartbeat_interval is not None
+    if sent_by_watch or "heartbeat.interval.ms" not in render_for_oldest(definition):
         return ()
-    remedy = "set watch.ticker (10s) and run `outboxctl watch`: that setup is not known to lose events"
+    remedy = (
+        "set watch.heartbeat_interval (10s) and run `outboxctl watch`: that setup is not known to lose events"
+    )
     if debezium < FIXES_COMMIT_OFFSETS:
         cause = (
             f"Debezium {debezium} sends its own heartbeat: a restart can lose rows of a transaction "

@@ -12,7 +12,7 @@ from typing import Final
 import yaml
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_file import kept_properties, loading, sections
+from outbox_connectors.definition_file import loading, preserved_properties, sections
 from outbox_connectors.definition_file.nodes import Items, Kind, Members, Node, Scalar
 from outbox_connectors.errors import DefinitionError, OutboxError
 from outbox_connectors.shared.text.masking import PROVIDER_REFERENCE
@@ -90,7 +90,7 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
         raise DefinitionError("is nested too deeply", where=source) from None
     if not isinstance(tree, Members):
         raise DefinitionError("must be a mapping", where=tree.where, remedy="begin with `pipeline: name`")
-    return kept_properties.with_values(sections.definition_of(tree, source))
+    return preserved_properties.with_values(sections.definition_of(tree, source))
 
 
 def _syntax_error(error: yaml.MarkedYAMLError, source: str) -> DefinitionError:

@@ -13,6 +13,7 @@ from enum import StrEnum
 from functools import reduce
 from typing import Any, TypeVar, cast
 
+from outbox_connectors.definition_file.former_keys import FORMER_KEYS
 from outbox_connectors.errors import DefinitionError, nearest
 from outbox_connectors.value_types import FLAG, BadValue, Key, keys_of
 
@@ -83,8 +84,9 @@ class Section:
         self.keys, self._node, self._path, self._root = keys, node, path, root or self
         for key in node.members:
             if key not in keys:
-                problem = f"unknown key {self._name(key)}"
-                raise DefinitionError(problem, where=node.key_where[key], remedy=nearest(key, keys))
+                name = self._name(key)
+                remedy = FORMER_KEYS.get(name) or nearest(key, keys)
+                raise DefinitionError(f"unknown key {name}", where=node.key_where[key], remedy=remedy)
 
     def read(self, cls: type[T], **given: object) -> T:
         """Build a dataclass from the keys that it declares, except for the fields that are `given`."""

@@ -24,8 +24,8 @@ from outbox_connectors.definition import (
     TopicSpec,
     WatchSection,
 )
-from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
 from outbox_connectors.definition_file.nodes import Members, Section
+from outbox_connectors.definition_file.preserved_properties import ABSENT, SECRET
 from outbox_connectors.shared.clients import kafka_refusals, secret_reference
 from outbox_connectors.shared.text.masking import Secret, holds_reference, refers_to_provider
 
@@ -101,8 +101,8 @@ def _without_connector(root: Section, found: Definition) -> Definition:
         raise root.fault("relay", problem, "remove outbox.columns and record")
     return replace(
         found,
-        connect=replace(found.connect, config={}, keep={}, adopted=False),
-        watch=replace(found.watch, ticker=None, groups=()),
+        connect=replace(found.connect, config={}, preserve={}, adopted=False),
+        watch=replace(found.watch, heartbeat_interval=None, groups=()),
     )
 
 
@@ -206,12 +206,12 @@ def _connect(section: Section) -> Connect:
         raise fault("user" if auth.user else "password", "is given alone", "give user and password")
     if auth.key_file and not auth.cert_file:
         raise fault("key_file", "is given alone", "give cert_file too")
-    if found.keep and not found.adopted:
-        raise section.fault("keep", "applies only to an adopted connector", "remove it")
-    for key, kept in found.keep.items():
-        if kept.stored not in (ABSENT, SECRET) and not holds_reference(kept.stored):
+    if found.preserve and not found.adopted:
+        raise section.fault("preserve", "applies only to an adopted connector", "remove it")
+    for key, preserved in found.preserve.items():
+        if preserved.stored not in (ABSENT, SECRET) and not holds_reference(preserved.stored):
             remedy = f"write {ABSENT}, {SECRET} or a ${{provider:...}} reference"
-            raise section.key_fault("keep", key, "cannot be understood", remedy)
+            raise section.key_fault("preserve", key, "cannot be understood", remedy)
     return found
 
 

@@ -26,7 +26,7 @@ outbox:
   writers: []                 # roles of your services: each gets INSERT; they must exist
   payload: jsonb              # or bytea, for Avro, Protobuf and other binary payloads
   partition: none             # or daily: old rows are then removed with DROP TABLE, not DELETE
-  keep: 7 days                # longer than the longest outage you want to recover from
+  retention: 7 days           # longer than the longest outage you want to recover from
 
 kafka:
   client:                     # any property of librdkafka, passed to Python clients unchanged
@@ -35,7 +35,7 @@ kafka:
   defaults:
     partitions: 6
     replication_factor: 1     # use 3 if there are at least three brokers
-    config: {retention.ms: 1209600000}  # must exceed outbox.keep, or old rows cannot be pruned
+    config: {retention.ms: 1209600000}  # must exceed outbox.retention, or old rows cannot be pruned
   aggregates:                 # topics that apply creates; others are created by their first event
     order: {}                 # an example: put your aggregate types here
 
@@ -44,7 +44,7 @@ connect:
   managed_by: outboxctl       # operator for Strimzi; external for MSK Connect, Confluent Cloud, Debezium Server
 
 watch:
-  ticker: 10s                 # heartbeat interval of `outboxctl watch`; with `off`, the connector sends them
+  heartbeat_interval: 10s     # of `outboxctl watch`; with `off`, the connector sends them
   roles: []                   # a role named here is created with what `watch` and `status` need
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}

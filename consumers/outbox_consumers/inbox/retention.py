@@ -93,7 +93,7 @@ def window_of(retentions: Mapping[str, timedelta | None], requested: timedelta |
             raise RefusedWindow(
                 f"topic {endless[0]} keeps its records forever, so ids must be kept forever too: "
                 "otherwise a redelivered event would be handled twice",
-                remedy="set retention.ms on the topic, or leave --keep out",
+                remedy="set retention.ms on the topic, or leave --retention out",
             )
         return None
     needed = max((r for r in retentions.values() if r is not None), default=timedelta(0)) + MARGIN

@@ -58,7 +58,7 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "recover": ("recovery:recover_", "Publish the missing events, and repair a lost slot or a restore."),
         "write-off": ("recovery:write_off_", "Accept the loss of missing events, with a reason."),
         "replay": ("retained_rows:replay_", "Publish retained events again, with the same ids."),
-        "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
+        "dead-letters": ("dead_letters:dead_letters", "List, retry and discard dead letters."),
         "slots": ("status:slots", "List every slot on the server and the WAL it keeps."),
     },
     "Operating": {

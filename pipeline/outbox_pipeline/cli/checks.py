@@ -42,7 +42,10 @@ def doctor(invocation: Invocation, everything: bool) -> CommandResult:
     else:
         report = examination.examine_without_outbox(definition)
     shown = mentioned(report.findings, everything=everything)
-    lines = [*_lines(shown), *(output.warning_line(f"not checked: {unseen}") for unseen in report.unseen)]
+    lines = [
+        *_lines(shown),
+        *(output.warning_line(f"not checked: {unreachable}") for unreachable in report.unreachable),
+    ]
     return CommandResult(report.document(), lines or ["no known problem found"], report.exit_code)
 
 

@@ -117,7 +117,7 @@ def _selecting(command: Callable[..., CommandResult]) -> Callable[..., CommandRe
 
 @click.group("dead-letters")
 def dead_letters() -> None:
-    """List, retry (redrive) and discard the events that a consumer failed to handle.
+    """List, retry and discard the events that a consumer failed to handle.
 
     These events are called dead letters, or dead jobs if the consumer is a DurableInbox.
 
@@ -148,7 +148,7 @@ def show(invocation: Invocation, selection: _Selection) -> CommandResult:
 @_selecting
 @click.option("--rate", type=FiniteRange(min=0), default=0.0, help="Events per second; 0 means all at once.")
 @_dry_run_events
-def redrive(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
+def retry(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     """Retry dead letters. They keep their event ids and their order per key.
 
     A running consumer or worker handles them within about a second. An event that fails again becomes a dead
@@ -160,7 +160,7 @@ def redrive(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
         found = selection.find()
         if not dry_run and found:
             administration.retry(selection.conn, found, selection.table, rate)
-    return selection.changed(found, "redriven", dry_run)
+    return selection.changed(found, "retried", dry_run)
 
 
 def _retry_parked(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
@@ -268,7 +268,7 @@ _dry_run = dry_run_option("Show the dead letters and change nothing.")
 
 @dead_letters.group("outbox")
 def outbox() -> None:
-    """List, requeue or discard rows that can never be published."""
+    """List, retry or discard rows that can never be published."""
 
 
 @outbox.command("list")
@@ -311,18 +311,18 @@ def _row(letter: dict[str, Any]) -> list[str]:
     ]
 
 
-@outbox.command()
+@outbox.command("retry")
 @_id
 @_key
 @_all
 @_dry_run
 @pass_invocation
-def requeue(invocation: Invocation, /, **given: Any) -> CommandResult:
+def retry_rows(invocation: Invocation, /, **given: Any) -> CommandResult:
     """Move dead letters back to their original positions in the outbox.
 
     Fix the cause of the failure first.
     """
-    return _change(invocation, "requeued", yes=True, **given)
+    return _change(invocation, "retried", yes=True, **given)
 
 
 @outbox.command("discard")
@@ -355,7 +355,7 @@ def _change(
         if not dry_run:
             question = f"Delete {len(ids):,} dead letter{'' if len(ids) == 1 else 's'} permanently?"
             invocation.confirm(question, "discard", yes=yes or not ids)
-            change = unpublishable.requeue if verb == "requeued" else unpublishable.discard
+            change = unpublishable.retry if verb == "retried" else unpublishable.discard
             change(pipeline.conn, pipeline.definition, ids)
     counted = output.hint(f"{len(ids)} {'would be ' if dry_run else ''}{verb}")
     return CommandResult({"ids": ids, verb: not dry_run}, [*ids, counted])

@@ -186,7 +186,7 @@ def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]
 @inbox.command()
 @click.argument("reference", metavar="MODULE:APP")
 @click.option(
-    "--keep",
+    "--retention",
     metavar="DURATION",
     help="How long to keep ids, for example '14 days'. Must be at least the topics' retention time.",
 )
@@ -197,7 +197,7 @@ def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]
     help="Let the ids of this consumer name expire too, for example one that only claim() uses. Repeatable.",
 )
 @dry_run_option()
-def maintain(reference: str, keep: str | None, also: tuple[str, ...], dry_run: bool) -> CommandResult:
+def maintain(reference: str, retention: str | None, also: tuple[str, ...], dry_run: bool) -> CommandResult:
     """Create upcoming inbox partitions and drop expired ones.
 
     A partition expires when its events are too old for Kafka to deliver them again. By default, event ids are
@@ -206,7 +206,7 @@ def maintain(reference: str, keep: str | None, also: tuple[str, ...], dry_run: b
     the owner of the inbox.
     """
     app = consumer_database.load_application(reference)
-    window = app._id_window(_duration(keep) if keep else None)
+    window = app._id_window(_duration(retention) if retention else None)
     pruned = 0
     with _session(app.dsn.value, "maintain", app.table) as conn:
         todo = retention.plan(
@@ -273,7 +273,7 @@ def forget(
         forgotten = retention.forget(conn, table, consumer, reason, ids=ids, **limits)
     lines: list[str | Line] = [f"{forgotten} events {'would be ' if dry_run else ''}forgotten"]
     if forgotten != len(ids):
-        kept = "dead letters, parked events and unfinished jobs are never forgotten: redrive or discard them"
+        kept = "dead letters, parked events and unfinished jobs are never forgotten: retry or discard them"
         lines.append(output.hint(kept))
     if forgotten:
         again = (
@@ -288,7 +288,7 @@ def _duration(text: str) -> timedelta:
     try:
         return quantities.duration(text)
     except ValueError as error:
-        raise UsageError(f"--keep: {error}", remedy="write '14 days'") from None
+        raise UsageError(f"--retention: {error}", remedy="write '14 days'") from None
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from outbox_connectors.connector.profile import reasons
 from outbox_connectors.connector.profile import render as render_connector
 from outbox_connectors.connector.versions import ASSUMED, PROVISIONING, Version
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_file import kept_properties
+from outbox_connectors.definition_file import preserved_properties
 from outbox_connectors.errors import ExitCode, Failed, Unreachable, Unsupported, UsageError, error_documents
 from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.escaping import json_text
@@ -364,9 +364,9 @@ def _one_or_all(documents: list[dict[str, Any]]) -> object:
 
 
 def _printable(shard: Definition, version: Version, major: int, show_secrets: bool) -> dict[str, str]:
-    config, keep = render_connector(shard, debezium=version, postgres_major=major), shard.connect.keep
-    config = kept_properties.to_store(config, keep, dict.fromkeys(keep, HIDDEN))
-    for key in (key for key in keep if config.get(key) == HIDDEN):
+    config, preserve = render_connector(shard, debezium=version, postgres_major=major), shard.connect.preserve
+    config = preserved_properties.to_store(config, preserve, dict.fromkeys(preserve, HIDDEN))
+    for key in (key for key in preserve if config.get(key) == HIDDEN):
         output.warning(f"{key} is stored only in Kafka Connect: replace {HIDDEN} before you use the output")
     return config if show_secrets else _masked(config)
 

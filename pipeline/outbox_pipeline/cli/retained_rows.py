@@ -87,7 +87,7 @@ def _selection(
 @click.option("--dry-run", is_flag=True, help="Show what would be removed and change nothing.")
 @pass_invocation
 def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
-    """Remove delivered rows that are older than outbox.keep.
+    """Remove delivered rows that are older than outbox.retention.
 
     A row is removed only if its record is on Kafka now, a compacted topic has superseded it, or it was
     written off. A row whose record has expired is kept, unless outbox.prune_expired is set. In a table

@@ -38,7 +38,7 @@ from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
-from outbox_pipeline.watch.verdict import SecondsLeft, Unseen
+from outbox_pipeline.watch.verdict import SecondsLeft, UnreachableSource
 
 COLOURS = {Severity.OK: "green", Severity.WARNING: "yellow", Severity.CRITICAL: "red"}
 NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRITICAL: (2, "CRITICAL")}
@@ -161,9 +161,10 @@ def _lines(answer: Assessment, evidence: bool) -> Lines:
         yield from _wrapped(f"  same cause: {beside.same_cause}")
     for found in beside.findings:
         yield from _wrapped(f"  also {found.severity}: {found.code}: {found.cause}")
-    for unseen in beside.unseen:
+    for unreachable in beside.unreachable:
         yield from _wrapped(
-            f"  not seen: {unseen.source}: {unseen.reason}" + (f"; {unseen.remedy}" if unseen.remedy else "")
+            f"  not seen: {unreachable.source}: {unreachable.reason}"
+            + (f"; {unreachable.remedy}" if unreachable.remedy else "")
         )
     for note in verdict.notes:
         yield from _wrapped(f"  note: {note}")
@@ -255,7 +256,7 @@ def slots(invocation: Invocation, interval: float) -> CommandResult:
 
 
 def _seen(sample: Sample) -> PostgresSample:
-    if isinstance(sample.postgres, Unseen):
+    if isinstance(sample.postgres, UnreachableSource):
         raise Unreachable(sample.postgres.reason, remedy=sample.postgres.remedy)
     assert sample.postgres is not None
     return sample.postgres

@@ -28,7 +28,7 @@ from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import NOTHING, CommandResult
 from outbox_pipeline.cli.secret_options import notify_option
 from outbox_pipeline.operations.maintenance import maintain
-from outbox_pipeline.watch.actions import ticker
+from outbox_pipeline.watch.actions import heartbeat_sender
 from outbox_pipeline.watch.assessment import Assessment, VerdictChange
 from outbox_pipeline.watch.output import document, view
 from outbox_pipeline.watch.output.notify import check_webhook
@@ -70,10 +70,10 @@ STATUS_LINE_SECONDS = 60.0  # interval between status log lines while the verdic
 @click.option(
     "--observe/--no-observe",
     default=None,
-    help="--observe writes nothing: no ticks, no partitions, no pruning. --no-observe allows these writes. "
+    help="--observe writes nothing: no heartbeats, partitions or pruning. --no-observe allows these writes. "
     "The default is --observe if outboxctl apply did not create the connector.",
 )
-@click.option("--no-tick", is_flag=True, help="Send no ticks, because another process sends them.")
+@click.option("--no-heartbeat", is_flag=True, help="Send no heartbeats, because another process sends them.")
 @click.option(
     "--maintenance/--no-maintenance",
     default=None,
@@ -93,8 +93,10 @@ STATUS_LINE_SECONDS = 60.0  # interval between status log lines while the verdic
 )
 @click.option("--dry-run", is_flag=True, help="With --restart-failed: only report what would be restarted.")
 @click.option("--no-history", is_flag=True, help="Neither read nor write the file with earlier samples.")
-@click.option("--tick-only", is_flag=True, help="Send the ticks that keep the slot moving, and nothing else.")
-@click.option("--once", is_flag=True, help="With --tick-only: send one tick and exit.")
+@click.option(
+    "--heartbeat-only", is_flag=True, help="Send the heartbeats that keep the slot moving, and nothing else."
+)
+@click.option("--once", is_flag=True, help="With --heartbeat-only: send one heartbeat and exit.")
 @pass_invocation
 def watch(
     invocation: Invocation,
@@ -104,13 +106,13 @@ def watch(
     notify: str,
     repeat: str,
     observe: bool | None,
-    no_tick: bool,
+    no_heartbeat: bool,
     maintenance: bool | None,
     maintenance_every: str,
     restart_failed: bool,
     dry_run: bool,
     no_history: bool,
-    tick_only: bool,
+    heartbeat_only: bool,
     once: bool,
 ) -> CommandResult:
     """Monitor the pipeline and keep its slot moving, until SIGTERM or Ctrl-C.
@@ -118,14 +120,15 @@ def watch(
     Reports each change of verdict, as a live view on a terminal and as log lines otherwise. Waits for
     unavailable servers. Given a folder or several -f options, watches all of those pipelines.
 
-    Sends a tick every `watch.ticker`. A tick is a row in the table <outbox>_heartbeat that advances an idle
-    slot and measures the latency from commit to Kafka. Ticks are sent only if the connector captures that
-    table and its topic exists; without the topic the connector would hang.
+    Sends a heartbeat every `watch.heartbeat_interval`. A heartbeat is a row in the table <outbox>_heartbeat
+    that advances an idle slot and measures the latency from commit to Kafka. Heartbeats are sent only if the
+    connector captures that table and its topic exists; without the topic the connector would hang.
 
     Runs maintenance at --maintenance-every intervals: creates the coming week's partitions if the outbox is
-    partitioned by day, and prunes rows older than outbox.keep. Maintenance failures are only logged.
+    partitioned by day, and prunes rows older than outbox.retention. Maintenance failures are only logged.
 
-    If outboxctl apply did not create the connector, ticks and maintenance are off; --no-observe enables them.
+    If outboxctl apply did not create the connector, heartbeats and maintenance are off; --no-observe enables
+    them.
 
     --restart-failed restarts a failed task after 10 s, doubling the delay each time up to 5 minutes. Each
     attempt is logged and reported. It gives up after six attempts; the count resets once the task has run for
@@ -135,11 +138,13 @@ def watch(
 
     Maintenance needs the privileges of the table's owner.
     """
-    observe = _observes(invocation, observe, writes=bool(maintenance or restart_failed or tick_only))
-    _check_options(observe, restart_failed=restart_failed, dry_run=dry_run, tick_only=tick_only, once=once)
+    observe = _observes(invocation, observe, writes=bool(maintenance or restart_failed or heartbeat_only))
+    _check_options(
+        observe, restart_failed=restart_failed, dry_run=dry_run, heartbeat_only=heartbeat_only, once=once
+    )
     options = WatchOptions(interval, store=not observe, only_ours=observe is None)
-    if tick_only:
-        return _tick_only(invocation, replace(options, sample=False), once)
+    if heartbeat_only:
+        return _heartbeat_only(invocation, replace(options, sample=False), once)
     if serve:
         listen_address(serve, "--serve")
     options = replace(
@@ -148,7 +153,7 @@ def watch(
         on_change=on_change,
         notify_url=check_webhook(notify) if notify else "",
         repeat_seconds=_seconds(repeat, "--repeat"),
-        tick=not (no_tick or observe),
+        send_heartbeats=not (no_heartbeat or observe),
         maintenance_seconds=_seconds(maintenance_every, "--maintenance-every") if maintenance_every else 0.0,
         restart_failed=restart_failed,
         restart_dry_run=dry_run,
@@ -164,41 +169,41 @@ def _observes(invocation: Invocation, given: bool | None, *, writes: bool) -> bo
 
 
 def _check_options(
-    observe: bool | None, *, restart_failed: bool, dry_run: bool, tick_only: bool, once: bool
+    observe: bool | None, *, restart_failed: bool, dry_run: bool, heartbeat_only: bool, once: bool
 ) -> None:
-    if once and not tick_only:
-        raise UsageError("--once requires --tick-only")
-    if observe and tick_only:
-        raise UsageError("--observe and --tick-only cannot be used together")
+    if once and not heartbeat_only:
+        raise UsageError("--once requires --heartbeat-only")
+    if observe and heartbeat_only:
+        raise UsageError("--observe and --heartbeat-only cannot be used together")
     if dry_run and not restart_failed:
         raise UsageError("--dry-run requires --restart-failed")
-    if restart_failed and (observe or tick_only):
-        raise UsageError("--restart-failed cannot be used with --observe or --tick-only")
+    if restart_failed and (observe or heartbeat_only):
+        raise UsageError("--restart-failed cannot be used with --observe or --heartbeat-only")
 
 
-def _tick_only(invocation: Invocation, options: WatchOptions, once: bool) -> CommandResult:
-    invocation.refuse_for_several({"--tick-only": True})
+def _heartbeat_only(invocation: Invocation, options: WatchOptions, once: bool) -> CommandResult:
+    invocation.refuse_for_several({"--heartbeat-only": True})
     definition = invocation.definition()
-    invocation.require("--tick-only")
-    if definition.watch.ticker is None:
+    invocation.require("--heartbeat-only")
+    if definition.watch.heartbeat_interval is None:
         raise UsageError(
-            "watch.ticker is off: the connector sends its own heartbeat",
+            "watch.heartbeat_interval is off: the connector sends its own heartbeat",
             where=definition.source,
-            remedy="set watch.ticker: 10s and run apply, or do not run watch --tick-only",
+            remedy="set watch.heartbeat_interval: 10s and run apply, or do not run watch --heartbeat-only",
         )
     if once:
-        tick = partial(ticker.once, only_ours=options.only_ours)
-        sent = [background_thread.start(partial(tick, shard)) for shard in definition.shards]
+        send_heartbeat = partial(heartbeat_sender.once, only_ours=options.only_ours)
+        sent = [background_thread.start(partial(send_heartbeat, shard)) for shard in definition.shards]
         wait(sent)  # let every shard finish before raising the error of any one shard
-        ticks = ticker.total([one.result() for one in sent])
+        counts = heartbeat_sender.total([one.result() for one in sent])
     else:
         watch = RunningWatch(definition, options, output.progress)
         with Stopping(watch.stop):
             _run(watch, lambda answer: None)
         output.progress("stopped")
-        ticks = watch.ticks()
-    line = f"ticks sent: {ticks.sent}, failed: {ticks.failed}, last at {ticks.last_lsn or '-'}"
-    return CommandResult(asdict(ticks), [line])
+        counts = watch.heartbeat_counts()
+    line = f"heartbeats sent: {counts.sent}, failed: {counts.failed}, last at {counts.last_lsn or '-'}"
+    return CommandResult(asdict(counts), [line])
 
 
 def _watch(

@@ -247,11 +247,11 @@ def deliveries(
 @dsn_option
 @table_option
 @_dry_run
-def redeliver(name: str, ids: tuple[UUID, ...], dsn: str, table: str, dry_run: bool) -> CommandResult:
+def retry(name: str, ids: tuple[UUID, ...], dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Send the dead letters of an endpoint again, with the same ids."""
     with _endpoints(dsn, table, dry_run) as endpoints:
         queued = endpoints.retry(name, ids)
-    change = f"schedule {queued:,} {'event' if queued == 1 else 'events'} for redelivery"
+    change = f"schedule {queued:,} {'event' if queued == 1 else 'events'} to be sent again"
     return _changed(name, change, dry_run, queued=queued)
 
 

@@ -16,7 +16,7 @@ from outbox_connectors.connector import versions
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.connector.versions import Floor, Version
 from outbox_connectors.definition import Connect
-from outbox_connectors.definition_file import kept_properties
+from outbox_connectors.definition_file import preserved_properties
 from outbox_connectors.errors import AccessDenied, Failed, Unsupported
 from outbox_pipeline.connect import answers
 from outbox_pipeline.connect.answers import ConnectorStatus, FieldError, SourceOffset, TaskStatus, explained
@@ -49,7 +49,7 @@ class ConnectClient:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._http = Transport(connect, timeout=timeout, patience=patience, sleep=sleep, clock=clock)
-        self._keep = {connect.connector: connect.keep}
+        self._preserve = {connect.connector: connect.preserve}
 
     def __enter__(self) -> Self:
         return self
@@ -120,25 +120,29 @@ class ConnectClient:
         """Return a connector's configuration, or None if the connector does not exist.
 
         The result is adjusted for comparison with the pipeline's definition file. Properties listed under
-        `connect.keep` in that file get their value from the file, or are omitted if the file has no value. A
-        property is not adjusted if Connect stores a different value than `connect.keep` expects.
+        `connect.preserve` in that file get their value from the file, or are omitted if the file has no
+        value. A property is not adjusted if Connect stores a different value than `connect.preserve` expects.
         """
         stored = self.stored_config(name)
-        return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
+        return (
+            None if stored is None else preserved_properties.effective(stored, self._preserve.get(name, {}))
+        )
 
     def to_store(self, name: str, rendered: Mapping[str, str]) -> dict[str, str]:
         """Convert `rendered`, a connector configuration, to the properties to send to Kafka Connect.
 
         When `outboxctl adopt` takes over an existing connector, some properties must keep their original
-        form. The definition lists them under `connect.keep`:
+        form. The definition lists them under `connect.preserve`:
 
         - If the original was a reference such as `${env:DB_HOST}`, the reference replaces the value.
         - If the property was originally unset, it is removed.
         - If the original was a plain-text secret, the secret is copied from the registered connector.
           Raises Failed if that connector no longer has the secret.
         """
-        keep = self._keep.get(name, {})
-        return kept_properties.to_store(rendered, keep, (self.stored_config(name) if keep else None) or {})
+        preserve = self._preserve.get(name, {})
+        return preserved_properties.to_store(
+            rendered, preserve, (self.stored_config(name) if preserve else None) or {}
+        )
 
     def used_topics(self, name: str) -> tuple[str, ...]:
         """List the topics that a connector has written to. The result is empty if topic tracking is off."""

@@ -1,6 +1,6 @@
 """Write heartbeats: rows of the table `<outbox>_heartbeat`, which is in the pipeline's own publication.
 
-Logical messages would serve as ticks and canaries without a table, but every Debezium connector of the
+Logical messages would serve as heartbeats and canaries without a table, but every Debezium connector of the
 database receives those, and an ordinary one stops at the first (measured on Debezium 3.7.0.Final).
 
 The connector forwards heartbeats to a Kafka topic. If the topic does not exist, the connector waits for it
@@ -82,7 +82,7 @@ class HeartbeatCheck:
         self._live: Mapping[str, str] | None = None
         self._topic_exists: bool | None = None
         self._topic_seen_at = float("-inf")
-        self._unseen = ""
+        self._connect_error = ""
 
     def close(self) -> None:
         """Close the Connect client, unless it was passed to the constructor."""
@@ -97,7 +97,7 @@ class HeartbeatCheck:
         self._look()
         if not self._seen:
             name = self._definition.connect.connector
-            return f"cannot determine which tables connector {name} captures: {self._unseen}"
+            return f"cannot determine which tables connector {name} captures: {self._connect_error}"
         foreign = ownership.why_foreign(self._definition, self._live) if only_ours and self._live else ""
         return foreign or ownership.why_no_heartbeat(self._definition, self._live, self._topic_exists)
 
@@ -110,7 +110,7 @@ class HeartbeatCheck:
         self._look()
         if not self._seen:
             name = self._definition.connect.connector
-            return f"it is not known whether outboxctl apply created connector {name}: {self._unseen}"
+            return f"it is not known whether outboxctl apply created connector {name}: {self._connect_error}"
         return "" if self._live is None else ownership.why_foreign(self._definition, self._live)
 
     def _look(self) -> None:
@@ -118,7 +118,7 @@ class HeartbeatCheck:
             self._live = registration.expected_config(self._definition, self._client)
             self._seen = True
         except OutboxError as error:
-            self._unseen = str(error)
+            self._connect_error = str(error)
         if self._topic_exists and time.monotonic() - self._topic_seen_at < time_limits.TOPIC_KNOWN:
             return
         name = self._definition.heartbeat_topic

@@ -41,8 +41,8 @@ ADDRESS: Final = ("database.hostname", "database.port", "database.dbname")
 GUIDE: Final = "docs/how-to/copy-a-database.md"
 _LOGIN_DELAY: Final = 1  # seconds
 _POLL_SECONDS: Final = 0.05
-_DEFAULT_TICK: Final = timedelta(seconds=10)
-_TICK_DELAY: Final = timedelta(seconds=2)  # from the commit of a tick to its record
+_DEFAULT_INTERVAL: Final = timedelta(seconds=10)
+_HEARTBEAT_DELAY: Final = timedelta(seconds=2)  # from the commit of a heartbeat to its record
 _CLOCK_SKEW: Final = timedelta(seconds=30)  # between Kafka Connect and this machine
 
 
@@ -126,7 +126,7 @@ def why_connector_is_elsewhere(
 ) -> str | None:
     """Return the evidence that a shard's connector reads another database; None if there is none.
 
-    Takes up to one pause of the ticker if only the heartbeat topic can tell.
+    Takes up to one heartbeat interval if only the heartbeat topic can tell.
     """
     name, live = shard.connect.connector, _live_config(client, shard)
     readdressed = live is not None and is_readdressed(shard, live)
@@ -208,8 +208,8 @@ def _may_stream(client: ConnectClient | None, shard: Definition) -> bool:
 
 
 def _heartbeat_arrives(shard: Definition) -> bool:
-    """Return whether a heartbeat reaches Kafka within one tick. Waits only if the last one is recent."""
-    pause = (shard.watch.ticker or _DEFAULT_TICK) + _TICK_DELAY
+    """Return whether a heartbeat reaches Kafka within one interval. Waits only if the last one is recent."""
+    pause = (shard.watch.heartbeat_interval or _DEFAULT_INTERVAL) + _HEARTBEAT_DELAY
     topic = re.compile(re.escape(shard.heartbeat_topic))
     try:
         with Reader(shard.kafka) as reader:

@@ -31,12 +31,12 @@ _NO_CONNECTOR: Final = (
 # The commands and options that need Kafka or Kafka Connect, each with what to do instead.
 NEED_KAFKA: Final[Mapping[str, str]] = {
     **dict.fromkeys(("render", "connectors", "recover", "reshard", "failover-check"), _NO_CONNECTOR),
-    **dict.fromkeys(("--postgres-exporter", "--tick-only"), "leave it out"),
+    **dict.fromkeys(("--postgres-exporter", "--heartbeat-only"), "leave it out"),
     "--topic": "name the consumer's event types with --type",
     "switch": "if a connector still reads this outbox, run switch with the connector's definition file",
     "write-off": "to give up rows that are refused, see outboxctl dead-letters outbox discard --help",
     "tail": "look at the destination with its own tools",
-    "replay": "to publish dead letters again, see outboxctl dead-letters outbox requeue --help",
+    "replay": "to publish dead letters again, see outboxctl dead-letters outbox retry --help",
 }
 
 

@@ -63,7 +63,7 @@ class AuditReport:
     ignored: int = 0  # on Kafka, but of a topic or type that the consumer does not handle
     duplicated: int = 0  # further records of a delivered event
     unexpected: int = 0  # on Kafka, without a row, and younger; counted only if published rows are kept
-    pruned: int = 0  # on Kafka, without a row, and older than outbox.keep
+    pruned: int = 0  # on Kafka, without a row, and older than outbox.retention
     dead_letters: int = 0  # rows that were set aside; they count neither as written nor as missing
     missing_ids: list[str] = field(default_factory=list)
     unknown_ids: list[str] = field(default_factory=list)
@@ -135,7 +135,7 @@ def audit(
     if since is not None:
         shape.require("outboxctl audit --since", "occurred_at")
     checked = gap_table.checkable(conn, definition, settle_seconds)
-    holder, tick = conn.info.backend_pid, delivery.ticker(conn, definition)
+    holder, send_heartbeat = conn.info.backend_pid, delivery.heartbeat_sender(conn, definition)
     with ExitStack() as opened:
         rowless_ids, pruned_ids, *spools = (opened.enter_context(temporary_spool()) for _ in range(5))
         expected = ExpectedEvents(inbox.inbox_ids, *spools) if inbox else None
@@ -147,7 +147,7 @@ def audit(
             since=since,
             after=after,
             wait=settle_seconds,
-            tick=tick,
+            send_heartbeat=send_heartbeat,
             on_records=records.note,
             messages=inbox is not None,
             other_topics=records.topics,
@@ -227,7 +227,7 @@ class _Records:
         self.conn, self.expected, self.rowless = pipeline.conn, expected, rowless
         self.id_kind, self.pruned = shape.id_kind, pruned
         self.header_names = HeaderNames.of(render_for_oldest(definition), shape)
-        kept_since = datetime.now(UTC) - definition.outbox.keep
+        kept_since = datetime.now(UTC) - definition.outbox.retention
         self.kept_since_ms = kept_since.timestamp() * 1000
         self.kept_since_text = time_text(kept_since).encode()
         self.lookups = [shape.statement("ids_find", table=names.qualified(table)) for table in tables]

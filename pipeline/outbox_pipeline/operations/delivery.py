@@ -23,10 +23,10 @@ DELETABLE: Final = (Outcome.DELIVERED, Outcome.SUPERSEDED, Outcome.WRITTEN_OFF)
 STEP_SECONDS = 5.0  # between two lines of progress
 
 
-def ticker(conn: Connection, definition: Definition) -> Callable[[], None]:
-    """Return a function that sends a tick through each slot, so that an idle one confirms its rows.
+def heartbeat_sender(conn: Connection, definition: Definition) -> Callable[[], None]:
+    """Return a function that sends a heartbeat through each slot, so that an idle one confirms its rows.
 
-    No tick is written where it could harm the connector, or where the session may not write.
+    No heartbeat is written where it could harm the connector, or where the session may not write.
     """
 
     @cache
@@ -34,17 +34,17 @@ def ticker(conn: Connection, definition: Definition) -> Callable[[], None]:
         live = (one for one in definition.shards if catalog.read_slot(conn, one.postgres.slot) is not None)
         return [one for one in live if has_heartbeat_table(one) and not heartbeats.why_not(one)]
 
-    def tick() -> None:
+    def send_heartbeat() -> None:
         errors = psycopg.errors
         with suppress(errors.InsufficientPrivilege, errors.ReadOnlySqlTransaction, errors.UndefinedTable):
             for shard in shards():
                 heartbeats.write(conn, shard)
 
-    return tick
+    return send_heartbeat
 
 
 def catch_up(
-    reconciler: Reconciler, seconds: float, say: Say, tick: Callable[[], None] | None = None
+    reconciler: Reconciler, seconds: float, say: Say, send_heartbeat: Callable[[], None] | None = None
 ) -> Standing:
     """Move the checkpoint to the present, and say every few seconds what that waits for.
 
@@ -55,7 +55,9 @@ def catch_up(
     while True:
         left = deadline - time.monotonic()
         waits = left > 1
-        standing = reconciler.step(min(STEP_SECONDS, left) if waits else STEP_SECONDS, wait=waits, tick=tick)
+        standing = reconciler.step(
+            min(STEP_SECONDS, left) if waits else STEP_SECONDS, wait=waits, send_heartbeat=send_heartbeat
+        )
         began = began or standing.at
         if standing.unavailable or not standing.waiting_for or (standing.proven_at or 0.0) >= began:
             return standing

@@ -54,7 +54,7 @@ def find(
         shard=definition.shard,
         final=wait is None,
         wait=wait or 0.0,
-        tick=None if wait is None else delivery.ticker(pipeline.conn, definition),
+        send_heartbeat=None if wait is None else delivery.heartbeat_sender(pipeline.conn, definition),
         lock_holder=pipeline.conn.info.backend_pid,
     ) as found:
         rows = publishable(pipeline, found, include_unknown=include_unknown)
@@ -204,11 +204,14 @@ def write_off(
     wanted = {shape.parse_id(one) for one in ids}
     outcomes = (Outcome.UNKNOWN,) if only_unknown else UNRESOLVED
     with pipeline.locked(), Reconciler(definition, store=not dry_run) as reconciler:
-        tick = None if dry_run else delivery.ticker(conn, definition)
+        send_heartbeat = None if dry_run else delivery.heartbeat_sender(conn, definition)
         events, listed = 0, list[str]()
         if "id" in shape.columns and tables.read(conn, definition.outbox.table) is not None:
             with compare(
-                definition, wait=SETTLE_SECONDS, tick=tick, lock_holder=conn.info.backend_pid
+                definition,
+                wait=SETTLE_SECONDS,
+                send_heartbeat=send_heartbeat,
+                lock_holder=conn.info.backend_pid,
             ) as found:
                 numbers = found.numbers(*outcomes)
                 if wanted:

@@ -41,7 +41,7 @@ BATCH_PAGES = 128  # of 8 kB: a few thousand rows
 OLD_SNAPSHOT_SECONDS = 60.0
 SETTLE_SECONDS = 2.0  # old rows are not in flight on a working pipeline, so a longer wait gains nothing
 EXPIRED_REMEDY: Final = (
-    "keep outbox.keep well below the topics' retention.ms; to delete such rows, "
+    "set outbox.retention well below the topics' retention.ms; to delete such rows, "
     "set outbox.prune_expired: true"
 )
 
@@ -77,7 +77,7 @@ def read_clock(conn: Connection) -> datetime:
 
 
 def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneResult:
-    """Remove delivered rows that are older than the retention period `outbox.keep`.
+    """Remove delivered rows that are older than the retention period `outbox.retention`.
 
     The relay's history is pruned too. While the relay is the publisher, the outbox itself is left alone.
 
@@ -95,7 +95,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
         auxiliary.prune_dedup(pipeline, now)
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
-    before = now - definition.outbox.keep
+    before = now - definition.outbox.retention
     run = _Run(pipeline, relay_names(definition), shape, before, dry_run, PruneResult())
     live = relay_objects.read(conn, run.names)
     current = publisher.read_current(conn, definition)
@@ -128,7 +128,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
 
 
 def _nothing_verified(done: PruneResult, where: str) -> Refused:
-    old = f"{done.unverified:,} rows are older than outbox.keep"
+    old = f"{done.unverified:,} rows are older than outbox.retention"
     if done.expired == done.unverified:
         problem = f"{old}, but their records have expired: only the checkpoint says that they were delivered"
         return Refused(problem, where=where, remedy=EXPIRED_REMEDY)
@@ -185,12 +185,14 @@ def _find_deletable(run: _Run) -> _Deletable:
     conn, definition, say = run.pipeline.conn, run.pipeline.definition, run.pipeline.say
     if definition.has_kafka:
         preflight.event_topics(definition)
-    tick = None if run.dry_run else delivery.ticker(conn, definition)
+    send_heartbeat = None if run.dry_run else delivery.heartbeat_sender(conn, definition)
     with Reconciler(definition, store=not run.dry_run) as reconciler:
         if reconciler.standing().stored:  # or the checkpoint would see rows vanish that it has not compared
-            delivery.catch_up(reconciler, SETTLE_SECONDS, say, tick)
+            delivery.catch_up(reconciler, SETTLE_SECONDS, say, send_heartbeat)
         say("comparing the old rows with the topics")
-        with compare(definition, before=run.before, wait=SETTLE_SECONDS, tick=tick) as comparison:
+        with compare(
+            definition, before=run.before, wait=SETTLE_SECONDS, send_heartbeat=send_heartbeat
+        ) as comparison:
             comparison.correct(reconciler)
             numbers = comparison.numbers(*delivery.DELETABLE)
             if not definition.outbox.prune_expired:

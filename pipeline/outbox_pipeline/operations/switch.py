@@ -377,7 +377,7 @@ def _refuse_waiting_rows(pipeline: Pipeline, count: LiteralString, **values: int
     if waiting:
         raise Refused(
             f"{waiting} rows wait behind dead letters, and the connector would never publish them",
-            remedy="requeue or discard the dead letters (outboxctl dead-letters outbox), then switch again",
+            remedy="retry or discard the dead letters (outboxctl dead-letters outbox), then switch again",
         )
 
 

@@ -88,7 +88,10 @@ def _plan(
 
 def read_heartbeat(conn: Connection, definition: Definition) -> tuple[dict[str, list[str]], list[str]]:
     """Read the privileges of the roles that need some and exist, and the publications that list the table."""
-    name, roles = definition.heartbeat_table, [definition.postgres.connector.user, *_tickers(definition)]
+    name, roles = (
+        definition.heartbeat_table,
+        [definition.postgres.connector.user, *_heartbeat_senders(definition)],
+    )
     values = {"schema": name.schema, "table": name.name, "roles": roles}
     ((privileges, named_by),) = conn.execute(statements.get("heartbeat_read"), values)
     return privileges, named_by
@@ -130,19 +133,21 @@ def drop_heartbeat(conn: Connection, definition: Definition) -> None:
     conn.execute(statements.compose("heartbeat_drop", table=definition.heartbeat_table))
 
 
-def _tickers(definition: Definition) -> tuple[str, ...]:
+def _heartbeat_senders(definition: Definition) -> tuple[str, ...]:
     """List the roles that write to the table, besides its owner."""
-    if definition.watch.ticker is not None:
+    if definition.watch.heartbeat_interval is not None:
         return definition.watch.roles or definition.outbox.writers
     return (definition.postgres.connector.user,) if definition.ownership.our_connector else ()
 
 
 def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> Iterator[Change]:
-    connector, tickers = definition.postgres.connector.user, _tickers(definition)
-    for role in dict.fromkeys((connector, *tickers)):
+    connector, heartbeat_senders = definition.postgres.connector.user, _heartbeat_senders(definition)
+    for role in dict.fromkeys((connector, *heartbeat_senders)):
         if role not in (connector, *definition.watch.roles, *privileges):
             continue  # apply does not create it
-        want, text = (_TO_WRITE, "heartbeat_grant") if role in tickers else ({"SELECT"}, "grant_select")
+        want, text = (
+            (_TO_WRITE, "heartbeat_grant") if role in heartbeat_senders else ({"SELECT"}, "grant_select")
+        )
         if lacking := sorted(want - set(privileges.get(role, ()))):
             change = FieldChange(f"{', '.join(lacking)} for {role}", "missing", "granted")
             yield (
@@ -172,7 +177,7 @@ def plan_dedup(conn: Connection, definition: Definition) -> ObjectPlan:
 
 
 def prune_dedup(pipeline: Pipeline, now: datetime) -> None:
-    """Delete the keys that are older than `outbox.keep` and KEPT_AT_LEAST, in batches that commit alone.
+    """Delete the keys that are older than `outbox.retention` and KEPT_AT_LEAST, in batches that commit alone.
 
     Keys are no events, so this asks for no proof of delivery.
     """
@@ -183,7 +188,7 @@ def prune_dedup(pipeline: Pipeline, now: datetime) -> None:
     if not _read_dedup(conn, name, [])[1]:
         pipeline.say(f"old dedup keys are kept: role {conn.info.user} lacks SELECT or DELETE on {name}")
         return
-    values = {"before": now - max(outbox.keep, KEPT_AT_LEAST), "rows": _PRUNED_AT_ONCE}
+    values = {"before": now - max(outbox.retention, KEPT_AT_LEAST), "rows": _PRUNED_AT_ONCE}
     while conn.execute(statements.compose("dedup_prune", table=name), values).rowcount == _PRUNED_AT_ONCE:
         pass
 

@@ -48,10 +48,10 @@ _PLAN_SOURCE = "outboxctl plan"
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The findings, the worst first, and the objects that could not be read (`unseen`)."""
+    """The findings, the worst first, and the objects that could not be read (`unreachable`)."""
 
     findings: tuple[Finding, ...]
-    unseen: tuple[str, ...]
+    unreachable: tuple[str, ...]
 
     @property
     def severity(self) -> Severity:
@@ -68,7 +68,7 @@ class Report:
         - 4: there is a warning.
         - 0: none of the above.
         """
-        if self.unseen and self.severity is not Severity.CRITICAL:
+        if self.unreachable and self.severity is not Severity.CRITICAL:
             return ExitCode.UNREACHABLE
         return self.severity.exit_code
 
@@ -77,7 +77,7 @@ class Report:
         return {
             "severity": self.severity.value,
             "findings": [found.document() for found in self.findings],
-            "unseen": list(self.unseen),
+            "unreachable": list(self.unreachable),
         }
 
 
@@ -88,7 +88,7 @@ def examine(pipeline: Pipeline) -> Report:
     gap, they record it.
 
     Raises Unreachable if PostgreSQL does not answer. If Kafka or Kafka Connect does not answer, no
-    error is raised. Instead, the report's `unseen` field lists the objects that could not be checked.
+    error is raised. Instead, the report's `unreachable` field lists the objects that could not be checked.
     Kafka and Connect are queried concurrently, so their time-outs do not add up.
     """
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
@@ -107,31 +107,33 @@ def examine(pipeline: Pipeline) -> Report:
         source = "tables OUTBOX_checkpoint and OUTBOX_gap"
         found.append(Finding(EVENTS_MISSING, Severity.CRITICAL, cause, RECOVERY, source))
     found += _transport_findings(conn, definition)
-    unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
-    if not any(planned.unseen for planned in plan.objects if planned.kind == event_topics.KIND):
+    unreachable = [
+        f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
+    ]
+    if not any(planned.unreachable for planned in plan.objects if planned.kind == event_topics.KIND):
         try:
             found += event_topics.replica_findings(event_topics.read_cluster(definition))
             if not declared:  # a topic may have the broker's default
                 found += checks.retention(definition, event_topics.read_retentions(definition))
         except OutboxError as error:
-            unseen.append(str(error))
+            unreachable.append(str(error))
     connect_answers = not any(
-        planned.unseen for planned in plan.objects if planned.kind == debezium_connector.KIND
+        planned.unreachable for planned in plan.objects if planned.kind == debezium_connector.KIND
     )
     connector_findings = _connector_findings if definition.connect.has_api else external_connector.findings
     if connect_answers:
         try:
             found += debezium_connector.version_findings(client, definition)
         except OutboxError as error:
-            unseen.append(str(error))
+            unreachable.append(str(error))
     for shard in pipeline.shards:
         found += _heartbeat_findings(conn, client if connect_answers else None, shard.definition)
         if connect_answers:
             try:
                 found += connector_findings(shard)
             except OutboxError as error:
-                unseen.append(str(error))
-    return _report(definition, found, unseen)
+                unreachable.append(str(error))
+    return _report(definition, found, unreachable)
 
 
 def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
@@ -144,22 +146,24 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
         cause = f"slot {slot.name} exists: a connector publishes this outbox, so the relay does not start"
         step = NextStep(publisher.with_kafka(definition, "run outboxctl switch --to relay"))
         found.append(Finding("two_publishers", Severity.CRITICAL, cause, step))
-    unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
-    if not unseen and (source := destination.source()):
+    unreachable = [
+        f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
+    ]
+    if not unreachable and (source := destination.source()):
         try:
             with closing(source):
                 sample = source.look()
             found += sample.faults
-            unseen += sample.notes
+            unreachable += sample.notes
         except OutboxError as error:
-            unseen.append(str(error))
-    return _report(definition, found, unseen)
+            unreachable.append(str(error))
+    return _report(definition, found, unreachable)
 
 
 def examine_without_outbox(definition: Definition) -> Report:
     """Check a connector of ordinary tables, or a slot alone. Writes nothing.
 
-    What cannot be read, because PostgreSQL or Kafka Connect does not answer, is listed as `unseen`.
+    What cannot be read, because PostgreSQL or Kafka Connect does not answer, is listed as `unreachable`.
     """
     found: list[Finding] = []
     try:
@@ -201,20 +205,20 @@ def _of_slot(definition: Definition) -> Iterator[Finding]:
             yield Finding(code, Severity.CRITICAL, f"slot {name} is missing or lost", RECOVERY)
 
 
-def _report(definition: Definition, found: list[Finding], unseen: list[str]) -> Report:
+def _report(definition: Definition, found: list[Finding], unreachable: list[str]) -> Report:
     target = CommandTarget.of(definition)
     unique = dict.fromkeys(
         replace(one, next_step=target.address(one.next_step)) for one in _with_position_next_step(found)
     )
     order = list(Severity)
-    return Report(tuple(sorted(unique, key=lambda f: -order.index(f.severity))), tuple(unseen))
+    return Report(tuple(sorted(unique, key=lambda f: -order.index(f.severity))), tuple(unreachable))
 
 
 def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
     title = f"{planned.kind} {planned.name}"
     for warning in planned.warnings:
         yield Finding(f"{planned.kind}_warning", Severity.WARNING, warning, NextStep(), _PLAN_SOURCE)
-    if planned.state is State.PRESENT or planned.unseen:
+    if planned.state is State.PRESENT or planned.unreachable:
         return
     fields = ", ".join(f"{change.field} is {change.have}" for change in planned.changes[:3])
     vital = planned.kind in _VITAL or planned.state is State.BLOCKED
@@ -250,9 +254,11 @@ def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding
     if live is None or live.lost:
         return  # the plan reports it
     name, source = definition.postgres.slot, "PostgreSQL docs, pg_replication_slots"
-    if live.in_rescue_window:
+    if live.unreserved:
         cause = f"slot {name} is about to be lost: the next checkpoint may remove WAL it needs"
-        yield Finding("rescue_window", Severity.CRITICAL, cause, NextStep("start the connector now"), source)
+        yield Finding(
+            "slot_unreserved", Severity.CRITICAL, cause, NextStep("start the connector now"), source
+        )
     elif live.wal_status == "extended":
         cause = f"slot {name} keeps more WAL than max_wal_size"
         yield Finding(
@@ -302,7 +308,7 @@ def _transaction_findings(conn: Connection) -> Iterator[Finding]:
 def _heartbeat_findings(
     conn: Connection, client: ConnectClient | None, definition: Definition
 ) -> Iterator[Finding]:
-    if definition.watch.ticker is None or slots.has_ticker(conn):
+    if definition.watch.heartbeat_interval is None or slots.has_heartbeat_sender(conn):
         return
     reason = (
         "Kafka Connect does not answer"
@@ -310,7 +316,7 @@ def _heartbeat_findings(
         else heartbeats.why_not(definition, client=client, only_ours=True)
     )
     cause = "no process sends the heartbeat: the slot of an idle outbox does not advance and WAL accumulates"
-    remedy = "run outboxctl watch (or watch --tick-only) as a service"
+    remedy = "run outboxctl watch (or watch --heartbeat-only) as a service"
     if reason:
         cause += f"; outboxctl watch would not send it either: {reason}"
         remedy = (
@@ -333,7 +339,7 @@ def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
     if config is None:
         return
     yield from checks.check(
-        (client.stored_config(name) or {}) | config,  # with the secrets that connect.keep leaves out
+        (client.stored_config(name) or {}) | config,  # with the secrets that connect.preserve leaves out
         debezium=version,
         postgres_major=major,
         table=captured_table.read(conn, config),

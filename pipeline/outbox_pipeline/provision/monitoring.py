@@ -1,7 +1,7 @@
 """Plan the roles of `watch.roles` and their grants.
 
 A monitoring role can read the events and write what the watch remembers. It can neither write nor delete an
-event, and has no REPLICATION. `auxiliary` lets it write ticks.
+event, and has no REPLICATION. `auxiliary` lets it write heartbeats.
 """
 
 from __future__ import annotations

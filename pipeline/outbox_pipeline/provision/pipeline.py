@@ -147,7 +147,7 @@ def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[Provi
 def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """Return what `compare` does, with the warnings that concern the whole pipeline.
 
-    The first slot has those about missing events and ticks, the first connector that about its version.
+    The first slot has those about missing events and heartbeats, the first connector that about its version.
     Raises Unsupported if `apply` would.
     """
     if difference := origin.read(pipeline.conn, pipeline.definition).difference:
@@ -163,7 +163,9 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     if first is None:
         return Plan(objects)
     warnings = [*first.warnings, *auxiliary.loss_warnings(pipeline)]
-    if pipeline.definition.watch.ticker is not None and not slots.has_ticker(pipeline.conn):
+    if pipeline.definition.watch.heartbeat_interval is not None and not slots.has_heartbeat_sender(
+        pipeline.conn
+    ):
         warnings.append(
             "no process sends the heartbeat, so an idle slot does not advance: run outboxctl watch as a "
             "service. If apply did not create the connector, see docs/explanation/slots.md first: by "
@@ -174,14 +176,14 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 
 def _seen_connector(objects: Iterable[ObjectPlan]) -> ObjectPlan | None:
     """Return the plan of the first connector, if Kafka Connect has answered."""
-    return next((one for one in objects if one.kind == debezium_connector.KIND and not one.unseen), None)
+    return next((one for one in objects if one.kind == debezium_connector.KIND and not one.unreachable), None)
 
 
 def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """Compare every object of the pipeline with the definition, and return the plan. Changes nothing.
 
     PostgreSQL, Kafka and Connect are queried concurrently, so that their time-outs do not add up. If
-    Kafka or Connect does not answer, the plan marks that service's objects as blocked and `unseen`.
+    Kafka or Connect does not answer, the plan marks that service's objects as blocked and `unreachable`.
 
     If the shards that exist in PostgreSQL differ from those in the definition, no change is safe. The plan
     then reports only this mismatch.
@@ -215,7 +217,7 @@ def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[Ob
             except Unreachable as error:
                 silent = error
         why = f"could not be read: {silent.where + ': ' if silent.where else ''}{silent.problem}"
-        found.append(blocked(step.kind, step.name, why, silent.remedy, unseen=True))
+        found.append(blocked(step.kind, step.name, why, silent.remedy, unreachable=True))
     return tuple(found)
 
 
@@ -342,7 +344,7 @@ def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Fai
     if found:
         first, others = found[0], [f"{planned.kind} {planned.name}: {planned.why}" for planned in found[1:]]
         also = f" (also {'; '.join(others)})" if others else ""
-        kind = Unreachable if first.unseen else Refused if first.guarded else error
+        kind = Unreachable if first.unreachable else Refused if first.guarded else error
         raise kind(first.why + also, where=f"{first.kind} {first.name}", remedy=first.remedy)
 
 

@@ -103,7 +103,7 @@ def compare(
     shard: CaptureShard | None = None,
     wait: float = 0.0,
     final: bool = False,
-    tick: Callable[[], object] | None = None,
+    send_heartbeat: Callable[[], object] | None = None,
     on_records: OnRecords | None = None,
     messages: bool = False,
     other_topics: Iterable[str] = (),
@@ -116,8 +116,8 @@ def compare(
 
     It waits up to `wait` seconds for rows in flight. `final` says that the publisher is stopped, so that no
     row is in flight. With `on_records` the whole topics are read, also `other_topics`, and it gets the
-    records with an id, and their `messages` if that is set. For `tick` and `lock_holder` see `Reconciler`.
-    Raises OutboxError.
+    records with an id, and their `messages` if that is set. For `send_heartbeat` and `lock_holder` see
+    `Reconciler`. Raises OutboxError.
     """
     whole = definition.whole
     with Reconciler(whole, store=False) as reconciler:
@@ -141,7 +141,7 @@ def compare(
             if on_records:
                 run.observe(on_records, other_topics, messages=messages)
             with lender(whole)() as kafka:
-                comparison = run.compare(kafka, wait, tick, lock_holder, final=final)
+                comparison = run.compare(kafka, wait, send_heartbeat, lock_holder, final=final)
         except psycopg.Error as error:
             raise postgres.failure(error) from error
         yield comparison
@@ -203,7 +203,7 @@ class Run:
         self,
         kafka: Topics,
         wait: float,
-        tick: Callable[[], object] | None,
+        send_heartbeat: Callable[[], object] | None,
         lock_holder: int | None,
         *,
         final: bool,
@@ -224,7 +224,7 @@ class Run:
         )
         checkpoint.relayed = not final and this.is_relayed()
         deadline = inf
-        for number, _ in enumerate(pauses(inf, tick, lambda: not checkpoint.relayed)):
+        for number, _ in enumerate(pauses(inf, send_heartbeat, lambda: not checkpoint.relayed)):
             rows.refresh()
             rows.state = replace(rows.state, sequence=sequence)
             shards = self._definition.postgres.shards

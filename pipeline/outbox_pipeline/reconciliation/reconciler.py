@@ -153,12 +153,13 @@ class Reconciler:
         self._session = None
 
     def step(
-        self, seconds: float = 2.0, *, wait: bool = False, tick: Callable[[], object] | None = None
+        self, seconds: float = 2.0, *, wait: bool = False, send_heartbeat: Callable[[], object] | None = None
     ) -> Standing:
         """Compare the rows and records that are new, for about `seconds` at most, and store the checkpoint.
 
-        With `wait`, it goes on until every row committed before the call is decided. It then calls `tick`
-        once a second while rows wait for a slot's confirmation, which an idle slot gives only after a tick.
+        With `wait`, it goes on until every row committed before the call is decided. It then calls
+        `send_heartbeat` once a second while rows wait for a slot's confirmation, which an idle slot gives
+        only after a heartbeat.
         """
         deadline = time.monotonic() + seconds
 
@@ -172,7 +173,7 @@ class Reconciler:
                 return self._standing(rows)
             assert self._session is not None
             began, checkpoint, routing = rows.state.at, self._checkpoint, self._session[2]
-            for _ in pauses(deadline, tick, awaits_slot):
+            for _ in pauses(deadline, send_heartbeat, awaits_slot):
                 with self._borrow_kafka() as kafka:
                     Round(self._definition, routing, checkpoint, rows, kafka, deadline).run(self._lock_holder)
                 if (checkpoint.proven_at or 0) >= began or not (wait or _needs_another_round(checkpoint)):

@@ -50,7 +50,7 @@ from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames, IdKind, O
 
 WINDOW: Final = 250_000  # positions for each query
 POLL_SECONDS: Final = 0.1
-TICK_SECONDS: Final = 1.0
+HEARTBEAT_SECONDS: Final = 1.0
 SKEW_SECONDS: Final = 60.0  # by which a writer's clock may be ahead of the publisher's
 ZONE_SECONDS: Final = 14 * 3600.0  # by which a local time can be ahead of UTC
 POOLS: Final[PerCluster[ClientPool[KafkaClients]]] = PerCluster(ClientPool)
@@ -111,14 +111,16 @@ def _borrowed(pool: ClientPool[KafkaClients], settings: Kafka) -> Iterator[Kafka
             raise Unreachable(error.args[0].str(), where=kafka.servers, remedy="run it again") from error
 
 
-def pauses(deadline: float, tick: Callable[[], object] | None, wanted: Callable[[], bool]) -> Iterator[None]:
-    """Yield at once, and then after each short pause until `deadline`. Ticks once a second if `wanted`."""
-    ticked = -TICK_SECONDS
+def pauses(
+    deadline: float, send_heartbeat: Callable[[], object] | None, wanted: Callable[[], bool]
+) -> Iterator[None]:
+    """Yield at once, and then after each short pause until `deadline`. Sends heartbeats if `wanted`."""
+    sent_at = -HEARTBEAT_SECONDS
     yield
     while (now := time.monotonic()) < deadline:
-        if tick and now >= ticked + TICK_SECONDS and wanted():
-            tick()
-            ticked = now
+        if send_heartbeat and now >= sent_at + HEARTBEAT_SECONDS and wanted():
+            send_heartbeat()
+            sent_at = now
         time.sleep(POLL_SECONDS)
         yield
 

@@ -1,4 +1,4 @@
-"""The outbox's dead letters, rows that can never be published: add, list, requeue or discard them."""
+"""The outbox's dead letters, rows that can never be published: add, list, retry or discard them."""
 
 from __future__ import annotations
 
@@ -78,13 +78,13 @@ def count_blocked(conn: Connection, definition: Definition) -> int:
     return int(row[0]) if row else 0
 
 
-def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
+def retry(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
     """Move dead letters back to their original outbox positions, and return how many were moved.
 
     Publishing of the affected aggregates resumes with these rows. Runs as one statement. Raises Failed if a
     row violates an outbox constraint. Such a row must first be corrected in the dead-letter table.
     """
-    name = outbox_shape.read(conn, definition.outbox).variant("relay_requeue_dead_letters")
+    name = outbox_shape.read(conn, definition.outbox).variant("relay_retry_dead_letters")
     try:
         return _change(conn, definition, name, ids)
     except psycopg.errors.IntegrityError as error:

@@ -101,7 +101,7 @@ def _with_dead_letters(
     for at, row in enumerate(rows):
         aggregate = (row.aggregate_type, row.aggregate_id)
         if aggregate in blocked:
-            continue  # the row stays in the outbox until the dead letter is requeued or discarded
+            continue  # the row stays in the outbox until the dead letter is retried or discarded
         if at in causes:
             dead_letters.append((row, causes[at]))
             if on_poison is OnPoison.BLOCK_AGGREGATE:

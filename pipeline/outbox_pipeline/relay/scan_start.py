@@ -3,7 +3,7 @@
 Deleted rows stay in the index for as long as any snapshot can see them. If a transaction stays open for ten
 minutes, a scan from the start of the index must skip ten minutes of deleted events for every batch. Workers
 avoid this by remembering a "scan start" for each stripe: a position below which the stripe has no rows.
-It never moves past a dead letter, which may be requeued at its old position at any time.
+It never moves past a dead letter, which may be retried at its old position at any time.
 
 The scan start must never move past a row that is not committed yet. A worker finds a safe limit like this:
 

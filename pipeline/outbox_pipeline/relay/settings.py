@@ -29,7 +29,7 @@ class OnPoison(StrEnum):
     """The policy for handling a row that can never be published."""
 
     SKIP = "skip"  # later events of the aggregate are published without it
-    BLOCK_AGGREGATE = "block_aggregate"  # they wait until the dead letter is requeued or discarded
+    BLOCK_AGGREGATE = "block_aggregate"  # they wait until the dead letter is retried or discarded
     STOP = "stop"  # the relay exits, and the row stays in the outbox
 
 

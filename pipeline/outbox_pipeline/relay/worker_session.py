@@ -214,7 +214,7 @@ class RelaySession:
     def add_dead_letter(self, row: Row, cause: str, *, attempts: int, blocks: bool) -> None:
         """Move a row from the outbox to the dead-letter table, recording `cause` and `attempts`.
 
-        With `blocks`, later events of the same aggregate wait until the row is requeued or discarded.
+        With `blocks`, later events of the same aggregate wait until the row is retried or discarded.
         """
         values = {"id": row.id, "cause": cause, "attempts": attempts, "blocks": blocks}
         name = self.row_format.shape.variant("relay_add_dead_letter")

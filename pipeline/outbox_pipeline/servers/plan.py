@@ -68,7 +68,7 @@ class ObjectPlan:
     why: str = ""
     remedy: str = ""
     warnings: tuple[str, ...] = ()
-    unseen: bool = False  # blocked because the object could not be read
+    unreachable: bool = False  # blocked because the object could not be read
     guarded: bool = False  # blocked because a change would replace a working object that apply did not create
     sql: tuple[sql.Composed, ...] = field(default=(), repr=False)
 
@@ -83,7 +83,7 @@ class ObjectPlan:
             "why": self.why,
             "remedy": self.remedy,
             "warnings": list(self.warnings),
-            "unseen": self.unseen,
+            "unreachable": self.unreachable,
         }
 
 
@@ -104,7 +104,7 @@ class Plan:
         It is 6 if one of the pipeline's objects, such as a table or topic, could not be read. Otherwise it is
         3 if an object differs from the definition file, and 0 if all objects match.
         """
-        if any(planned.unseen for planned in self.objects):
+        if any(planned.unreachable for planned in self.objects):
             return ExitCode.UNREACHABLE
         return ExitCode.DIFFERENT if self.differences else ExitCode.OK
 
@@ -166,11 +166,17 @@ def removal_of(kind: str, name: str, exists: bool, keep: str = "") -> Removal:
 
 
 def blocked(
-    kind: str, name: str, why: str, remedy: str, *, changes: Iterable[FieldChange] = (), unseen: bool = False
+    kind: str,
+    name: str,
+    why: str,
+    remedy: str,
+    *,
+    changes: Iterable[FieldChange] = (),
+    unreachable: bool = False,
 ) -> ObjectPlan:
     """Build the plan of an object that apply must not change."""
     return ObjectPlan(
-        kind, name, State.BLOCKED, changes=tuple(changes), why=why, remedy=remedy, unseen=unseen
+        kind, name, State.BLOCKED, changes=tuple(changes), why=why, remedy=remedy, unreachable=unreachable
     )
 
 

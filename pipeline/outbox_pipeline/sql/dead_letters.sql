@@ -120,7 +120,7 @@ FROM (
 ) AS page
 ORDER BY failed_at, position
 
--- name: relay_requeue_dead_letters
+-- name: relay_retry_dead_letters
 -- Move dead letters back into the outbox with their ids and positions, and wake the workers.
 WITH gone AS (
     DELETE FROM {dead_letter} WHERE id = ANY (%(ids)s::uuid[]) RETURNING *
@@ -139,7 +139,7 @@ back AS (
 )
 SELECT id, pg_notify({channel_name}, '') FROM back
 
--- name: relay_requeue_dead_letters_adopted
+-- name: relay_retry_dead_letters_adopted
 -- Move dead letters back into an outbox with custom columns, and wake the workers.
 WITH gone AS (
     DELETE FROM {dead_letter} WHERE id = ANY (%(ids)s::{id_type}[]) RETURNING original

@@ -1,4 +1,4 @@
--- The heartbeat table: ticks and canaries.
+-- The heartbeat table: heartbeats and canaries.
 
 -- name: heartbeat_create
 -- Create the heartbeat table. Its key keeps DELETE working if a publication of all tables covers it. Needs CREATE on the schema.
@@ -13,7 +13,7 @@ CREATE TABLE {table} (
 DROP TABLE {table}
 
 -- name: heartbeat_grant
--- Let a role write ticks. Needs ownership of the heartbeat table.
+-- Let a role write heartbeats. Needs ownership of the heartbeat table.
 GRANT SELECT, INSERT, DELETE ON {table} TO {role}
 
 -- name: heartbeat_read

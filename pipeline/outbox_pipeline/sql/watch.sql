@@ -208,9 +208,9 @@ SELECT jsonb_build_object(
         )
         FROM outbox AS o, totals AS t
     ),
-    'tickers', (
+    'heartbeat_senders', (
         SELECT count(*) FROM pg_stat_activity
-        WHERE application_name = %(ticker)s AND %(ticker)s <> '' AND datname = current_database()
+        WHERE application_name = %(heartbeat_sender)s AND %(heartbeat_sender)s <> '' AND datname = current_database()
     )
 ) AS sample
 

@@ -31,7 +31,7 @@ from outbox_pipeline.watch.rules import (
 )
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import Unseen, Verdict, rank
+from outbox_pipeline.watch.verdict import UnreachableSource, Verdict, rank
 
 CHANGES_KEPT = 50
 
@@ -53,7 +53,7 @@ class Assessment:
             for seen in (sample.postgres, sample.connect, sample.kafka, sample.destination)
             if seen is not None
         ]
-        return bool(asked) and len(sample.unseen) == len(asked)
+        return bool(asked) and len(sample.unreachable) == len(asked)
 
 
 @dataclass(slots=True)
@@ -119,7 +119,9 @@ def verdict_of(facts: Facts) -> Verdict:
         next_step=first.next_step,
         evidence=first.evidence,
         findings=tuple(finding for finding in others if finding.code not in delivery.NO_FAULT),
-        unseen=tuple(one for one in facts.sample.unseen if not (by_relay and one.source == "connect")),
+        unreachable=tuple(
+            one for one in facts.sample.unreachable if not (by_relay and one.source == "connect")
+        ),
         notes=(*facts.notes, *filter(None, _notes(facts))),
         seconds_left=facts.left,
         catch_up_seconds=facts.eta if first.code == "catching_up" else None,
@@ -161,9 +163,9 @@ def _notes(facts: Facts) -> Iterator[str]:
         yield facts.connect.too_old
     if not relay.relayed(facts):
         if sample.foreign and not sample.drift:
-            yield f"{sample.foreign}: this connector gets no ticks, and outboxctl watch only observes it"
-        elif sample.no_tick:
-            yield f"no tick is sent: {sample.no_tick}"
+            yield f"{sample.foreign}: this connector gets no heartbeats, and outboxctl watch only observes it"
+        elif sample.why_no_heartbeat:
+            yield f"no heartbeat is sent: {sample.why_no_heartbeat}"
     if sample.disk.problem:
         yield sample.disk.problem
     if facts.left is not None and (advice := without_disk_size(sample, facts.wal_rate)):
@@ -202,7 +204,9 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
         ranked[0].verdict,
         cause=named.pop(first.code).cause,
         findings=tuple(named.values()),
-        unseen=tuple({unseen.source: unseen for one in verdicts for unseen in one.unseen}.values()),
+        unreachable=tuple(
+            {unreachable.source: unreachable for one in verdicts for unreachable in one.unreachable}.values()
+        ),
         notes=tuple(dict.fromkeys(note for one in verdicts for note in one.notes)),
         shards=verdicts,
     )
@@ -232,20 +236,20 @@ class Remarks:
 
     same_cause: str  # the headlines of the findings that the verdict explains; empty if there are none
     findings: tuple[Finding, ...]  # the other faults
-    unseen: tuple[Unseen, ...]  # the servers that did not answer, unless a finding says so
+    unreachable: tuple[UnreachableSource, ...]  # the servers that did not answer, unless a finding says so
 
 
 def remarks(verdict: Verdict) -> Remarks:
     """Fold the findings that have the same cause as the verdict into one line."""
     # A server that refuses our login is running, so it neither explains an outage nor is explained by one.
-    refused = {f"{one.source}_unreachable" for one in verdict.unseen if one.refused}
+    refused = {f"{one.source}_unreachable" for one in verdict.unreachable if one.refused}
     explained = frozenset() if verdict.key in refused else declared()[verdict.key].explains - refused
     faults = [found for found in verdict.findings if found.severity is not Severity.OK]
     codes = [found.code for found in faults]
     return Remarks(
         ". ".join(declared()[code].headline for code in codes if code in explained),
         tuple(found for found in faults if found.code not in explained),
-        tuple(one for one in verdict.unseen if f"{one.source}_unreachable" not in (verdict.key, *codes)),
+        tuple(one for one in verdict.unreachable if f"{one.source}_unreachable" not in (verdict.key, *codes)),
     )
 
 
@@ -264,8 +268,8 @@ class WatchCounts:
     pipeline: str = ""
     samples: int = 0
     sample_seconds: float = 0.0
-    ticks: int = 0
-    failed_ticks: int = 0
+    heartbeats: int = 0
+    failed_heartbeats: int = 0
     restarts: int = 0
     refused_restarts: int = 0
     maintenance_failures: int = 0

@@ -36,7 +36,7 @@ class SecondsLeft:
 
 
 @dataclass(frozen=True, slots=True)
-class Unseen:
+class UnreachableSource:
     """A source that could not be sampled, and why."""
 
     source: str
@@ -55,7 +55,7 @@ class Verdict:
     next_step: NextStep
     evidence: Mapping[str, object]
     findings: tuple[Finding, ...]  # outranked by the verdict, most important first
-    unseen: tuple[Unseen, ...]
+    unreachable: tuple[UnreachableSource, ...]
     notes: tuple[str, ...]  # breaks in the history (restart, failover, recreated slot), missing rights
     seconds_left: SecondsLeft | None
     catch_up_seconds: float | None

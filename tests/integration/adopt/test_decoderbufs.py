@@ -57,7 +57,7 @@ def test_it_is_watched_and_moves_to_pgoutput(
     status = example.run("--json", "--connector", name, "status", "--no-history").document()
     assert (status["verdict"], status["slot"]["active"]) == ("unverified", True)
     assert "decoderbufs" in example.run("--connector", name, "slots").out
-    assert example.run("--json", "--connector", name, "doctor", exits=None).document()["unseen"] == []
+    assert example.run("--json", "--connector", name, "doctor", exits=None).document()["unreachable"] == []
     example.run("--connector", name, "audit")
     assert "move-to-pgoutput" in example.run("adopt", "--connector", name, exits=ExitCode.REFUSED).err
 

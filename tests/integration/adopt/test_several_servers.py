@@ -55,10 +55,10 @@ def test_a_slot_of_the_same_name_on_another_server_is_not_seen(
         try:
             login = {"database.user": role, "database.password": "${env:OUTBOX_CDC_PASSWORD}"}
             existing.client.put_config(name, existing.config(tables_connector(**login)))
-            unseen = status_of(existing)
-            assert (unseen["verdict"], unseen["slot"]) == ("postgres_unreachable", None)
+            unreachable = status_of(existing)
+            assert (unreachable["verdict"], unreachable["slot"]) == ("postgres_unreachable", None)
             variable = f"OUTBOX_PG_ADMIN_127_0_0_1_{stack.environ['PGPORT']}"
-            assert variable in unseen["next_step"]["advice"]
+            assert variable in unreachable["next_step"]["advice"]
             fleet = existing.run("--json", "--url", stack.connect_url, exits=None).document()
             assert [one["slot"] for one in fleet["pipelines"] if one["pipeline"] == name] == [None]
             for command in (("doctor",), ("slots",), ("connectors", "offsets", "show")):
@@ -88,6 +88,6 @@ def test_an_address_that_means_nothing_here_is_recognized_by_the_offset(
     assert status_of(existing)["verdict"] == "slot_missing", "the server is remembered"
 
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another machine"))
-    unseen = status_of(existing)
-    assert unseen["verdict"] == "postgres_unreachable"
-    assert f"it has no slot {name}" in unseen["cause"]
+    unreachable = status_of(existing)
+    assert unreachable["verdict"] == "postgres_unreachable"
+    assert f"it has no slot {name}" in unreachable["cause"]

@@ -70,7 +70,7 @@ def test_consumers_see_no_difference(existing: ExistingOutbox, setup: StockSetup
     audited = existing.run("--json", "audit").document()
     assert [audited[name] for name in ("missing_count", "duplicated", "unexpected")] == [0, 0, 0]
     if setup is MIXED_CASE_AVRO:  # its publication FOR ALL TABLES covers the history too
-        existing.edit("\noutbox:\n", "\noutbox:\n  keep: 1ms\n")
+        existing.edit("\noutbox:\n", "\noutbox:\n  retention: 1ms\n")
         assert existing.run("--json", "prune").document()["rows"] == len(existing.written)
 
 
@@ -97,7 +97,7 @@ def _adopt(existing: ExistingOutbox) -> None:
     changed = {key for key in {*before, *after} if before.get(key) != after.get(key)}
     assert changed == {change.split(": ")[1] for change in announced if change.startswith("connector")}
     existing.run("plan")
-    existing.run("watch", "--tick-only", "--once")
+    existing.run("watch", "--heartbeat-only", "--once")
 
 
 def _set_up_relay(existing: ExistingOutbox) -> None:

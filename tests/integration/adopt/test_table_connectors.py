@@ -124,7 +124,7 @@ def test_verdicts(existing: ExistingOutbox) -> None:
         assert name in watch.get("/")
 
     assert "captured tables are quiet" in expect(existing, "heartbeat_missing", meanwhile=fill)["cause"]
-    expect(existing, "sink_not_acking", "--slot", name, meanwhile=fill)
+    expect(existing, "kafka_not_acking", "--slot", name, meanwhile=fill)
     with psycopg.connect(existing.database.conninfo) as long:
         long.execute("INSERT INTO other DEFAULT VALUES")
         pinned = expect(existing, "pinned_by_transaction", meanwhile=f"{fill}; {write}")
@@ -153,8 +153,8 @@ def take_a_new_snapshot(existing: ExistingOutbox, config: dict[str, str]) -> Non
     assert "new snapshot" in refused
     assert not ONLY_FOR_AN_OUTBOX.search(refused)
     assert (
-        look(existing, "doctor")["unseen"]
-        == existing.run("--json", "--slot", name, "doctor", exits=None).document()["unseen"]
+        look(existing, "doctor")["unreachable"]
+        == existing.run("--json", "--slot", name, "doctor", exits=None).document()["unreachable"]
         == []
     )
     existing.sql("INSERT INTO inventory.customers (name) VALUES ('in the gap')")

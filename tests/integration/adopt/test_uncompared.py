@@ -26,7 +26,7 @@ def test_rows_without_records_are_reported(
 ) -> None:
     def status_after_events() -> dict[str, Any]:
         existing.write(5)
-        existing.run("watch", "--tick-only", "--once")
+        existing.run("watch", "--heartbeat-only", "--once")
         return existing.run("--json", "status", "--interval", "0.5", exits=None).document()
 
     def stale() -> dict[str, Any] | None:

@@ -187,7 +187,7 @@ def test_rows_without_a_record_become_dead_letters_and_come_back(existing: Exist
     existing.run(*relay, exits=ExitCode.WARNING)
     existing.await_delivery()
     assert "cannot expand" in existing.run("dead-letters", "outbox", "list").out
-    existing.run("dead-letters", "outbox", "requeue", "--all")
+    existing.run("dead-letters", "outbox", "retry", "--all")
     assert existing.sql("SELECT outboxevent::text FROM outboxevent") == row
 
 

@@ -63,7 +63,7 @@ def test_canaries_travel_one_after_the_other_once_the_pipeline_runs(pipeline: Co
     assert positions == sorted(set(positions))
 
 
-def test_a_tick_is_not_taken_for_a_canary(
+def test_a_heartbeat_is_not_taken_for_a_canary(
     pipeline: ConnectedPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nor is another process's canary: only the id decides."""

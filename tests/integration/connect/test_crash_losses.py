@@ -68,13 +68,13 @@ class Case:
     overrides: Mapping[str, str] = field(default_factory=dict)
 
 
-def interleaved_then_tick(pipeline: ProvisionedPipeline, conninfo: str) -> None:
+def interleaved_then_heartbeat(pipeline: ProvisionedPipeline, conninfo: str) -> None:
     interleave(pipeline, conninfo)
-    pipeline.tick()
+    pipeline.send_heartbeat()
 
 
-def interleaved_with_tick(pipeline: ProvisionedPipeline, conninfo: str) -> None:
-    interleave(pipeline, conninfo, between=pipeline.tick)
+def interleaved_with_heartbeat(pipeline: ProvisionedPipeline, conninfo: str) -> None:
+    interleave(pipeline, conninfo, between=pipeline.send_heartbeat)
 
 
 def interleaved_then_stuck(pipeline: ProvisionedPipeline, conninfo: str) -> None:
@@ -93,27 +93,30 @@ def untriggered_copy(pipeline: ProvisionedPipeline, _: str) -> None:
 
 
 OURS = {
-    "open across the restart, a tick stored": Case(interleaved_then_tick, "INSERT", ends_after_restart=True),
+    "open across the restart, a heartbeat stored": Case(
+        interleaved_then_heartbeat, "INSERT", ends_after_restart=True
+    ),
     "commits while down, a row stored": Case(interleave, "INSERT"),
-    "commits while down, a tick right before the row": Case(interleaved_with_tick, "INSERT"),
-    "open across the restart, a tick right before the row": Case(
-        interleaved_with_tick, "INSERT", ends_after_restart=True
+    "commits while down, a heartbeat right before the row": Case(interleaved_with_heartbeat, "INSERT"),
+    "open across the restart, a heartbeat right before the row": Case(
+        interleaved_with_heartbeat, "INSERT", ends_after_restart=True
     ),
-    "task restarted, a tick right before the row": Case(
-        interleaved_with_tick, "INSERT", ends_after_restart=True, restart="restart"
+    "task restarted, a heartbeat right before the row": Case(
+        interleaved_with_heartbeat, "INSERT", ends_after_restart=True, restart="restart"
     ),
-    "commits while stopped, a tick right before the row": Case(
-        interleaved_with_tick, "INSERT", restart="stop"
+    "commits while stopped, a heartbeat right before the row": Case(
+        interleaved_with_heartbeat, "INSERT", restart="stop"
     ),
-    "a shard, a tick right before the row": Case(interleaved_with_tick, "INSERT", shards=2),
+    "a shard, a heartbeat right before the row": Case(interleaved_with_heartbeat, "INSERT", shards=2),
     "BEGIN read last, its first row stuck": Case(interleaved_then_stuck, "INSERT", stuck=True),
     "COPY page, 50 of 79 rows stored": Case(copy_stuck_at(51), "INSERT", stuck=True),
     "COPY page, exactly one row stored": Case(copy_stuck_at(2), "INSERT", stuck=True),
 }
-# With `ticker: off` the connector stores the COMMIT of a tick. Its own query would soon write a later one.
+# With `heartbeat_interval: off` the connector stores the COMMIT of a heartbeat.
+# Its own query would soon write a later one.
 OWN_HEARTBEAT = {
-    "the COMMIT of a tick stored": Case(
-        interleaved_with_tick, "COMMIT", overrides={"heartbeat.interval.ms": "500"}
+    "the COMMIT of a heartbeat stored": Case(
+        interleaved_with_heartbeat, "COMMIT", overrides={"heartbeat.interval.ms": "500"}
     )
 }
 METADATA = {"provide.transaction.metadata": "true"}
@@ -182,7 +185,8 @@ def _stored(pipelines: CrashPipelines, pipeline: ProvisionedPipeline, case: Case
     if case.stuck:
         pipelines.wait_for_failure(pipeline)
     return pipelines.wait_for_offset(
-        pipeline, lambda offset: offset.message_type == case.type and (offset.lsn or 0) >= pipeline.ticked_at
+        pipeline,
+        lambda offset: offset.message_type == case.type and (offset.lsn or 0) >= pipeline.heartbeat_at,
     )
 
 

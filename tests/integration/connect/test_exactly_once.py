@@ -115,12 +115,12 @@ def _end_healthy(pipeline: Pipeline) -> None:
     ((end,),) = pipeline.sql("SELECT pg_current_wal_insert_lsn() - '0/0'")
 
     def advanced() -> bool:
-        done(pipeline, "watch", "--tick-only", "--once")
+        done(pipeline, "watch", "--heartbeat-only", "--once")
         return all(
             at > end for (at,) in pipeline.sql("SELECT confirmed_flush_lsn - '0/0' FROM pg_replication_slots")
         )
 
-    until(advanced, "ticks advance the slots", pause_seconds=1)
+    until(advanced, "heartbeats advance the slots", pause_seconds=1)
     until(
         lambda: pipeline.run("--json", "status", "--no-history").document()["verdict"] == "healthy", "healthy"
     )

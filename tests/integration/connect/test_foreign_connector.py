@@ -46,7 +46,7 @@ outbox: {{table: public.crm_outboxrecord, payload: bytea}}
 kafka:
   client: {{bootstrap.servers: "{kafka}"}}
 connect: {{url: "{connect}", connector: {name}}}
-watch: {{ticker: 1s}}
+watch: {{heartbeat_interval: 1s}}
 """
 
 
@@ -177,7 +177,7 @@ def test_looking_at_it_ends_no_session_and_writes_nothing(foreign: Foreign) -> N
     found = json.loads(status.stdout)
     assert "slot_taken" not in {found["verdict"], *(finding["code"] for finding in found["findings"])}
     assert "terminate" not in status.stdout
-    assert found["tick"]["allowed"] is False
+    assert found["heartbeat"]["allowed"] is False
     assert found["connector"]["made_by_apply"] is False
     doctor = foreign.outboxctl("doctor").stdout
     assert "terminate" not in doctor
@@ -197,13 +197,13 @@ def test_a_watch_sends_it_no_message(foreign: Foreign, options: list[str]) -> No
         child = subprocess.Popen(command, stdout=file, stderr=subprocess.STDOUT, env=environ)
     try:
         until(lambda: said.read_text() or child.poll() is not None, "the first line of the watch")
-        time.sleep(8)  # several ticks' time, in which nothing may happen
+        time.sleep(8)  # several heartbeats' time, in which nothing may happen
     finally:
         child.send_signal(signal.SIGTERM)
         child.wait(timeout=PATIENCE_SECONDS)
     out = said.read_text()
     assert child.returncode == 0, out
-    assert ("observing only" if options == ["--observe"] else "no tick is sent: ") in out
+    assert ("observing only" if options == ["--observe"] else "no heartbeat is sent: ") in out
     foreign.flows()
     messages = foreign.conn.execute(
         "SELECT count(*) FROM pg_get_wal_records_info(%s, pg_current_wal_flush_lsn())"

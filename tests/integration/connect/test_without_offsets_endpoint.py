@@ -31,10 +31,10 @@ def test_only_the_offset_is_left_out(existing: ExistingOutbox, database: Databas
     of_connector = ("--connector", existing.name)
     status = (*of_connector, "status", "--json", "--no-history", "--interval", "0.2")
     working = existing.run(*status, exits=None).document()
-    assert (working["severity"], working["unseen"]) == ("ok", [])
+    assert (working["severity"], working["unreachable"]) == ("ok", [])
     assert working["notes"].count(OFFSET_NOT_OFFERED) == 1
     doctor = existing.run(*of_connector, "doctor", "--json", exits=None).document()
-    assert doctor["unseen"] == []
+    assert doctor["unreachable"] == []
     assert "offset_not_checked" in [finding["code"] for finding in doctor["findings"]]
     existing.run(*of_connector, "adopt", "--dry-run")
     shown = existing.run(*of_connector, "connectors", "offsets", "show", exits=ExitCode.REFUSED)

@@ -95,8 +95,8 @@ def test_a_redriven_letter_is_handled_by_the_running_consumer(bench: Bench, lett
     event_id = add_letter(bench, key="k")
     bench.sent.append(uuid.UUID(event_id))
     with running(bench.applying()) as app:
-        assert "1 dead letters would be redriven" in letters("redrive", "--dry-run")
-        assert letters("redrive") == "1 dead letters redriven\n"
+        assert "1 dead letters would be retried" in letters("retry", "--dry-run")
+        assert letters("retry") == "1 dead letters retried\n"
         until(lambda: app.counters.unparked == 1)
     bench.applied_once()
     assert letters.ids() == []

@@ -230,10 +230,10 @@ def test_a_window_shorter_than_the_topic_s_retention_is_refused(
     bench: Bench, app_module: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     set_retention(bench, 5 * 86_400_000)
-    refused = outboxctl(capsys, "inbox", "maintain", app_module, "--keep", "3 days", code=7)
+    refused = outboxctl(capsys, "inbox", "maintain", app_module, "--retention", "3 days", code=7)
     assert "is too short for topic" in refused
     set_retention(bench, -1)
-    assert "forever" in outboxctl(capsys, "inbox", "maintain", app_module, "--keep", "3 days", code=7)
+    assert "forever" in outboxctl(capsys, "inbox", "maintain", app_module, "--retention", "3 days", code=7)
     assert json.loads(outboxctl(capsys, "inbox", "maintain", app_module, "--json"))["window_seconds"] is None
 
 

@@ -70,7 +70,7 @@ def test_the_pages_hold_everything_once(
 def test_no_command_holds_all_payloads(conn: psycopg.Connection) -> None:
     fill(conn, 15, times=1_000_000)
     run("dead-letters", "--help")  # imports the command
-    for command, megabytes in ((("list",), 1), (("show", "--json"), 10), (("redrive",), 1)):
+    for command, megabytes in ((("list",), 1), (("show", "--json"), 10), (("retry",), 1)):
         tracemalloc.start()
         try:
             with open(os.devnull, "w") as null, redirect_stdout(null):

@@ -169,7 +169,7 @@ class Model(RuleBasedStateMachine):
         if picked := self.pick("dead", choice):
             aggregate, number = picked
             self.set_fault(number, fault)
-            self.outboxctl("dead-letters", "redrive", "--id", str(self.sent[number][1]))
+            self.outboxctl("dead-letters", "retry", "--id", str(self.sent[number][1]))
             aggregate.dead.remove(number)
             aggregate.parked.append(number)
 
@@ -183,7 +183,7 @@ class Model(RuleBasedStateMachine):
 
     @rule()
     def retry(self) -> None:
-        self.outboxctl("dead-letters", "redrive", "--parked")
+        self.outboxctl("dead-letters", "retry", "--parked")
 
     @rule()
     def replay(self) -> None:
@@ -224,7 +224,7 @@ class Model(RuleBasedStateMachine):
             for number in (*aggregate.dead, *reversed(aggregate.parked)):
                 self.set_fault(number, "")
         self.compare()
-        self.outboxctl("dead-letters", "redrive")
+        self.outboxctl("dead-letters", "retry")
         for aggregate in self.aggregates:
             aggregate.parked, aggregate.dead = aggregate.dead, []
         self.compare()

@@ -79,12 +79,12 @@ def test_redriven_events_go_first_and_keep_their_order_when_they_die_again(bench
     with running(parking(bench, faults, retry=RetryStrategy(wait=3600, exponential_wait=0))) as app:
         send(bench, 1, 2, 3, 4)
         until(lambda: app.counters.parked == 2)
-        outboxctl(bench.dsn, f"dead-letters redrive --id {bench.sent[0]}")
+        outboxctl(bench.dsn, f"dead-letters retry --id {bench.sent[0]}")
         until(lambda: app.counters.dead_letters == 3)
         faults.clear()
-        outboxctl(bench.dsn, "dead-letters redrive")
+        outboxctl(bench.dsn, "dead-letters retry")
         until(lambda: len(bench.effects()) == 2)
-        outboxctl(bench.dsn, "dead-letters redrive --parked")
+        outboxctl(bench.dsn, "dead-letters retry --parked")
         until(lambda: len(bench.effects()) == 4)
     assert bench.effects() == [1, 2, 3, 4]
 

@@ -57,9 +57,7 @@ def placed(number: int, key: str = "a") -> bytes:
 
 
 def redrive(bench: Bench, *selection: str) -> None:
-    assert (
-        cli.run(["dead-letters", "redrive", "--dsn", from_file(bench.dsn), *selection], Interruption()) == 0
-    )
+    assert cli.run(["dead-letters", "retry", "--dsn", from_file(bench.dsn), *selection], Interruption()) == 0
 
 
 def test_events_keep_their_fields_and_order_when_parked_and_redriven(bench: Bench) -> None:

@@ -87,7 +87,7 @@ def test_a_restricted_role_does_all_of_its_own_work(role: str, bench: Bench) -> 
     bench.flush()
     with running(bench.applying(dsn=dsn)) as app:
         until(lambda: app.counters.dead_letters == 1)
-        assert outboxctl("dead-letters redrive", dsn) == 0
+        assert outboxctl("dead-letters retry", dsn) == 0
         until(lambda: app.counters.dead_letters == 2)
     assert outboxctl(f"inbox forget --consumer billing --reason test --yes --id {first}", dsn) == 0
     durable = DurableInbox("billing", dsn=dsn)

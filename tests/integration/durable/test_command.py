@@ -179,12 +179,12 @@ def test_dead_jobs_are_listed_redriven_and_discarded(jobs_db: JobDatabase, progr
     assert sorted(program.dead("--key", "k0", "--consumer", "billing")) == [-4, -2]
     assert program.dead("--type", "Paid") == program.dead("--consumer", "other") == []
     assert "Reject: no such order" in program("dead-letters", "list")
-    would = program("dead-letters", "redrive", "--key", "k0", "--dry-run")
-    assert "2 dead letters would be redriven" in would
+    would = program("dead-letters", "retry", "--key", "k0", "--dry-run")
+    assert "2 dead letters would be retried" in would
     assert "1 dead letters discarded" in program("dead-letters", "discard", "--max", "1", "--yes")
     assert len(program.dead()) == 3
     jobs_db.run("INSERT INTO fixed DEFAULT VALUES")
-    assert "3 dead letters redriven" in program("dead-letters", "redrive", "--rate", "50")
+    assert "3 dead letters retried" in program("dead-letters", "retry", "--rate", "50")
     finish(jobs_db, durable)
     assert program.dead() == []
     assert len(jobs_db.effects()) == 7

@@ -94,7 +94,7 @@ def published(pipeline: Pipeline, adopted: Adopted, **outbox: Any) -> Pipeline:
 @pytest.mark.slow
 def test_audit_and_prune(own_pipeline: Pipeline, adopted: Adopted) -> None:
     """Ids of every type are found in the topics, and a missing one is named as its column has it."""
-    pipeline = published(own_pipeline, adopted, keep="7 days")
+    pipeline = published(own_pipeline, adopted, retention="7 days")
     books = pipeline.run("--json", "audit", "--settle", "120").document()
     assert (books["written"], books["delivered"], books["missing_count"]) == (20, 20, 0)
     assert (books["duplicated"], books["unexpected"]) == (0, 0)

@@ -163,10 +163,10 @@ def test_a_physical_copy_is_refused_until_it_replaces_the_original(production: P
         refuses(copy, ("recover",), ("apply",), because="reads another database")
         says_other_database(only_admin)
 
-        ticking = {"ticker": "1s"}
-        with repeating(production.changed(watch=ticking), "watch", "--tick-only"):
-            without_api = copy.changed(connect={"managed_by": "external"}, watch=ticking)
-            until(lambda: production.sql("SELECT 1 FROM outbox_heartbeat"), "the first tick")
+        every_second = {"heartbeat_interval": "1s"}
+        with repeating(production.changed(watch=every_second), "watch", "--heartbeat-only"):
+            without_api = copy.changed(connect={"managed_by": "external"}, watch=every_second)
+            until(lambda: production.sql("SELECT 1 FROM outbox_heartbeat"), "the first heartbeat")
             refuses(without_api, ("destroy", "--dry-run"), REPLAY, because="is streaming, and not from slot")
             says_other_database(without_api)
         assert not set(waiting) & set(on_kafka(production))

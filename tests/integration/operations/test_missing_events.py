@@ -161,7 +161,7 @@ def test_prune_beside_a_stopped_connector(connected: Relayed) -> None:
     delivered = set(connected.written)
     run(connected, "connectors", "stop")
     connected.write(5)
-    pipeline = Pipeline(connected.site, connected.path.parent).changed(outbox={"keep": "1s"})
+    pipeline = Pipeline(connected.site, connected.path.parent).changed(outbox={"retention": "1s"})
     until(lambda: pipeline.sql("SELECT max(occurred_at) < now() - interval '1s' FROM outbox") == [(True,)])
     done = pipeline.run("prune")
     assert done.code == ExitCode.OK, done.err

@@ -158,9 +158,9 @@ def test_a_row_that_stops_the_connector_is_set_aside(pipeline: Pipeline) -> None
     check(pipeline, written)
     assert "relay_dead_letters" in pipeline.run("--json", "status").out
 
-    assert pipeline.run("dead-letters", "outbox", "requeue", "--all").code == ExitCode.FAILED
+    assert pipeline.run("dead-letters", "outbox", "retry", "--all").code == ExitCode.FAILED
     pipeline.sql("UPDATE outbox_dead_letter SET aggregate_type = 'a_b'")
-    assert pipeline.run("dead-letters", "outbox", "requeue", "--all").code == ExitCode.OK
+    assert pipeline.run("dead-letters", "outbox", "retry", "--all").code == ExitCode.OK
     report = books(pipeline)
     assert (report.written, report.missing) == (37, 0)
 

@@ -96,7 +96,7 @@ def verdict(pipeline: Pipeline, key: str) -> dict[str, Any]:
 
 
 def watch_until_healthy(pipeline: Pipeline) -> None:
-    """Run the watch until both shards are proven, and a tick of each has arrived."""
+    """Run the watch until both shards are proven, and a heartbeat of each has arrived."""
     name, address = pipeline.site.definition.pipeline, f"127.0.0.1:{free_port()}"
     wanted = [f'outbox_verdict{{key="healthy",pipeline="{name}",shard="{n}"}} 1' for n in (1, 2)]
     wanted += [f'outbox_commit_to_kafka_seconds{{pipeline="{name}",shard="{n}"}}' for n in (1, 2)]
@@ -106,7 +106,9 @@ def watch_until_healthy(pipeline: Pipeline) -> None:
             text = answer.read().decode()
         return all(series in text for series in wanted)
 
-    with pipeline.changed(watch={"ticker": "2s"}).start("watch", "--serve", address, "--no-history") as watch:
+    with pipeline.changed(watch={"heartbeat_interval": "2s"}).start(
+        "watch", "--serve", address, "--no-history"
+    ) as watch:
         try:
             assert watch.stderr
             assert "serving" in watch.stderr.readline()
@@ -186,13 +188,13 @@ def test_gaps_survive_a_reshard_and_an_interrupted_recovery(own_pipeline: Pipeli
 
 
 def test_prune_deletes_what_all_shards_have_delivered(own_pipeline: Pipeline) -> None:
-    pipeline = own_pipeline.changed(postgres={"shards": 2}, outbox={"keep": "1s"})
+    pipeline = own_pipeline.changed(postgres={"shards": 2}, outbox={"retention": "1s"})
     done(pipeline, "apply", "--no-wait")
     for number in range(10):
         done(pipeline, "send", "order", str(number), "Placed", "{}")
 
     def pruned() -> bool:
-        done(pipeline, "watch", "--tick-only", "--once")
+        done(pipeline, "watch", "--heartbeat-only", "--once")
         print(pipeline.run("prune"))
         return pipeline.sql("SELECT count(*) FROM outbox") == [(0,)]
 
@@ -218,7 +220,7 @@ def test_commands_know_all_shards(own_pipeline: Pipeline) -> None:
         assert pipeline.run("connectors", "offsets", "reset", "--yes").code == ExitCode.USAGE
         assert done(pipeline, "slots", "--interval", "0.2").out.count("(ours)") == 2
         done(pipeline, "tail", "--max", "1")
-        assert done(pipeline, "--json", "watch", "--tick-only", "--once").document()["sent"] == 2
+        assert done(pipeline, "--json", "watch", "--heartbeat-only", "--once").document()["sent"] == 2
         watch_until_healthy(pipeline)
 
         session = pipeline.sql(reader)

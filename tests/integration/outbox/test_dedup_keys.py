@@ -74,7 +74,7 @@ def test_the_guide_commits_one_order(new_site: NewSite, server: Stack) -> None:
 
 
 def test_prune_forgets_only_keys_older_than_keep_and_a_day(new_site: NewSite, server: Stack) -> None:
-    site = applied(new_site, server, keep="1h")
+    site = applied(new_site, server, retention="1h")
     with site.admin() as conn:
         for key in ("old", "young"):
             assert is_new(site, key)

@@ -92,14 +92,14 @@ def test_commands_work_beside_a_running_connector(
         f"trace {event_id}",
         f"replay --id {event_id} --reason test",
         "write-off --reason test --dry-run",
-        "watch --tick-only --once",
+        "watch --heartbeat-only --once",
         f"connectors validate --file {tmp_path / 'connector.json'}",
     ):
         answer = external.run(*command.split())
         assert answer.code == ExitCode.OK, (command, answer)
     status = until(lambda: (seen := external.run(*STATUS).document())["verdict"] == "healthy" and seen)
-    assert status["unseen"] == []
-    assert external.run("--json", "doctor").document()["unseen"] == []
+    assert status["unreachable"] == []
+    assert external.run("--json", "doctor").document()["unreachable"] == []
     refused = external.run("destroy", "--yes")
     assert (refused.code, "delete it in the service" in refused.err) == (ExitCode.REFUSED, True)
     assert external.plan() == {}
@@ -123,7 +123,7 @@ def test_a_connector_is_adopted_from_its_file(
     assert "no_heartbeat" in [finding["code"] for finding in report["unsafe"]]
     existing.run("audit")
     (wanted,) = existing.run("--json", "apply", exits=ExitCode.DIFFERENT).document()["connectors"]
-    existing.run("watch", "--tick-only", "--once")  # harmless before the connector is corrected
+    existing.run("watch", "--heartbeat-only", "--once")  # harmless before the connector is corrected
     existing.assert_consumers_saw_no_difference()
     password = {"database.password": config["database.password"]}
     existing.client.put_config(existing.name, wanted["config"] | password)

@@ -50,29 +50,29 @@ def write_events(conn: psycopg.Connection, count: int, payload: bytes | None = b
 
 
 @pytest.mark.matrix
-def test_a_writer_ticks_and_the_table_does_not_grow(site: Site) -> None:
+def test_a_writer_sends_heartbeats_and_the_table_does_not_grow(site: Site) -> None:
     definition = site.definition
     with site.admin() as conn, site.connect(site.writer) as writer:
         provision.apply_postgres(handle.Pipeline(conn, definition))
-        ticks = [heartbeats.write(writer, definition) for _ in range(3)]
-        assert conn.execute("SELECT id FROM outbox_heartbeat").fetchall() == [(ticks[-1].id,)]
+        written = [heartbeats.write(writer, definition) for _ in range(3)]
+        assert conn.execute("SELECT id FROM outbox_heartbeat").fetchall() == [(written[-1].id,)]
         found = changes(conn, definition)
         assert [data[:1] for _, data in found] == [b"I"] * 6
-        for tick, (before, _), (at, data) in zip(ticks, found[::2], found[1::2], strict=True):
-            assert tick.is_in(data)
-            assert lsn.parse(before) < tick.position <= lsn.parse(at)
+        for heartbeat, (before, _), (at, data) in zip(written, found[::2], found[1::2], strict=True):
+            assert heartbeat.is_in(data)
+            assert lsn.parse(before) < heartbeat.position <= lsn.parse(at)
         write_events(writer, 1, payload=None)
         held = offsets.peek(conn, definition.postgres.slot, definition.postgres.publication, 0)
-        assert sum(transaction.rows for transaction in held) == 1, "a tick is no event"
+        assert sum(transaction.rows for transaction in held) == 1, "a heartbeat is no event"
 
 
 def test_a_shard_receives_only_its_own_heartbeats(place: Site) -> None:
     definition = place.definition.with_shards(2)
     with place.admin() as conn:
         provision.apply_postgres(handle.Pipeline(conn, definition))
-        ticks = [heartbeats.write(conn, shard) for shard in definition.shards]
-        for shard, tick in zip(definition.shards, ticks, strict=True):
-            assert [tick.is_in(data) for _, data in changes(conn, shard)] == [False, True]
+        written = [heartbeats.write(conn, shard) for shard in definition.shards]
+        for shard, heartbeat in zip(definition.shards, written, strict=True):
+            assert [heartbeat.is_in(data) for _, data in changes(conn, shard)] == [False, True]
 
 
 @pytest.mark.parametrize(
@@ -141,9 +141,9 @@ def await_confirmed(conn: psycopg.Connection, definition: Definition, position: 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_without_a_ticker_the_connector_writes_the_table(own_pipeline: Pipeline) -> None:
+def test_without_a_heartbeat_sender_the_connector_writes_the_table(own_pipeline: Pipeline) -> None:
     pipeline = own_pipeline.changed(
-        watch={"ticker": "off"}, connect={"config": {"heartbeat.interval.ms": 500}}
+        watch={"heartbeat_interval": "off"}, connect={"config": {"heartbeat.interval.ms": 500}}
     )
     assert pipeline.run("apply").code == 0
     with pipeline.site.admin() as conn:
@@ -163,23 +163,28 @@ def test_apply_upgrades_a_pipeline_that_used_logical_messages(own_pipeline: Pipe
     with pipeline.site.admin() as conn, pipeline.client() as client:
         config = client.config(name) or {}
         del config["message.prefix.exclude.list"]
-        older = {"table.include.list": r"public\.outbox", "message.prefix.include.list": "tick"}
+        older = {"table.include.list": r"public\.outbox", "message.prefix.include.list": "heartbeat"}
         client.put_config(name, config | older | {"guardrail.collections.max": "1"})
         conn.execute("DROP TABLE outbox_heartbeat")
 
         def message_stored() -> bool:
-            conn.execute("SELECT pg_logical_emit_message(false, 'tick', '')")
+            conn.execute("SELECT pg_logical_emit_message(false, 'heartbeat', '')")
             return (offset := client.offsets(name)) is not None and offset.message_type == "MESSAGE"
 
         write_events(conn, 3)
         until(message_stored)
-        assert "does not capture table" in pipeline.run("watch", "--tick-only", "--once", "--no-observe").err
+        assert (
+            "does not capture table"
+            in pipeline.run("watch", "--heartbeat-only", "--once", "--no-observe").err
+        )
         with pipeline.site.database.connect() as long, long.transaction():
             write_events(long, 3)
             upgraded = pipeline.run("apply")
             assert upgraded.code == 0, upgraded.err
         # As a record, this message would be too large for Kafka.
-        conn.execute("SELECT pg_logical_emit_message(true, 'tick', decode(repeat('00', 1600000), 'hex'))")
+        conn.execute(
+            "SELECT pg_logical_emit_message(true, 'heartbeat', decode(repeat('00', 1600000), 'hex'))"
+        )
         write_events(conn, 3)
         conn.execute("CREATE TABLE unpublished AS SELECT generate_series(1, 1000) AS n")
         end = offsets.read_log_end(conn)

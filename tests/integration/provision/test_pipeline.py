@@ -306,8 +306,8 @@ def test_without_kafka_the_rest_is_still_looked_at(untouched: Pipeline) -> None:
     answer = deaf.run("--json", "plan")
     assert answer.code == 6
     objects = answer.document()["objects"]
-    unseen = {one["kind"] for one in objects if one["unseen"]}
-    assert unseen == {"topic"}
+    unreachable = {one["kind"] for one in objects if one["unreachable"]}
+    assert unreachable == {"topic"}
     assert "127.0.0.1:1" in next(one["why"] for one in objects if one["kind"] == "topic")
 
 
@@ -335,8 +335,8 @@ def test_a_worker_that_does_not_answer_is_asked_once(untouched: Pipeline) -> Non
         with pytest.raises(BlockingIOError):
             silent.accept()
     assert report.exit_code == 5
-    [unseen] = report.unseen
-    assert "no answer to GET /connector-plugins within 0.2 s" in unseen
+    [unreachable] = report.unreachable
+    assert "no answer to GET /connector-plugins within 0.2 s" in unreachable
 
 
 @pytest.mark.parametrize(
@@ -409,7 +409,7 @@ def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) ->
     codes = {found["code"] for found in sound.document()["findings"]}
     assert sound.code == 4
     exposed = {"role_physical_replication", "role_other_databases", "role_other_plugins"}  # server defaults
-    exposed |= {"messages_public", "short_retention"}  # the broker keeps records as long as outbox.keep
+    exposed |= {"messages_public", "short_retention"}  # the broker keeps records as long as outbox.retention
     assert exposed <= codes
     assert codes - exposed <= {"heartbeat_missing", "wal_unbounded", "wal_sender_timeout"}
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN payload SET DEFAULT '{{}}'")

@@ -53,12 +53,19 @@ def test_commands_work_or_refer_to_the_resource(
     with own_pipeline.client() as operator:
         operator.put_config(name, config)
         until(lambda: managed.run("connectors", "status").code == 0, "the task runs", pause_seconds=0.5)
-        for command in ("apply", "plan", "audit", "prune", "watch --tick-only --once", "connectors validate"):
+        for command in (
+            "apply",
+            "plan",
+            "audit",
+            "prune",
+            "watch --heartbeat-only --once",
+            "connectors validate",
+        ):
             answer = managed.run(*command.split())
             assert answer.code == ExitCode.OK, (command, answer)
-        assert managed.run("doctor", "--json").document()["unseen"] == []
+        assert managed.run("doctor", "--json").document()["unreachable"] == []
         status = ("status", "--json", "--no-history", "--interval", "0.2")
-        until(lambda: managed.run(*status).document()["unseen"] == [], "status sees all servers")
+        until(lambda: managed.run(*status).document()["unreachable"] == [], "status sees all servers")
         for command in (
             "connectors pause",
             "connectors restart --force",

@@ -201,7 +201,7 @@ def test_a_squatted_inbox_is_refused(attacked: Pipeline) -> None:
         ("inbox", "status"),
         ("inbox", "forget", "--consumer", "c", "--reason", "r", "--since", "2026-01-01", "--yes"),
         ("dead-letters", "list"),
-        ("dead-letters", "redrive"),
+        ("dead-letters", "retry"),
     ):
         answer = attacked.run(*command, "--dsn", from_file(dsn))
         assert answer.code == ExitCode.REFUSED, f"{command}: {answer.out} {answer.err}"

@@ -53,7 +53,7 @@ def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> Non
         channel.exchange_declare("fanout", "fanout", durable=True)
     assert "inequivalent arg 'type'" in site.run("plan", relay={"exchange": "fanout"}).out
     assert site.run("plan", relay={"exchange": "fanout", "declare": False}).code == 0
-    assert site.await_verdict("relay_not_running")["unseen"] == []
+    assert site.await_verdict("relay_not_running")["unreachable"] == []
 
     site.bind("order")
     site.permit(write=EXCHANGE, configure="^$", read="^$")  # all that the relay needs

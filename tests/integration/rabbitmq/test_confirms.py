@@ -43,7 +43,7 @@ def test_returned_events_are_dead_letters_until_a_queue_is_bound(to_rabbitmq: To
     step = NextStep(**site.await_verdict("events_unroutable")["next_step"]).command_line
     assert "'payment'" in site.run(*step.split()[3:]).out
     site.bind("payment")
-    assert site.run("dead-letters", "outbox", "requeue", "--all").code == 0
+    assert site.run("dead-letters", "outbox", "retry", "--all").code == 0
     site.carry(Mode.ARCHIVE)
     assert site.ledger().clean
     assert site.run("audit").code == 0

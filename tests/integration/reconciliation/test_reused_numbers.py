@@ -33,7 +33,7 @@ def pruned(by_hand: HandPublished, definition: Definition) -> int:
         try:
             return prune.prune(Pipeline(conn, definition), prune.read_clock(conn) + timedelta(days=40)).rows
         except Refused as error:
-            if "rows are older than outbox.keep" not in error.problem:
+            if "rows are older than outbox.retention" not in error.problem:
                 raise
             return 0
 

@@ -94,7 +94,7 @@ def test_daily_partitions(new_relayed: NewRelayed) -> None:
     by_hand.run("UPDATE outbox SET occurred_at = now() - '40 days'::interval WHERE position % 2 = 0")
     by_hand.publish(without=ids[:2])
     with Reconciler(by_hand.definition) as reconciler:
-        standing = reconciler.step(PATIENCE_SECONDS, wait=True, tick=by_hand.confirm)
+        standing = reconciler.step(PATIENCE_SECONDS, wait=True, send_heartbeat=by_hand.confirm)
     assert (standing.delivered, standing.missing_ids) == (18, tuple(ids[:2]))
 
 

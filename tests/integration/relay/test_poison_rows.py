@@ -172,8 +172,8 @@ def test_dead_letters_go_back_to_their_places(new_relayed: NewRelayed) -> None:
     topics.alter_config(
         relayed.definition.kafka, {f"{relayed.definition.pipeline}.order": {"max.message.bytes": "100000"}}
     )
-    assert relayed.outboxctl("dead-letters", "outbox", "requeue").returncode == 2
-    done = relayed.outboxctl("dead-letters", "outbox", "requeue", "--key", "k3")
+    assert relayed.outboxctl("dead-letters", "outbox", "retry").returncode == 2
+    done = relayed.outboxctl("dead-letters", "outbox", "retry", "--key", "k3")
     assert done.stdout.split() == [str(poison.id)]
     relayed.until_empty()
     assert relayed.left() == 0

@@ -148,7 +148,7 @@ def test_no_row_is_overlooked_whoever_commits_when(relayed: Relayed, reader: Rea
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-def test_a_requeued_row_is_in_the_very_next_read(relayed: Relayed, reader: Reader, blocking: bool) -> None:
+def test_a_retried_row_is_in_the_very_next_read(relayed: Relayed, reader: Reader, blocking: bool) -> None:
     with relayed.connect() as conn:
         add(conn, relayed, 7)
         first, *_ = reader.read()
@@ -158,8 +158,8 @@ def test_a_requeued_row_is_in_the_very_next_read(relayed: Relayed, reader: Reade
             reader.read()
             reader.lift()
         assert reader.start() == 58, "the other stripe's start has moved on"
-        assert dead_letters.requeue(conn, relayed.definition, [first.id]) == 1
-    # Without a look at notifications, as when the requeue commits just before the read.
+        assert dead_letters.retry(conn, relayed.definition, [first.id]) == 1
+    # Without a look at notifications, as when the retry commits just before the read.
     read = [
         row.id
         for stripe in range(STRIPES)

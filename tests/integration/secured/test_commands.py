@@ -31,7 +31,7 @@ def status(shop: SecuredShop) -> dict[str, Any]:
 
 
 def proves_delivery(document: dict[str, Any]) -> bool:
-    return document["unseen"] == [] and bool(document["reconciliation"]["delivered"])
+    return document["unreachable"] == [] and bool(document["reconciliation"]["delivered"])
 
 
 def keys_in(shop: SecuredShop, topic: str) -> list[str]:
@@ -75,14 +75,14 @@ def test_status_sees_every_server(shop: SecuredShop) -> None:
     assert document
     assert document["notes"] == []
     assert [group["name"] for group in document["groups"]] == ["billing"]
-    assert document["tick"]["allowed"]
+    assert document["heartbeat"]["allowed"]
 
 
-def test_the_watch_ticks_and_proves_delivery(secured_shop: SecuredShop) -> None:
-    shop = replace(secured_shop, login="oauth_cb", sections={"watch": {"ticker": "1s"}})
+def test_the_watch_sends_heartbeats_and_proves_delivery(secured_shop: SecuredShop) -> None:
+    shop = replace(secured_shop, login="oauth_cb", sections={"watch": {"heartbeat_interval": "1s"}})
     address = f"127.0.0.1:{free_port()}"
 
-    def has_seen_a_tick() -> bool:
+    def has_seen_a_heartbeat() -> bool:
         with suppress(requests.RequestException):
             document = requests.get(f"http://{address}/status.json", timeout=PATIENCE_SECONDS).json()
             return document.get("canary_seconds") is not None and proves_delivery(document)
@@ -90,7 +90,9 @@ def test_the_watch_ticks_and_proves_delivery(secured_shop: SecuredShop) -> None:
 
     shop.send()
     with shop.started(f"watch --interval 1 --no-history --no-maintenance --serve {address}") as (process, _):
-        until(lambda: process.poll() or has_seen_a_tick(), "the arrival of a tick", pause_seconds=0.5)
+        until(
+            lambda: process.poll() or has_seen_a_heartbeat(), "the arrival of a heartbeat", pause_seconds=0.5
+        )
     assert process.returncode == 0
 
 
@@ -169,7 +171,7 @@ def test_replay_change_prune_destroy_and_apply_again(secured_shop: SecuredShop) 
     changed = replace(shop, role="postgres", sections=sections, environ={"OUTBOX_CDC_PASSWORD": PASSWORD})
     changed.run("apply --add-partitions")
     changed.run("plan")
-    replace(shop, sections={"outbox": {"keep": "1s"}}).run("prune")
+    replace(shop, sections={"outbox": {"retention": "1s"}}).run("prune")
     assert (key,) not in shop.sql("SELECT aggregate_id FROM outbox")
     shop.run("destroy --data --yes")
     apply_page(shop)

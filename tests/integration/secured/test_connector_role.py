@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 def role_findings(shop: SecuredShop, role: str = "postgres") -> dict[str, Any]:
     report = replace(shop, role=role).attempt("--json doctor").document()
-    assert report["unseen"] == []
+    assert report["unreachable"] == []
     return {found["code"]: found for found in report["findings"] if found["code"].startswith("role_")}
 
 

@@ -99,7 +99,7 @@ def crash_first_child(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [(), ("--tick-only",)])
+@pytest.mark.parametrize("options", [(), ("--heartbeat-only",)])
 def test_a_watch_that_crashes(tmp_path: Path, options: tuple[str, ...]) -> None:
     (tmp_path / "outbox.yaml").write_text(DEFINITION)
     process, log = start(tmp_path, "watch", *options, X="x")

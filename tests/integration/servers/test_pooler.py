@@ -44,7 +44,7 @@ CHANGING = (
     ("switch", "--to", "relay"),
     ("prune",),
     ("replay", "--id", str(uuid.UUID(int=7)), "--reason", "test"),
-    ("watch", "--tick-only", "--once"),
+    ("watch", "--heartbeat-only", "--once"),
     ("destroy", "--yes", "--data"),
 )
 
@@ -101,7 +101,7 @@ def test_the_commands_of_a_consumers_database_leave_nothing_in_a_pool(
             ("inbox", "status", "--dsn", dsn),
             ("inbox", "forget", "--dsn", dsn, *FORGOTTEN, "--yes"),
             ("dead-letters", "list", "--dsn", dsn),
-            ("dead-letters", "redrive", "--dsn", dsn),
+            ("dead-letters", "retry", "--dsn", dsn),
             ("dead-letters", "discard", "--dsn", dsn, "--yes"),
         ):
             for _ in range(7):  # psycopg prepares what it sends for the sixth time
@@ -153,5 +153,5 @@ def test_two_applies_at_once_and_the_watch_work_through_a_pool_of_sessions(
         assert [process.returncode for process in both] == [0, 0], said
         assert sorted(": created" in text for text in said) == [False, True]
         assert pooled.plan() == {}
-        ticked = pooled.run("watch", "--tick-only", "--once")
-        assert ticked.code == ExitCode.OK, ticked.err
+        sent = pooled.run("watch", "--heartbeat-only", "--once")
+        assert sent.code == ExitCode.OK, sent.err

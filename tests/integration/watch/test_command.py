@@ -119,7 +119,7 @@ def test_json_is_one_document_with_the_promised_fields(real: Bench) -> None:
     assert found["verdict"] == "kafka_unreachable"
     assert found["slot"]["name"] == real.slot
     assert found["slot"]["active"] is False
-    assert {unseen["source"] for unseen in found["unseen"]} == {"connect", "kafka"}
+    assert {unreachable["source"] for unreachable in found["unreachable"]} == {"connect", "kafka"}
     assert found["sample"]["postgres"]["slots"]
     assert "connector_down" in {finding["code"] for finding in found["findings"]}
 
@@ -174,9 +174,11 @@ def proxy() -> Iterator[str]:
 def test_html_instead_of_connect_is_said(real: Bench, database: Database, proxy: str) -> None:
     real.define(database.conninfo, database.name, proxy)
     found = json.loads(real.run("--json", "status").stdout)
-    unseen = next(unseen for unseen in found["unseen"] if unseen["source"] == "connect")
-    assert "not with JSON" in unseen["reason"]
-    assert unseen["refused"] is True
+    unreachable = next(
+        unreachable for unreachable in found["unreachable"] if unreachable["source"] == "connect"
+    )
+    assert "not with JSON" in unreachable["reason"]
+    assert unreachable["refused"] is True
 
 
 def _get(url: str) -> str:
@@ -262,7 +264,12 @@ def test_watch_tells_a_command(real: Bench, tmp_path: Path) -> None:
     told = tmp_path / "told.json"
     process = subprocess.Popen(
         real.command(
-            "watch", "--interval", "1", "--no-tick", "--on-change", f"cat > {told}.new; mv {told}.new {told}"
+            "watch",
+            "--interval",
+            "1",
+            "--no-heartbeat",
+            "--on-change",
+            f"cat > {told}.new; mv {told}.new {told}",
         ),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -309,7 +316,7 @@ def test_a_narrow_terminal_is_drawn_on(real: Bench) -> None:
     master, slave = pty.openpty()
     environ: Mapping[str, str] = {**real.environ, "COLUMNS": "40", "LINES": "20", "TERM": "xterm"}
     process = subprocess.Popen(
-        real.command("watch", "--interval", "1", "--no-tick"), stdout=slave, stderr=slave, env=environ
+        real.command("watch", "--interval", "1", "--no-heartbeat"), stdout=slave, stderr=slave, env=environ
     )
     os.close(slave)
     seen = b""

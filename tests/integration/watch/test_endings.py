@@ -59,5 +59,5 @@ def test_a_thread_that_fails_ends_the_watch_with_its_reason(file: Path, stack: S
     with started(file, stack, sys.executable, PROGRAMS / "watch_without_memory.py") as process:
         assert process.wait(PATIENCE_SECONDS) == 1
     said = (file.parent / "log").read_text()
-    assert "the watch ended: thread ticker failed: MemoryError: no memory for a tick" in said
+    assert "the watch ended: thread heartbeat failed: MemoryError: no memory for a heartbeat" in said
     assert "Traceback" not in said

@@ -45,7 +45,7 @@ class Watched:
 
         def seen() -> dict[str, Any]:
             found: dict[str, Any] = self.run("--json", "status", "--no-history", "--interval=0.2").document()
-            whole = not found["unseen"] and not any("expire" in note for note in found["notes"])
+            whole = not found["unreachable"] and not any("expire" in note for note in found["notes"])
             return found if whole and found["groups"][0]["lag"] == lag else {}
 
         found = until(seen, f"a lag of {lag}")

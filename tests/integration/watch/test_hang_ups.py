@@ -94,7 +94,7 @@ def watching(definition: Path, *arguments: str, stdout: int | None = None) -> It
                 "watch",
                 "--interval",
                 "0.5",
-                "--no-tick",
+                "--no-heartbeat",
                 "--no-maintenance",
                 *arguments,
             ],

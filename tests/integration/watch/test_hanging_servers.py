@@ -73,8 +73,8 @@ def measured(pipeline: Pipeline, *arguments: str) -> Command:
 STATUS = ("status", "--no-history", "--interval", str(INTERVAL_SECONDS))
 
 
-def unseen(found: dict[str, object]) -> dict[str, str]:
-    listed = found["unseen"]
+def unreachable(found: dict[str, object]) -> dict[str, str]:
+    listed = found["unreachable"]
     assert isinstance(listed, list)
     return {one["source"]: one["reason"] for one in listed}
 
@@ -86,7 +86,7 @@ def test_a_frozen_server(pipeline: Pipeline, stack: Stack, service: str) -> None
     status = measured(pipeline, *STATUS)
     with stack.frozen(service):
         found, _ = status.answers(pipeline)
-    assert service in unseen(found)
+    assert service in unreachable(found)
 
 
 def test_addresses_that_swallow_everything(pipeline: Pipeline, black_hole: int) -> None:
@@ -98,8 +98,8 @@ def test_addresses_that_swallow_everything(pipeline: Pipeline, black_hole: int) 
     )
     pipeline.environ["PGPORT"] = str(black_hole)
     found, _ = status.answers(pipeline)
-    assert set(unseen(found)) == {"kafka", "connect", "postgres"}
-    assert "no answer within" in unseen(found)["postgres"]
+    assert set(unreachable(found)) == {"kafka", "connect", "postgres"}
+    assert "no answer within" in unreachable(found)["postgres"]
 
 
 @pytest.mark.slow

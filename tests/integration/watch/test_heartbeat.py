@@ -1,4 +1,4 @@
-"""The ticker on a real server: it survives the server, keeps one session and stops when told."""
+"""The heartbeat sender on a real server: it survives the server, keeps one session and stops when told."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from local_stack.layout import Layout
 from outbox_connectors.definition_file import loading
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.postgres import lsn
-from outbox_pipeline.watch.actions import ticker as heartbeat
+from outbox_pipeline.watch.actions import heartbeat_sender
 from support.waiting import PATIENCE_SECONDS, until
 
 ROOT = Path(__file__).parents[3]
@@ -33,7 +33,7 @@ DEFINITION = loading.load(ROOT / "connectors" / "outbox.yaml", {})
 
 
 class Running:
-    """A ticker in a thread of its own, with what it reported."""
+    """A heartbeat sender in a thread of its own, with what it reported."""
 
     def __init__(self, conninfo: str, interval_seconds: float = 0.05) -> None:
         with psycopg.connect(conninfo, autocommit=True) as conn:
@@ -41,13 +41,13 @@ class Running:
             conn.execute(
                 sql.SQL(statements.get("heartbeat_create")).format(table=sql.Identifier("outbox_heartbeat"))
             )
-        self.ticks = heartbeat.Ticks()
+        self.counts = heartbeat_sender.HeartbeatCounts()
         self.reports: list[str] = []
         self.stop = threading.Event()
         self.thread = threading.Thread(target=self._run, args=(conninfo, interval_seconds))
 
     def _run(self, conninfo: str, interval_seconds: float) -> None:
-        heartbeat.run(
+        heartbeat_sender.run(
             lambda: psycopg.connect(conninfo, autocommit=True, connect_timeout=5, application_name="t"),
             DEFINITION,
             interval_seconds=interval_seconds,
@@ -55,7 +55,7 @@ class Running:
             sleep=lambda seconds: void(self.stop.wait(seconds)),
             clock=time.monotonic,
             report=self.reports.append,
-            ticks=self.ticks,
+            counts=self.counts,
         )
 
     def __enter__(self) -> Running:
@@ -71,60 +71,60 @@ def void(_: Any) -> None:
     """Drop a result."""
 
 
-def test_ticks_move_the_log_forward(database: Database) -> None:
+def test_heartbeats_move_the_log_forward(database: Database) -> None:
     with database.connect() as conn:
         row = conn.execute("SELECT pg_current_wal_lsn()::text").fetchone()
         assert row is not None
     with Running(database.conninfo) as running:
-        until(lambda: running.ticks.sent >= 3)
-        assert lsn.parse(running.ticks.last_lsn) > lsn.parse(row[0])
+        until(lambda: running.counts.sent >= 3)
+        assert lsn.parse(running.counts.last_lsn) > lsn.parse(row[0])
     assert not running.thread.is_alive()
     assert running.reports == []
 
 
-def test_a_ticker_keeps_one_session_and_leaves_none(database: Database) -> None:
+def test_a_heartbeat_sender_keeps_one_session_and_leaves_none(database: Database) -> None:
     count = "SELECT count(DISTINCT pid) FROM pg_stat_activity WHERE datname = %s AND application_name = 't'"
     with database.connect() as conn:
         with Running(database.conninfo) as running:
-            until(lambda: running.ticks.sent >= 5)
+            until(lambda: running.counts.sent >= 5)
             assert conn.execute(count, (database.name,)).fetchone() == (1,)
         until(lambda: conn.execute(count, (database.name,)).fetchone() == (0,))
 
 
 def test_a_lost_session_is_made_anew(database: Database) -> None:
     with database.connect() as conn, Running(database.conninfo) as running:
-        until(lambda: running.ticks.sent >= 1)
+        until(lambda: running.counts.sent >= 1)
         conn.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
             " WHERE datname = %s AND application_name = 't'",
             (database.name,),
         )
-        until(lambda: running.ticks.failed >= 1)
-        sent = running.ticks.sent
-        until(lambda: running.ticks.sent >= sent + 2)
+        until(lambda: running.counts.failed >= 1)
+        sent = running.counts.sent
+        until(lambda: running.counts.sent >= sent + 2)
     assert len(running.reports) == 2
-    assert running.reports[0].startswith("no tick: ")
-    assert running.reports[1].startswith("ticking again at ")
+    assert running.reports[0].startswith("no heartbeat: ")
+    assert running.reports[1].startswith("heartbeats are sent again at ")
 
 
 @pytest.fixture
 def own_server() -> Iterator[Stack]:
     """A PostgreSQL that a test may kill."""
-    with in_use("test-ticker"):
-        run("test-ticker", "up", "postgres")
-        yield Stack("test-ticker", variables(load(Layout(), "test-ticker")))
+    with in_use("test-heartbeat"):
+        run("test-heartbeat", "up", "postgres")
+        yield Stack("test-heartbeat", variables(load(Layout(), "test-heartbeat")))
 
 
 @pytest.mark.postgres
 @pytest.mark.slow
-def test_a_ticker_survives_a_killed_server(own_server: Stack) -> None:
+def test_a_heartbeat_sender_survives_a_killed_server(own_server: Stack) -> None:
     with Running(own_server.conninfo(), interval_seconds=0.2) as running:
-        until(lambda: running.ticks.sent >= 2)
+        until(lambda: running.counts.sent >= 2)
         own_server.kill("postgres")
-        until(lambda: running.ticks.failed >= 3)
-        sent = running.ticks.sent
+        until(lambda: running.counts.failed >= 3)
+        sent = running.counts.sent
         own_server.start("postgres")
-        until(lambda: running.ticks.sent >= sent + 2)
+        until(lambda: running.counts.sent >= sent + 2)
     assert len(running.reports) == 2  # one line for the failure, one for the recovery, however long it took
 
 
@@ -140,17 +140,19 @@ def outboxctl(database: Database, *arguments: str) -> subprocess.Popen[str]:
 
 @pytest.fixture
 def registered(own_pipeline: Pipeline) -> Pipeline:
-    """A pipeline whose connector `apply` has made, so that it takes ticks."""
+    """A pipeline whose connector `apply` has made, so that it takes heartbeats."""
     assert own_pipeline.run("apply", "--no-wait").code == 0
     return own_pipeline
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_watch_ticks_until_it_is_told_to_stop(registered: Pipeline, number: signal.Signals) -> None:
-    child = registered.start("--json", "watch", "--tick-only")
+def test_watch_sends_heartbeats_until_it_is_told_to_stop(
+    registered: Pipeline, number: signal.Signals
+) -> None:
+    child = registered.start("--json", "watch", "--heartbeat-only")
     name = registered.site.definition.connect.connector
     assert child.stderr is not None
-    assert child.stderr.readline() == f"ticking every 10 s for connector {name}\n"
+    assert child.stderr.readline() == f"sending a heartbeat every 10 s for connector {name}\n"
     with registered.site.database.connect() as conn:
         idle = (
             "SELECT count(*) FROM pg_stat_activity"
@@ -162,30 +164,30 @@ def test_watch_ticks_until_it_is_told_to_stop(registered: Pipeline, number: sign
     out, err = child.communicate(timeout=PATIENCE_SECONDS)
     assert child.returncode == 0
     assert err == "stopped\n"
-    # The tick may be done on the server and not yet counted here when the signal arrives.
+    # The heartbeat may be done on the server and not yet counted here when the signal arrives.
     assert json.loads(out)["failed"] == 0
 
 
-def test_watch_sends_one_tick(registered: Pipeline) -> None:
-    done = registered.run("watch", "--tick-only", "--once")
+def test_watch_sends_one_heartbeat(registered: Pipeline) -> None:
+    done = registered.run("watch", "--heartbeat-only", "--once")
     assert (done.code, done.err) == (0, "")
-    assert done.out.startswith("ticks sent: 1, failed: 0, last at ")
+    assert done.out.startswith("heartbeats sent: 1, failed: 0, last at ")
 
 
-def test_no_tick_is_sent_where_there_is_no_connector(untouched: Pipeline) -> None:
-    done = untouched.run("watch", "--tick-only", "--once")
+def test_no_heartbeat_is_sent_where_there_is_no_connector(untouched: Pipeline) -> None:
+    done = untouched.run("watch", "--heartbeat-only", "--once")
     assert done.code == 7
-    assert "no tick is sent: there is no connector" in done.err
+    assert "no heartbeat is sent: there is no connector" in done.err
 
 
-def test_a_ticker_that_is_refused_ends(untouched: Pipeline) -> None:
+def test_a_heartbeat_sender_that_is_refused_ends(untouched: Pipeline) -> None:
     untouched.sql("CREATE TABLE outbox_replay (); ALTER TABLE outbox_replay OWNER TO pg_monitor")
-    done = untouched.run("watch", "--tick-only")
+    done = untouched.run("watch", "--heartbeat-only")
     assert (done.code, "not trusted" in done.err) == (7, True), done.err
 
 
 def test_watch_once_without_a_server_says_so(postgres: Stack) -> None:
     gone = Database("shop", "host=127.0.0.1 port=1 user=postgres", postgres)
-    out, err = outboxctl(gone, "watch", "--tick-only", "--once").communicate(timeout=PATIENCE_SECONDS)
+    out, err = outboxctl(gone, "watch", "--heartbeat-only", "--once").communicate(timeout=PATIENCE_SECONDS)
     assert out == ""
     assert err.startswith("error: PostgreSQL at 127.0.0.1:1: ")

@@ -82,7 +82,7 @@ def place(
         table="public.outbox",
         connector=pipeline_name,
         connector_user="cdc",
-        ticker=f"outboxctl watch {pipeline_name}",
+        heartbeat_sender=f"outboxctl watch {pipeline_name}",
     )
     with database.connect() as admin:
         admin.execute(TABLE)
@@ -149,7 +149,7 @@ def test_the_sample_takes_no_lock_above_access_share(place: Place) -> None:
             "table": "outbox",
             "publication": place.names.publication,
             "base_publication": place.names.publication,
-            "ticker": "",
+            "heartbeat_sender": "",
             "settings": list(SETTINGS),
         }
         conn.execute(sample_statement(), parameters)
@@ -303,11 +303,11 @@ def test_every_way_to_publish_is_understood(
     assert (found.covers_table, found.row_filter) == (covered, filtered)
 
 
-def test_tickers_are_counted(place: Place) -> None:
+def test_heartbeat_senders_are_counted(place: Place) -> None:
     source = place.source()
-    assert source.look().tickers == 0
-    with psycopg.connect(place.database.conninfo, application_name=place.names.ticker):
-        assert source.look().tickers == 1
+    assert source.look().heartbeat_senders == 0
+    with psycopg.connect(place.database.conninfo, application_name=place.names.heartbeat_sender):
+        assert source.look().heartbeat_senders == 1
     source.close()
 
 

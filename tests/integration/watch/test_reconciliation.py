@@ -50,7 +50,7 @@ def test_a_role_that_may_only_read_compares_and_writes_nothing(relayed: Relayed)
     with closing(
         ReconciliationSource(replace(by_hand.definition, postgres=replace(postgres, admin=admin)))
     ) as source:
-        source.settle(PATIENCE_SECONDS, tick=True)
+        source.settle(PATIENCE_SECONDS, send_heartbeats=True)
         standing = source.result(PATIENCE_SECONDS)
     assert (standing.delivered, standing.in_flight, standing.stored) == (5, 0, False)
     assert by_hand.run("SELECT * FROM outbox_checkpoint") == []

@@ -22,7 +22,9 @@ from support.waiting import until
 
 
 def define(folder: Path, like: Pipeline, name: str, **sections: Mapping[str, Any]) -> None:
-    document = overlaid(like.site.document, {"pipeline": name, "watch": {"ticker": "1s"}, **sections})
+    document = overlaid(
+        like.site.document, {"pipeline": name, "watch": {"heartbeat_interval": "1s"}, **sections}
+    )
     (folder / f"{name}.yaml").write_text(json.dumps(document))
 
 
@@ -50,7 +52,9 @@ def test_each_pipeline_has_its_own_result(own_pipeline: Pipeline, tmp_path: Path
         with served_watch(folder, "--interval", "1") as watch:
             wanted = {good: "healthy", "unapplied": "slot_missing", "hanging": "postgres_unreachable"}
             until(lambda: watch.verdicts() == wanted, "every verdict", pause_seconds=0.5)
-            until(lambda: watch.metric("outbox_watch_ticks_total")[good], "a tick", pause_seconds=0.5)
+            until(
+                lambda: watch.metric("outbox_watch_heartbeats_total")[good], "a heartbeat", pause_seconds=0.5
+            )
             samples = watch.metric("outbox_watch_samples_total")
             assert samples[good] > samples["hanging"]
             index = watch.get("/")

@@ -66,8 +66,8 @@ def test_the_life_of_an_endpoint(hooks: Hooks, outboxctl: Run) -> None:
     earlier = outboxctl(f"webhooks deliveries acme --after {last['cursor']}")
     assert earlier == outboxctl("webhooks deliveries acme --failed")
     assert re.search(r"dead +404", earlier)
-    change("redeliver acme")
-    change(f"redeliver acme --id {last['event_id']}")
+    change("retry acme")
+    change(f"retry acme --id {last['event_id']}")
     hooks.deliver()
     assert hooks.receiver.data() == [1, 2, 1, 2]
     change("rotate acme --secret ${env:NEW}")
@@ -99,7 +99,7 @@ def test_mistakes_end_in_one_line(outboxctl: Run) -> None:
         f"{add} https://127.0.0.1:1/ --event A,B": "each type separately",
         f"rotate acme --secret {SECRET}": "by reference",
         f"rotate acme --secret {REFERENCE} --overlap 9999999days": "too long",
-        f"redeliver acme --id {uuid4()}": "never queued",
+        f"retry acme --id {uuid4()}": "never queued",
         "remove acme": "--yes",
         "pause nobody": "there is no endpoint nobody",
         "deliveries nobody": "there is no endpoint nobody",

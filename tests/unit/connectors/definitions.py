@@ -28,7 +28,7 @@ postgres:
   slot: other
   publication: other
   failover: no
-outbox: {table: sales.events, writers: [a, b], payload: bytea, partition: daily, keep: 1h 30m}
+outbox: {table: sales.events, writers: [a, b], payload: bytea, partition: daily, retention: 1h 30m}
 kafka:
   client: {bootstrap.servers: k, enable.ssl.certificate.verification: true, socket.timeout.ms: 1000}
   topic: ev.{aggregate_type}.v1
@@ -41,7 +41,8 @@ connect:
   auth: {user: u, password: "1"}
   config: {poll.interval.ms: 50}
 watch:
-  {ticker: off, warn: {seconds_left: 2h}, critical: {seconds_left: 5m}, groups: [g], disk: {size: 1GiB}}
+  {heartbeat_interval: off, warn: {seconds_left: 2h}, critical: {seconds_left: 5m}, groups: [g],
+   disk: {size: 1GiB}}
 """
 
 

@@ -31,7 +31,7 @@ PLACEMENT = ROUTER + "table.fields.additional.placement"
 
 GOOD = render(definition(), debezium=V370, postgres_major=18)
 BINARY = render(definition("outbox: {payload: bytea}\n"), debezium=V370, postgres_major=18)
-HEARTBEAT = render(definition("watch: {ticker: off}\n"), debezium=V370, postgres_major=18)
+HEARTBEAT = render(definition("watch: {heartbeat_interval: off}\n"), debezium=V370, postgres_major=18)
 
 Change = dict[str, str | None]
 
@@ -133,7 +133,7 @@ CASES: list[tuple[str, Change]] = [
         },
     ),
     ("heartbeat_too_often", {"heartbeat.interval.ms": "5000"}),
-    ("excluded_ticks", {"table.include.list": r"public\.outbox", "message.prefix.exclude.list": "x"}),
+    ("excluded_heartbeats", {"table.include.list": r"public\.outbox", "message.prefix.exclude.list": "x"}),
     ("no_heartbeat", {"table.include.list": r"public\.outbox"}),
     ("message_prefixes", {"message.prefix.include.list": "x"}),
     ("foreign_messages", {"message.prefix.exclude.list": None}),
@@ -218,15 +218,15 @@ def test_failover_needs_postgresql_17() -> None:
 
 
 @pytest.mark.parametrize("debezium", [V36, V370, V371], ids=str)
-@pytest.mark.parametrize("ticker", ["10s", "off"])
+@pytest.mark.parametrize("interval", ["10s", "off"])
 @pytest.mark.parametrize("payload", ["jsonb", "bytea"])
 @pytest.mark.parametrize("partition", ["none", "daily"])
 @pytest.mark.parametrize("major", [14, 18])
 def test_what_the_profile_renders_is_clean(
-    debezium: Version, ticker: str, payload: str, partition: str, major: int
+    debezium: Version, interval: str, payload: str, partition: str, major: int
 ) -> None:
     extra = f"outbox: {{payload: {payload}, partition: {partition}, table: My-Schema.Out_box}}\n"
-    extra += f"watch: {{ticker: {ticker}}}\n"
+    extra += f"watch: {{heartbeat_interval: {interval}}}\n"
     extra += "connect: {topic_prefix: a.b}\n"
     config = render(definition(extra), debezium=debezium, postgres_major=major)
     table = replace(TABLE, columns=with_column("payload", sql_type=payload), partitioned=partition != "none")
@@ -311,13 +311,13 @@ def test_the_row_trigger_matters_less_from_371_on() -> None:
 
 
 def test_topics_that_forget_before_the_outbox_may() -> None:
-    assert retention(definition("outbox: {keep: 7 days}\n")) == []  # as the broker says
+    assert retention(definition("outbox: {retention: 7 days}\n")) == []  # as the broker says
     topics = "  defaults: {config: {retention.ms: %s}}\n  aggregates: {order: {config: {retention.ms: %s}}}\n"
-    made = definition(topics % (604_800_001, 604_800_000) + "outbox: {keep: 7 days}\n")
+    made = definition(topics % (604_800_001, 604_800_000) + "outbox: {retention: 7 days}\n")
     assert [(found.code, "outbox.event.order keeps" in found.cause) for found in retention(made)] == [
         ("short_retention", True)
     ]
-    assert retention(definition(topics % (-1, -1) + "outbox: {keep: 7 days}\n")) == []
+    assert retention(definition(topics % (-1, -1) + "outbox: {retention: 7 days}\n")) == []
 
 
 def test_the_worst_comes_first_and_decides_the_exit_code() -> None:
@@ -374,7 +374,7 @@ CONVERTERS = (
 )
 
 
-@pytest.mark.parametrize("table", [None, THEIRS], ids=["unseen", "seen"])
+@pytest.mark.parametrize("table", [None, THEIRS], ids=["unreachable", "seen"])
 @pytest.mark.parametrize("converter", CONVERTERS)
 def test_no_remedy_destroys_a_binary_payload(converter: str | None, table: CapturedTable | None) -> None:
     config = changed(FOREIGN, {"value.converter": converter})
@@ -392,7 +392,7 @@ def test_text_of_a_live_bytea_is_mended_with_all_that_it_takes() -> None:
     assert "delegate.converter.type=org" in str(found.next_step)
 
 
-@pytest.mark.parametrize("table", [None, THEIRS], ids=["unseen", "seen"])
+@pytest.mark.parametrize("table", [None, THEIRS], ids=["unreachable", "seen"])
 def test_another_contract_is_not_critical_and_no_column_of_ours_is_advised(
     table: CapturedTable | None,
 ) -> None:

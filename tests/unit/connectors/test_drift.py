@@ -16,9 +16,9 @@ OURS = render(DEFINITION, debezium=Version(3, 7), postgres_major=18)
 
 
 @pytest.mark.parametrize("version", [Version(3, 6), Version(3, 7), Version(3, 7, 1)])
-@pytest.mark.parametrize("ticker", ["10s", "off"])
-def test_what_apply_renders_for_any_version_is_no_drift(version: Version, ticker: str) -> None:
-    own = definition(f"watch: {{ticker: {ticker}}}\n")
+@pytest.mark.parametrize("interval", ["10s", "off"])
+def test_what_apply_renders_for_any_version_is_no_drift(version: Version, interval: str) -> None:
+    own = definition(f"watch: {{heartbeat_interval: {interval}}}\n")
     assert drift(own, render(own, debezium=version, postgres_major=15), 18) == ()
 
 

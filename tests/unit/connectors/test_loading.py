@@ -87,10 +87,10 @@ def test_defaults() -> None:
     assert found.postgres.failover
     assert found.outbox.table == TableName("public", "outbox")
     assert (found.outbox.payload, found.outbox.partition) == (Payload.JSONB, Partitioning.NONE)
-    assert found.outbox.keep == timedelta(days=7)
+    assert found.outbox.retention == timedelta(days=7)
     assert (found.kafka.defaults.partitions, found.kafka.defaults.replication_factor) == (6, 1)
     assert found.kafka.topic_of("order") == "outbox.event.order"
-    assert found.watch.ticker == timedelta(seconds=10)
+    assert found.watch.heartbeat_interval == timedelta(seconds=10)
     assert (found.watch.warn_left, found.watch.critical_left) == (timedelta(hours=4), timedelta(hours=1))
     assert found.watch.disk.free_from == "unknown"
 
@@ -102,7 +102,7 @@ def test_every_key_is_read() -> None:
     assert found.postgres.connector.ssl == ConnectorSsl(sslrootcert="/ca.pem")
     assert not found.postgres.failover
     assert found.outbox.table == TableName("sales", "events")
-    assert found.outbox.keep == timedelta(minutes=90)
+    assert found.outbox.retention == timedelta(minutes=90)
     assert found.kafka.client["enable.ssl.certificate.verification"] == "true"
     order, payment = found.kafka.aggregates["order"], found.kafka.aggregates["payment"]
     assert (order.name, order.partitions, order.config) == (
@@ -113,7 +113,7 @@ def test_every_key_is_read() -> None:
     assert (payment.name, payment.partitions, payment.replication_factor) == ("ev.payment.v1", 3, 3)
     assert found.connect.auth.password.value == "1"
     assert found.connect.config == {"poll.interval.ms": "50"}
-    assert found.watch.ticker is None
+    assert found.watch.heartbeat_interval is None
     assert found.watch.disk.size == 2**30
 
 
@@ -169,8 +169,8 @@ def changed(old: str, new: str) -> str:
         (changed("postgres:\n", f"postgres:\n  publication: {'p' * 64}\n"), 3, "at most 63 bytes"),
         (changed("postgres:\n", "postgres:\n  failover: maybe\n"), 3, "write true or false"),
         (changed("postgres:\n", "postgres: text\nx:\n"), 1, None),
-        (MINIMAL + "outbox: {keep: 7}\n", 10, "write it like 30s, 4h, 7 days"),
-        (MINIMAL + "outbox: {keep: 0 days}\n", 10, "must be longer than 0"),
+        (MINIMAL + "outbox: {retention: 7}\n", 10, "write it like 30s, 4h, 7 days"),
+        (MINIMAL + "outbox: {retention: 0 days}\n", 10, "must be longer than 0"),
         (MINIMAL + "outbox: {table: a.b.c}\n", 10, "write schema.table"),
         (MINIMAL + "outbox: {table: 'a,b'}\n", 10, "write schema.table"),
         (MINIMAL + "outbox: {payload: xml}\n", 10, "one of jsonb, bytea"),
@@ -196,8 +196,8 @@ def changed(old: str, new: str) -> str:
         (MINIMAL + "connect: {auth: {key_file: k}}\n", 10, "give cert_file too"),
         (MINIMAL + "connect: {config: {a: }}\n", 10, "write '' for an empty value"),
         (MINIMAL + "connect: {config: {database.password: " + SECRET + "}}\n", 10, "let Connect resolve it"),
-        (MINIMAL + "watch: {ticker: 10}\n", 10, "or off"),
-        (MINIMAL + "watch: {ticker: 1ms}\n", 10, "1s to 1h, or off"),
+        (MINIMAL + "watch: {heartbeat_interval: 10}\n", 10, "or off"),
+        (MINIMAL + "watch: {heartbeat_interval: 1ms}\n", 10, "1s to 1h, or off"),
         (MINIMAL + "watch: {warn: {seconds_left: 1m}}\n", 10, "make it shorter"),
         (MINIMAL + "watch: {disk: {size: half}}\n", 10, "a size like 200GB"),
         (MINIMAL + "watch: {disk: {free_from: 200GB}}\n", 10, "watch.disk.size"),
@@ -215,11 +215,11 @@ def test_values_of_variables_are_never_shown() -> None:
         changed("${env:CDC}", "${PW}"),
         changed("host: db", "host: db\n    port: ${PW}"),
         changed("pipeline: shop", "pipeline: ${PW}"),
-        MINIMAL + "outbox: {keep: '${PW}'}\n",
+        MINIMAL + "outbox: {retention: '${PW}'}\n",
         MINIMAL + "connect: {url: '${PW}'}\n",
         MINIMAL + "connect: {url: 'http://u:${PW}@h'}\n",
         MINIMAL + "outbox: {writers: ['${PW}${PW}${PW}${PW}']}\n",
-        MINIMAL + "watch: {ticker: '${PW}'}\n",
+        MINIMAL + "watch: {heartbeat_interval: '${PW}'}\n",
         MINIMAL + "watch: {disk: {free_from: '${PW}'}}\n",
     ):
         failure(text, PW=SECRET + "-long-enough-to-be-refused-anywhere")

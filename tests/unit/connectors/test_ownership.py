@@ -17,7 +17,7 @@ DEFINITION = definition()
 OURS = render(DEFINITION, debezium=Version(3, 7), postgres_major=18)
 
 
-def test_what_apply_registers_is_ours_and_takes_ticks() -> None:
+def test_what_apply_registers_is_ours_and_takes_heartbeats() -> None:
     for form in (DEFINITION, definition("outbox: {payload: bytea}\n")):
         for debezium in (Version(3, 6), Version(3, 7, 1)):
             live = render(form, debezium=debezium, postgres_major=14)
@@ -47,11 +47,11 @@ def test_what_apply_registers_is_ours_and_takes_ticks() -> None:
         ("value.converter", "io.debezium.converters.BinaryDataConverter", "cannot write a heartbeat"),
     ],
 )
-def test_a_connector_that_a_tick_could_stop_gets_none(key: str, value: str, why: str) -> None:
+def test_a_connector_that_a_heartbeat_could_stop_gets_none(key: str, value: str, why: str) -> None:
     assert why in why_no_heartbeat(DEFINITION, {**OURS, key: value}, True)
 
 
-def test_a_topic_that_is_missing_or_unseen_takes_no_tick() -> None:
+def test_a_topic_that_is_missing_or_unseen_takes_no_heartbeat() -> None:
     assert "wait for it forever" in why_no_heartbeat(DEFINITION, OURS, False)
     assert "cannot determine whether" in why_no_heartbeat(DEFINITION, OURS, None)
     assert "there is no connector" in why_no_heartbeat(DEFINITION, None, True)

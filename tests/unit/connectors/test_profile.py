@@ -20,7 +20,7 @@ from unit.connectors.definitions import definition
 
 ROOT = Path(__file__).parents[3]
 V36, V370, V371 = (Version.parse(text) for text in ("3.6.3.Final", "3.7.0.Final", "3.7.1.Final"))
-OFF = "watch: {ticker: off}\n"
+OFF = "watch: {heartbeat_interval: off}\n"
 
 
 def rendered(extra: str = "", debezium: Version = V370, major: int = 18) -> dict[str, str]:
@@ -89,23 +89,25 @@ def test_what_is_no_version(text: str) -> None:
 def test_the_profile_is_well_formed() -> None:
     for prop in properties():
         assert prop.why.endswith("."), prop.key
-        assert prop.form in ("", "ticker", "heartbeat")
+        assert prop.form in ("", "watch", "connector")
         assert prop.payload in ("", "jsonb", "bytea")
         assert all(isinstance(getattr(prop, name), str) for name in ("value", "since", "until")), prop.key
 
 
 @pytest.mark.parametrize("debezium", [V36, V370, V371], ids=str)
 @pytest.mark.parametrize("payload", ["jsonb", "bytea"])
-@pytest.mark.parametrize("ticker", ["10s", "off"])
-def test_each_property_is_rendered_once(debezium: Version, payload: str, ticker: str) -> None:
-    form = "heartbeat" if ticker == "off" else "ticker"
+@pytest.mark.parametrize("interval", ["10s", "off"])
+def test_each_property_is_rendered_once(debezium: Version, payload: str, interval: str) -> None:
+    form = "connector" if interval == "off" else "watch"
     keys = [prop.key for prop in properties() if prop.applies(form, payload, debezium)]
     assert len(keys) == len(set(keys))
-    config = rendered(f"outbox: {{payload: {payload}}}\nwatch: {{ticker: {ticker}}}\n", debezium)
+    config = rendered(
+        f"outbox: {{payload: {payload}}}\nwatch: {{heartbeat_interval: {interval}}}\n", debezium
+    )
     assert not any(re.search(r"\{(?!env:|routedByValue)", value) for value in config.values())
 
 
-def test_the_ticker_form_captures_ticks_and_canaries() -> None:
+def test_the_heartbeat_sender_form_captures_heartbeats_and_canaries() -> None:
     config = rendered()
     assert config["heartbeat.interval.ms"] == "0"
     assert config["table.include.list"] == r"public\.outbox,public\.outbox_heartbeat"

@@ -14,7 +14,7 @@ from outbox_connectors.connector.profile import render, render_for_oldest
 from outbox_connectors.connector.router_records import RouterRecords, unsupported_parts
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.connector.wire_form import deviations
-from outbox_connectors.definition_file import kept_properties
+from outbox_connectors.definition_file import preserved_properties
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, Failed, UsageError
 from unit.connectors.definitions import FULL, MINIMAL, definition
@@ -23,7 +23,7 @@ RENDERED = json.loads((Path(__file__).parent / "rendered.json").read_text("utf-8
 ADOPTED = definition("""
 connect:
   adopted: true
-  keep: {database.password: secret, key.converter: absent, slot.name: "${file:/names:slot}"}
+  preserve: {database.password: secret, key.converter: absent, slot.name: "${file:/names:slot}"}
   config: {transforms: router, transforms.router.type: io.debezium.transforms.outbox.EventRouter}
 """)
 COLUMNS = {
@@ -39,14 +39,17 @@ def test_a_definition_without_them_renders_every_byte_as_before(case: str) -> No
     assert [f"{key}={value}" for key, value in config.items()] == RENDERED[case]
 
 
-def test_kept_properties_are_stored_as_they_were_and_read_as_what_they_stand_for() -> None:
-    rendered, keep = render_for_oldest(ADOPTED), ADOPTED.connect.keep
-    stored = kept_properties.to_store(rendered, keep, {"database.password": "literal"})
-    assert [stored.get(key) for key in keep] == ["literal", None, "${file:/names:slot}"]
-    assert kept_properties.effective(stored, keep) == rendered
-    assert kept_properties.effective({**stored, "key.converter": "Other"}, keep)["key.converter"] == "Other"
+def test_preserved_properties_are_stored_as_they_were_and_read_as_what_they_stand_for() -> None:
+    rendered, preserve = render_for_oldest(ADOPTED), ADOPTED.connect.preserve
+    stored = preserved_properties.to_store(rendered, preserve, {"database.password": "literal"})
+    assert [stored.get(key) for key in preserve] == ["literal", None, "${file:/names:slot}"]
+    assert preserved_properties.effective(stored, preserve) == rendered
+    assert (
+        preserved_properties.effective({**stored, "key.converter": "Other"}, preserve)["key.converter"]
+        == "Other"
+    )
     with pytest.raises(Failed, match="has no value for it"):
-        kept_properties.to_store(rendered, keep, {})
+        preserved_properties.to_store(rendered, preserve, {})
 
 
 @pytest.mark.parametrize("key", ["errors.tolerance", "transforms.router.route.topic.replacement"])
@@ -62,8 +65,8 @@ def test_a_default_that_an_adopted_connector_loses_is_drift(key: str) -> None:
         ("record: {key: avro}", "one of plain, json, json_with_schema, other"),
         ("record: {expand_json: true}", "set record.value: json"),
         ("record: {headers: ['type:header:name']}", "write column or column:name"),
-        ("connect: {keep: {slot.name: absent}}", "only to an adopted connector"),
-        ("connect: {adopted: true, keep: {database.password: hunter2}}", "write absent, secret or"),
+        ("connect: {preserve: {slot.name: absent}}", "only to an adopted connector"),
+        ("connect: {adopted: true, preserve: {database.password: hunter2}}", "write absent, secret or"),
     ],
 )
 def test_a_wrong_value_gets_one_line(text: str, said: str) -> None:

@@ -45,7 +45,7 @@ def definition(**sections: Any) -> Definition:
 
 
 @pytest.mark.parametrize(
-    ("states", "unseen", "code"),
+    ("states", "unreachable", "code"),
     [
         ((State.PRESENT,), False, ExitCode.OK),
         ((State.PRESENT, State.MISSING), False, ExitCode.DIFFERENT),
@@ -54,8 +54,8 @@ def definition(**sections: Any) -> Definition:
         ((State.BLOCKED,), True, ExitCode.UNREACHABLE),
     ],
 )
-def test_exit_code(states: tuple[State, ...], unseen: bool, code: ExitCode) -> None:
-    objects = tuple(ObjectPlan("slot", "s", state, unseen=unseen) for state in states)
+def test_exit_code(states: tuple[State, ...], unreachable: bool, code: ExitCode) -> None:
+    objects = tuple(ObjectPlan("slot", "s", state, unreachable=unreachable) for state in states)
     assert Plan(objects).exit_code is code
 
 
@@ -289,7 +289,7 @@ def test_fewer_replicas_than_asked_for_are_a_warning() -> None:
 def test_topics_of_a_pipeline_in_both_heartbeat_forms() -> None:
     own = ["outbox.event.order", "shop.public.outbox_heartbeat"]
     assert [spec.name for spec in event_topics.specs(definition())] == own
-    off = definition(watch={"ticker": "off"})
+    off = definition(watch={"heartbeat_interval": "off"})
     assert [spec.name for spec in event_topics.specs(off)] == [*own, "__debezium-heartbeat.shop"]
 
 

@@ -33,7 +33,7 @@ REFUSED = (
     "replay --since 2026-01-01 --reason test",
 )
 REFUSED_OPTIONS = (
-    "watch --tick-only",
+    "watch --heartbeat-only",
     "alerts --postgres-exporter",
     "audit --inbox dbname=a --topic a",
 )

@@ -22,7 +22,7 @@ kafka:
   client: {bootstrap.servers: k}
   defaults: {replication_factor: 3, config: {min.insync.replicas: 2}}
   aggregates: {order: {partitions: 12}, Order: {}, order_line: {}}
-watch: {ticker: off}
+watch: {heartbeat_interval: off}
 """
 
 

@@ -24,7 +24,7 @@ from outbox_pipeline.watch.run.turns import AT_ONCE, Turns
         ("connectors list", "connectors works on one pipeline"),
         ("plan --sql", "--sql works on one pipeline"),
         ("status --nagios", "--nagios works on one pipeline"),
-        ("watch --tick-only", "--tick-only works on one pipeline"),
+        ("watch --heartbeat-only", "--heartbeat-only works on one pipeline"),
         ("plan", "has no *.yaml"),
         ("status", "has no *.yaml"),
         ("watch", "has no *.yaml"),

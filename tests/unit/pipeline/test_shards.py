@@ -112,7 +112,7 @@ def test_a_shard_is_stuck_only_if_its_own_rows_wait(pending: int) -> None:
         replace(one, names=replace(NAMES, shard=CaptureShard(1, 2)), standing=standing)
         for one in growing(300)
     ]
-    assert (verdict(*samples).key == "sink_not_acking") is bool(pending)
+    assert (verdict(*samples).key == "kafka_not_acking") is bool(pending)
 
 
 def two_new_slots(comments: dict[str, str]) -> shard_layout.ShardLayout:

@@ -104,7 +104,7 @@ def test_a_topic_that_was_there_a_moment_ago_is_missed_at_once() -> None:
     kafka = KafkaSample(ends={}, starts={}, groups=(), missing_topics=(TOPIC,))
     gone = replace(later(there, 2), kafka=kafka)
     answer = verdict(there, gone)
-    assert answer.key == "sink_not_acking"
+    assert answer.key == "kafka_not_acking"
     assert f"topic {TOPIC} does not exist" in answer.cause
     assert str(answer.next_step).startswith("outboxctl apply && outboxctl recover")
 

@@ -45,14 +45,14 @@ def test_one_failed_look_is_no_outage_and_two_are(gone: dict[str, Any], key: str
     first, second = (replace(later(HEALTHY, seconds), **gone) for seconds in (2, 4))
     once = verdict(HEALTHY, first)
     assert once.key == "healthy"
-    assert [unseen.source for unseen in once.unseen] == list(gone)
+    assert [unreachable.source for unreachable in once.unreachable] == list(gone)
     assert verdict(HEALTHY, first, second).key == key
     assert verdict(HEALTHY, first, later(HEALTHY, 4), replace(later(HEALTHY, 6), **gone)).key == "healthy"
 
 
 def test_rows_that_wait_while_kafka_failed_to_answer_once_are_no_dead_sink() -> None:
     *steps, last = growing(20)
-    assert verdict(*steps, replace(last, kafka=KAFKA_GONE)).key != "sink_not_acking"
+    assert verdict(*steps, replace(last, kafka=KAFKA_GONE)).key != "kafka_not_acking"
 
 
 def test_what_was_never_seen_is_believed_to_be_away_at_once() -> None:
@@ -79,8 +79,8 @@ def test_a_refusal_is_an_answer_and_needs_no_second_look() -> None:
 )
 def test_the_class_of_an_error_says_whether_the_server_answered(error: Unreachable, refused: bool) -> None:
     with Sampler(NAMES, None, None, _Failing(error)) as sampler:
-        (unseen,) = sampler.take().unseen
-    assert unseen.refused is refused
+        (unreachable,) = sampler.take().unreachable
+    assert unreachable.refused is refused
 
 
 class _Failing:

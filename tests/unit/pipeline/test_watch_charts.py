@@ -163,8 +163,8 @@ def test_a_stage_is_rated_by_its_own_state() -> None:
         ("group", Severity.OK),
     ]
     assert "✗ └ slot" in on_terminal(STOPPED)
-    unseen = answer_after([HEALTHY, replace(later(HEALTHY, 2), connect=CONNECT_GONE)])
-    assert stages.judged(unseen)[2].severity is None
+    unreachable = answer_after([HEALTHY, replace(later(HEALTHY, 2), connect=CONNECT_GONE)])
+    assert stages.judged(unreachable)[2].severity is None
 
 
 def test_only_the_group_with_the_problem_is_marked_and_each_is_below_its_topic() -> None:

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.parametrize("setup", [external, old_worker])
 
 def test_slot_and_topics_are_enough_for_healthy(setup: Setup) -> None:
     answer = verdict(setup(HEALTHY))
-    assert (answer.key, answer.unseen) == ("healthy", ())
+    assert (answer.key, answer.unreachable) == ("healthy", ())
 
 
 def test_a_missing_slot_is_recovered_and_not_created_anew(setup: Setup) -> None:
@@ -38,5 +38,5 @@ def test_the_topics_tell_whether_unconfirmed_rows_are_waiting(setup: Setup) -> N
     samples = [setup(sample) for sample in growing(200)]
     found = [with_standing(sample, proven_at=NOW + sample.at - HEALTHY.at) for sample in samples]
     not_found = [with_standing(sample, proven_at=NOW) for sample in samples]
-    assert verdict(*found).key != "sink_not_acking"
-    assert verdict(*not_found).key == "sink_not_acking"
+    assert verdict(*found).key != "kafka_not_acking"
+    assert verdict(*not_found).key == "kafka_not_acking"

@@ -22,7 +22,7 @@ from outbox_pipeline.watch.past.history import (
 from outbox_pipeline.watch.past.points import point_of
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import Unseen
+from outbox_pipeline.watch.verdict import UnreachableSource
 from support.watch_samples import (
     HEALTHY,
     MIB,
@@ -127,7 +127,7 @@ def test_a_restart_is_named_and_keeps_the_past() -> None:
 
 
 def test_a_gap_in_which_postgres_was_not_seen_does_not_cut() -> None:
-    gone = replace(later(HEALTHY, 5), postgres=Unseen("postgres", "refused"))
+    gone = replace(later(HEALTHY, 5), postgres=UnreachableSource("postgres", "refused"))
     back = later(HEALTHY, 10, wal=10)
     facts = facts_of(history_of([HEALTHY, gone, back]), back, Thresholds())
     assert len(facts.points) == 3

@@ -25,7 +25,7 @@ from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import End, SecondsLeft, Unseen
+from outbox_pipeline.watch.verdict import End, SecondsLeft, UnreachableSource
 from support.watch_samples import (
     HEALTHY,
     MIB,
@@ -108,7 +108,9 @@ def test_what_alerts_use_is_there_even_when_the_slot_is_gone_or_lost() -> None:
     used -= names_of_processes()
     lost = with_slot(HEALTHY, sender=None, wal_status="lost", invalidation_reason="wal_removed")
     gone = with_postgres(HEALTHY, slots=())
-    blind = replace(HEALTHY, postgres=Unseen("postgres", "x"), kafka=Unseen("kafka", "x"))
+    blind = replace(
+        HEALTHY, postgres=UnreachableSource("postgres", "x"), kafka=UnreachableSource("kafka", "x")
+    )
     for sample in (lost, gone, blind):
         assert used <= names(answer_of(sample))
 

@@ -14,7 +14,7 @@ import pytest
 from outbox_connectors.errors import Failed, UsageError
 from outbox_pipeline.watch.output import notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState, decide
-from outbox_pipeline.watch.verdict import End, SecondsLeft, Unseen, Verdict
+from outbox_pipeline.watch.verdict import End, SecondsLeft, UnreachableSource, Verdict
 from support.watch_samples import HEALTHY, verdict, with_connect, with_postgres, with_slot
 
 FINE = verdict(HEALTHY)
@@ -155,4 +155,4 @@ def test_a_webhook_that_refuses_never_shows_its_token(webhook: tuple[str, list[b
     assert "/wrong" not in str(caught.value)
     with pytest.raises(Failed, match="cannot be reached"):
         notify.post("http://127.0.0.1:1/token", "hello")
-    assert Unseen("kafka", "x").reason == "x"
+    assert UnreachableSource("kafka", "x").reason == "x"

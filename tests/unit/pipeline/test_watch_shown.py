@@ -29,7 +29,7 @@ from outbox_pipeline.watch.past.points import Point, point_of
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import Unseen
+from outbox_pipeline.watch.verdict import UnreachableSource
 from support.watch_samples import (
     CONNECT_GONE,
     HEALTHY,
@@ -55,7 +55,10 @@ STEPS = [later(replace(HEALTHY, disk=DiskSample(10**11)), s, wal=s * MIB) for s 
 SEEN = answer_of(*STEPS)
 BLIND = answer_of(
     replace(
-        HEALTHY, postgres=Unseen("postgres", "x"), connect=Unseen("connect", "y"), kafka=Unseen("kafka", "z")
+        HEALTHY,
+        postgres=UnreachableSource("postgres", "x"),
+        connect=UnreachableSource("connect", "y"),
+        kafka=UnreachableSource("kafka", "z"),
     )
 )
 WRONG = answer_of(*(with_connect(with_slot(s, sender=None), state="STOPPED", tasks=()) for s in STEPS))
@@ -138,7 +141,7 @@ def test_a_name_wider_than_the_terminal_keeps_its_ends() -> None:
 
 def test_the_document_has_the_promised_fields() -> None:
     found = document.status(WRONG.facts, WRONG.verdict)
-    promised = ["verdict", "severity", "cause", "next_step", "unseen", "findings", "slot", "outbox"]
+    promised = ["verdict", "severity", "cause", "next_step", "unreachable", "findings", "slot", "outbox"]
     assert {*promised, "connector", "topics", "groups"} <= set(found)
     slot = found["slot"]
     assert {
@@ -291,7 +294,7 @@ def test_each_sample_is_reduced_to_a_point_once(monkeypatch: pytest.MonkeyPatch)
     assert reduced == [point.at for point in assessor.history.points]
 
 
-def test_a_tick_that_arrives_is_timed() -> None:
+def test_a_heartbeat_that_arrives_is_timed() -> None:
     now = [100.0]
     pulse = LatencyProbe("shop.public.outbox_heartbeat", clock=lambda: now[0])
     assert pulse.seconds(30) is None
@@ -313,7 +316,7 @@ def test_log_lines_are_single_lines() -> None:
         assert re.match(r"\d{4}-\d\d-\d\dT", view.status_line(answer))
 
 
-def without_kafka(kafka: Unseen = KAFKA_GONE) -> list[Sample]:
+def without_kafka(kafka: UnreachableSource = KAFKA_GONE) -> list[Sample]:
     return [replace(sample, kafka=kafka, connect=CONNECT_GONE) for sample in stopped_for(600)]
 
 

@@ -12,7 +12,7 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers.postgres.captured_tables import CapturedTables, SourceTable
 from outbox_pipeline.watch.sources.postgres import TablesSource
-from outbox_pipeline.watch.verdict import Unseen
+from outbox_pipeline.watch.verdict import UnreachableSource
 from support.watch_samples import (
     CONNECT,
     HEALTHY,
@@ -134,4 +134,4 @@ def test_a_connector_that_is_changed_while_it_is_watched() -> None:
     source = TablesSource(connect, config)
     assert source.follow(sample, config) == source.follow(sample, None) == sample
     assert source.follow(sample, {**config, "schema.include.list": "other"}) == POSTGRES
-    assert isinstance(source.follow(sample, {**config, "slot.name": "new"}), Unseen)
+    assert isinstance(source.follow(sample, {**config, "slot.name": "new"}), UnreachableSource)

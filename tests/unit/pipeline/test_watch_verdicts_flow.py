@@ -61,7 +61,7 @@ def test_a_silent_consumer_is_frozen_and_not_a_dead_sink() -> None:
     ]
     answer = verdict(*(with_connect(s, offset_lsn=WAL - 1000) for s in frozen))
     assert (answer.key, answer.severity) == ("connector_frozen", Severity.WARNING)
-    assert "sink_not_acking" not in outranked(answer)
+    assert "kafka_not_acking" not in outranked(answer)
 
 
 def silent_since(seconds: float, sample: Sample = HEALTHY) -> list[Sample]:
@@ -168,7 +168,7 @@ def test_one_restart_is_no_flapping() -> None:
 
 def test_rows_without_acknowledgement_are_a_dead_sink() -> None:
     answer = verdict(*growing(100, flush_lag=100.0, reply_at=None))
-    assert (answer.key, answer.severity) == ("sink_not_acking", Severity.WARNING)
+    assert (answer.key, answer.severity) == ("kafka_not_acking", Severity.WARNING)
     assert "rows written since" in answer.cause
 
 
@@ -177,12 +177,12 @@ def test_a_dead_sink_becomes_critical_with_time() -> None:
 
 
 def test_a_short_pause_is_no_dead_sink() -> None:
-    assert verdict(*growing(60)).key != "sink_not_acking"
+    assert verdict(*growing(60)).key != "kafka_not_acking"
 
 
 def test_kafka_gone_makes_a_dead_sink_certain_at_once() -> None:
     answer = verdict(*(replace(s, kafka=KAFKA_GONE) for s in growing(20)))
-    assert (answer.key, answer.severity) == ("sink_not_acking", Severity.WARNING)
+    assert (answer.key, answer.severity) == ("kafka_not_acking", Severity.WARNING)
     assert "connection refused" in answer.cause
     assert "kafka_unreachable" in outranked(answer)
 
@@ -198,22 +198,22 @@ def test_kafka_gone_on_a_quiet_pipeline_is_kafka_unreachable() -> None:
     assert (answer.key, answer.severity) == ("kafka_unreachable", Severity.WARNING)
 
 
-def test_ticks_without_acknowledgement_are_a_dead_sink_even_without_events() -> None:
-    answer = verdict(*(with_postgres(s, tickers=1) for s in growing(100, rows=0)))
-    assert answer.key == "sink_not_acking"
+def test_heartbeats_without_acknowledgement_are_a_dead_sink_even_without_events() -> None:
+    answer = verdict(*(with_postgres(s, heartbeat_senders=1) for s in growing(100, rows=0)))
+    assert answer.key == "kafka_not_acking"
 
 
 def test_an_offset_that_moves_is_a_sink_that_takes_events() -> None:
     # Debezium confirms to the slot with the next record only; the stored offset is the better witness.
     steps = growing(200)
     moved = [with_connect(s, offset_lsn=WAL - 1000 + 20_000 * n) for n, s in enumerate(steps)]
-    assert verdict(*moved).key != "sink_not_acking"
+    assert verdict(*moved).key != "kafka_not_acking"
 
 
 def test_an_offset_that_moved_once_and_stands_since_is_a_dead_sink() -> None:
     steps = growing(200)
     once = [with_connect(s, offset_lsn=WAL - 1000 + (20_000 if n > 1 else 0)) for n, s in enumerate(steps)]
-    assert verdict(*once).key == "sink_not_acking"
+    assert verdict(*once).key == "kafka_not_acking"
 
 
 def test_a_row_after_a_long_quiet_time_has_not_waited_for_that_time() -> None:
@@ -251,7 +251,7 @@ def test_a_row_that_was_rolled_back_is_not_waiting() -> None:
     def statistics(second: int) -> dict[str, int]:
         return {"inserted": 5000 + (second >= 40) + (second >= 200), "since_analyze": second >= 200}
 
-    assert verdicts_of(quiet_but_for(statistics)).index("sink_not_acking") * 2 == 200 + Thresholds().stuck
+    assert verdicts_of(quiet_but_for(statistics)).index("kafka_not_acking") * 2 == 200 + Thresholds().stuck
 
 
 def test_the_first_row_after_a_quiet_time_has_not_waited_for_the_servers_lag() -> None:
@@ -259,25 +259,25 @@ def test_the_first_row_after_a_quiet_time_has_not_waited_for_the_servers_lag() -
     stored = [with_connect(step, offset_lsn=WAL) if step.at >= NOW + 160 else step for step in steps]
     assert set(verdicts_of(stored)) == {"healthy"}
     first, second = growing(10, flush_lag=600.0)
-    assert verdict(first, with_group(second, end=5010)).key != "sink_not_acking"
+    assert verdict(first, with_group(second, end=5010)).key != "kafka_not_acking"
 
 
 def test_one_look_is_enough_where_the_server_knows_how_long_it_stands() -> None:
     first, second = growing(10, flush_lag=150.0)
-    assert verdict(first, second).key == "sink_not_acking"
+    assert verdict(first, second).key == "kafka_not_acking"
 
 
 def test_a_flush_lag_from_before_a_silence_says_nothing_once_the_position_has_moved() -> None:
     """PostgreSQL interpolates the lag of the first position after a silence from before it."""
     before = with_slot(later(HEALTHY, -5), confirmed_lsn=WAL - 5000, restart_lsn=WAL - 6000)
     first, second = growing(10, flush_lag=150.0)
-    assert verdict(before, first, second).key != "sink_not_acking"
+    assert verdict(before, first, second).key != "kafka_not_acking"
 
 
 def test_a_consumer_that_just_came_back_has_not_waited_since_it_went() -> None:
     gone = [with_outbox(down(later(HEALTHY, s, wal=s * 100)), inserted=5000 + s) for s in range(0, 200, 10)]
     back = [with_outbox(later(HEALTHY, s, wal=s * 100), inserted=5000 + s) for s in range(200, 230, 10)]
-    assert verdict(*gone, *back).key != "sink_not_acking"
+    assert verdict(*gone, *back).key != "kafka_not_acking"
 
 
 def test_kafka_gone_explains_that_connect_and_the_slot_are_gone_too() -> None:
@@ -287,9 +287,9 @@ def test_kafka_gone_explains_that_connect_and_the_slot_are_gone_too() -> None:
     assert outranked(answer) == {"connect_unreachable", "connector_down"}
 
 
-def test_a_ticker_that_just_came_has_not_waited_since_the_last_watch() -> None:
+def test_a_heartbeat_sender_that_just_came_has_not_waited_since_the_last_watch() -> None:
     before = [later(HEALTHY, s, wal=s) for s in (0, 5)]
-    now = [with_postgres(later(HEALTHY, s, wal=s), tickers=1) for s in (200, 202, 204)]
+    now = [with_postgres(later(HEALTHY, s, wal=s), heartbeat_senders=1) for s in (200, 202, 204)]
     assert verdict(*before, *now).key == "healthy"
 
 

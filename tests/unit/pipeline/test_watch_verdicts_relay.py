@@ -50,7 +50,7 @@ def test_a_relay_that_keeps_up_is_healthy_and_nothing_is_said_of_slot_and_connec
 
 def test_without_connect_a_relay_misses_nothing() -> None:
     answer = verdict(replace(relayed(HEALTHY), connect=CONNECT_GONE))
-    assert (answer.key, answer.unseen) == ("healthy", ())
+    assert (answer.key, answer.unreachable) == ("healthy", ())
 
 
 def test_a_quiet_relay_is_idle() -> None:

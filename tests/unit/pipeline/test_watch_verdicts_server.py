@@ -329,7 +329,7 @@ def test_a_key_cannot_be_declared_twice() -> None:
 
 def test_what_was_not_asked_is_not_missed() -> None:
     answer = verdict(replace(HEALTHY, connect=None, kafka=None))
-    assert (answer.key, answer.unseen) == ("healthy", ())
+    assert (answer.key, answer.unreachable) == ("healthy", ())
 
 
 def test_missing_rights_are_named_and_do_not_spoil_the_answer() -> None:
@@ -341,6 +341,6 @@ def test_missing_rights_are_named_and_do_not_spoil_the_answer() -> None:
 def test_everything_missing_still_gives_an_answer() -> None:
     answer = verdict(replace(HEALTHY, postgres=POSTGRES_GONE, connect=CONNECT_GONE, kafka=KAFKA_GONE))
     assert answer.key == "postgres_unreachable"
-    assert len(answer.unseen) == 3
+    assert len(answer.unreachable) == 3
     assert KAFKA.groups
     assert postgres_of(HEALTHY).slots

@@ -34,7 +34,7 @@ PGOUTPUT = {"plugin.name": "pgoutput"}
 
 def test_a_healthy_pipeline_is_healthy() -> None:
     answer = verdict(with_outbox(HEALTHY, inserted=4900), later(HEALTHY, 10))
-    assert (answer.key, answer.severity, answer.findings, answer.unseen) == (
+    assert (answer.key, answer.severity, answer.findings, answer.unreachable) == (
         "healthy",
         Severity.OK,
         (),
@@ -92,7 +92,7 @@ def test_a_missing_slot_outranks_a_failed_task() -> None:
 def test_unreserved_is_the_rescue_window() -> None:
     sample = with_slot(down(), wal_status="unreserved", safe_wal_bytes=-2 * MIB, restart_lsn=WAL - 300 * MIB)
     answer = verdict(sample)
-    assert (answer.key, answer.severity) == ("rescue_window", Severity.CRITICAL)
+    assert (answer.key, answer.severity) == ("slot_unreserved", Severity.CRITICAL)
     assert "600MB" in str(answer.next_step)
     assert "pg_reload_conf" in str(answer.next_step)
     assert "connector_down" in outranked(answer)
@@ -237,7 +237,7 @@ def test_connect_gone_and_slot_free_is_connect_unreachable() -> None:
     answer = verdict(replace(down(), connect=CONNECT_GONE))
     assert (answer.key, answer.severity) == ("connect_unreachable", Severity.WARNING)
     assert "connector_down" in outranked(answer)
-    assert answer.unseen == (CONNECT_GONE,)
+    assert answer.unreachable == (CONNECT_GONE,)
 
 
 def test_connect_gone_for_long_is_critical() -> None:

@@ -301,7 +301,7 @@ def plan(broker: RabbitMQ) -> ObjectPlan:
         return ObjectPlan(KIND, name, State.MISSING, statement=statement, warnings=(warning,))
     except Unreachable as error:
         why = f"could not be read: {error.where}: {error.problem}"
-        return blocked(KIND, name, why, error.remedy, unseen=True)
+        return blocked(KIND, name, why, error.remedy, unreachable=True)
     if "arg 'type'" in difference or "arg 'durable'" in difference:
         remedy = "set relay.declare: false to use it as it is, or choose another relay.exchange"
         return blocked(KIND, name, difference, remedy)

@@ -161,7 +161,7 @@ def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correct
         return
     cause = (
         "the slot does not advance while the outbox is idle, so WAL grows until the slot is lost or the "
-        "disk is full; after this change, outboxctl watch sends ticks that advance the slot"
+        "disk is full; after this change, outboxctl watch sends heartbeats that advance the slot"
     )
     yield Correction("no_heartbeat", cause, properties)
 

@@ -29,7 +29,7 @@ from outbox_connectors.definition import (
     TableName,
 )
 from outbox_connectors.definition_file import loading
-from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
+from outbox_connectors.definition_file.preserved_properties import ABSENT, SECRET
 from outbox_connectors.definition_file.starting_file import scalar
 from outbox_connectors.errors import UsageError
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
@@ -62,9 +62,9 @@ _COMMENTS: Final = {
     "outbox.add_constraints": "Reject new rows that Kafka cannot store; such a row stops the connector.",
     "record": "The format of the records that consumers receive today. apply refuses to change it.",
     "kafka.aggregates": "The existing topics that hold events.",
-    "connect.keep": "Properties that apply leaves as they are: unset ones, literal secrets and references.",
+    "connect.preserve": "Properties that apply leaves alone: unset ones, literal secrets and references.",
     "connect.config": "The connector's other properties, kept as they are unless marked as unsafe.",
-    "watch.ticker": "How often outboxctl watch sends a tick that advances the slot; off: it sends none.",
+    "watch.heartbeat_interval": "How often outboxctl watch advances an idle slot; off: never.",
 }
 _VARIABLE_START: Final = re.compile(rf"(?!{PROVIDER_REFERENCE.pattern})\$\{{")
 
@@ -244,8 +244,10 @@ def describe(survey: Survey, choices: AdoptionChoices, environ: Mapping[str, str
     draft = load(write(tree))
     needed = corrections.needed(survey, draft) if choices.correct else []
     tree["connect"] |= _remaining_properties(survey, draft, needed)
-    ticks = not (corrections.why_no_heartbeat_table(survey, draft) or corrections.has_own_heartbeat(survey))
-    tree["watch"] = {"ticker": "10s" if ticks and choices.correct else "off"}
+    needs_heartbeats = not (
+        corrections.why_no_heartbeat_table(survey, draft) or corrections.has_own_heartbeat(survey)
+    )
+    tree["watch"] = {"heartbeat_interval": "10s" if needs_heartbeats and choices.correct else "off"}
     text = write(tree, needed)
     return Description(text, load(text), needed)
 
@@ -414,24 +416,24 @@ def _topics(survey: Survey) -> Tree:
 
 
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
-    """Build the `connect.config` and `connect.keep` sections of the new definition file.
+    """Build the `connect.config` and `connect.preserve` sections of the new definition file.
 
     - `config` holds the properties that are wrong or missing in `draft`. It also holds the corrections
       in `needed`.
-    - `keep` lists the properties that `outboxctl apply` must not change: plain-text secrets, `${...}`
+    - `preserve` lists the properties that `outboxctl apply` must not change: plain-text secrets, `${...}`
       references, and properties that the existing connector leaves unset.
     """
     rendered = profile.render_for_oldest(draft)
     stored = corrections.corrected(survey.connector.stored, needed)
     wanted = corrections.corrected(survey.connector.config, needed)
-    keep = {key: ABSENT for key in rendered if key not in stored}
+    preserve = {key: ABSENT for key in rendered if key not in stored}
     config = dict(draft.connect.config)
     for key, value in sorted(wanted.items()):
         if is_literal_secret(key, value):
-            keep[key] = SECRET
+            preserve[key] = SECRET
             continue
         if holds_reference(stored.get(key, "")) and stored[key] != value:
-            keep[key] = stored[key]
+            preserve[key] = stored[key]
         if rendered.get(key) != value or any(key in one.properties for one in needed):
             config[key] = value
-    return {"keep": keep, "config": config}
+    return {"preserve": preserve, "config": config}

@@ -45,7 +45,7 @@ _DEFAULTS: Final = {
     "postgres": {"connector": {"host": "-", "database": "-", "user": "-", "password": "${env:UNUSED}"}},
     "kafka": {"client": {"bootstrap.servers": "-"}},
     "connect": {"url": "http://unused"},
-    "watch": {"ticker": "off"},
+    "watch": {"heartbeat_interval": "off"},
 }
 
 

@@ -139,10 +139,12 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
         "rows written by one COPY share a WAL position, so a connector restart partway through loses the rest"
     )
     if planned.state is State.MISSING:
-        ticks = (one.cause for one in description.corrections if one.code in ("no_heartbeat", "no_canary"))
+        heartbeat_causes = (
+            one.cause for one in description.corrections if one.code in ("no_heartbeat", "no_canary")
+        )
         usual = "an object does not exist"
-        for_ticks = planned.kind in (event_topics.KIND, auxiliary.HEARTBEAT)
-        yield next(ticks, usual) if for_ticks else usual, f"{title}: create"
+        for_heartbeats = planned.kind in (event_topics.KIND, auxiliary.HEARTBEAT)
+        yield next(heartbeat_causes, usual) if for_heartbeats else usual, f"{title}: create"
         return
     usual = (
         "requested by an option passed to adopt"
@@ -199,7 +201,7 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
             "prune, --since: no column with the event's time was found; set outbox.columns.occurred_at"
         )
     if reason := corrections.why_no_heartbeat_table(survey, definition):
-        found.append(f"ticks and canaries: they stay off, because {reason}")
+        found.append(f"heartbeats and canaries: they stay off, because {reason}")
     if not definition.connect.has_api:
         found.append("connectors, switch, reshard: they need Kafka Connect's REST API")
     return equal, tuple(found)

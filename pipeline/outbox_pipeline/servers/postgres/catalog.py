@@ -95,7 +95,7 @@ class Slot:
         return self.wal_status == "lost" or self.invalidation_reason is not None
 
     @property
-    def in_rescue_window(self) -> bool:
+    def unreserved(self) -> bool:
         """Whether the next checkpoint may invalidate the slot."""
         return self.wal_status == "unreserved" and not self.lost
 

@@ -38,7 +38,7 @@ from outbox_pipeline.servers.state import shard_layout
 KIND = "slot"
 _STOP_FIRST = "stop the connector, run outboxctl apply, and resume the connector"
 POLL_SECONDS = 0.2
-TICKER_APPLICATION = "outboxctl watch"  # application_name of the sessions that send ticks
+HEARTBEAT_SENDER = "outboxctl watch"  # application_name of the sessions that send heartbeats
 
 
 def find_any(conn: Connection, definition: Definition) -> Slot | None:
@@ -127,9 +127,9 @@ def is_lost(conn: Connection, name: str) -> bool:
     return live is not None and live.lost
 
 
-def has_ticker(conn: Connection) -> bool:
-    """Return whether `outboxctl watch` has a session in this database for sending ticks."""
-    row = conn.execute(statements.get("read_sessions_named"), {"name": TICKER_APPLICATION}).fetchone()
+def has_heartbeat_sender(conn: Connection) -> bool:
+    """Return whether `outboxctl watch` has a session in this database for sending heartbeats."""
+    row = conn.execute(statements.get("read_sessions_named"), {"name": HEARTBEAT_SENDER}).fetchone()
     return row is not None and row[0] > 0
 
 

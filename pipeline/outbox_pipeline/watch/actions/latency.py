@@ -1,4 +1,4 @@
-"""Measure commit-to-Kafka latency by timing ticks, the heartbeats that keep an idle slot advancing."""
+"""Measure commit-to-Kafka latency by timing the heartbeats that keep an idle slot advancing."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.servers.kafka import PerCluster
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 
-MAX_IN_FLIGHT = 32  # remember at most this many ticks in flight; older ones count as lost
+MAX_IN_FLIGHT = 32  # remember at most this many heartbeats in flight; older ones count as lost
 READ_SECONDS = 0.2
 PAUSE_SECONDS = 5.0  # before Kafka is tried again
 
 
 class LatencyProbe:
-    """Measures how long ticks take to travel from PostgreSQL to Kafka.
+    """Measures how long heartbeats take to travel from PostgreSQL to Kafka.
 
     The methods `sent` and `run` may be called from different threads.
     """
@@ -33,16 +33,16 @@ class LatencyProbe:
         self._in_flight: dict[Heartbeat, float] = {}  # when each was sent
         self._latest: tuple[float, float] | None = None  # (latency in seconds, when it arrived)
 
-    def sent(self, tick: Heartbeat) -> None:
+    def sent(self, heartbeat: Heartbeat) -> None:
         with self._lock:
-            self._in_flight[tick] = self._clock()
+            self._in_flight[heartbeat] = self._clock()
             while len(self._in_flight) > MAX_IN_FLIGHT:
                 del self._in_flight[next(iter(self._in_flight))]
 
     def arrived(self, value: bytes | None) -> None:
         now = self._clock()
         with self._lock:
-            found = next((tick for tick in self._in_flight if tick.is_in(value)), None)
+            found = next((heartbeat for heartbeat in self._in_flight if heartbeat.is_in(value)), None)
             if found is not None:
                 self._latest = (now - self._in_flight[found], now)
                 self._in_flight = {t: at for t, at in self._in_flight.items() if t.position > found.position}
@@ -54,11 +54,11 @@ class LatencyProbe:
     def seconds(self, within: float) -> float | None:
         """Return the latency from commit to Kafka in seconds, or None if it is unknown.
 
-        Normally the result is the time that the latest delivered tick took to reach Kafka.
+        Normally the result is the time that the latest delivered heartbeat took to reach Kafka.
 
-        During a stall, the result is the age of the oldest undelivered tick instead. A stall is assumed if
-        a tick has been in flight for more than `within` seconds, or if no tick has arrived in the last
-        `within` seconds.
+        During a stall, the result is the age of the oldest undelivered heartbeat instead. A stall is assumed
+        if a heartbeat has been in flight for more than `within` seconds, or if no heartbeat has arrived in
+        the last `within` seconds.
         """
         now = self._clock()
         with self._lock:
@@ -106,7 +106,7 @@ class _TickReader:
                 found = reader.follow(_topics_of(joined), from_end=True)
                 probes = (probes | joined) & self._probes.copy()
                 for probe in joined:
-                    probe.forget()  # its first tick may have arrived before its topic was read
+                    probe.forget()  # its first heartbeat may have arrived before its topic was read
             if time.monotonic() - looked_at >= PAUSE_SECONDS and any(
                 one.topic not in found for one in probes
             ):

@@ -25,7 +25,7 @@ from outbox_pipeline.watch.sources.sample import (
     WatchedNames,
 )
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import SecondsLeft, Unseen
+from outbox_pipeline.watch.verdict import SecondsLeft, UnreachableSource
 
 RATE_SECONDS = 30.0  # rates are taken over the last half minute, or less if the history is shorter
 # Samples further apart than this do not confirm each other: an outage is reported at once.
@@ -81,7 +81,7 @@ class Facts:
     flush_lag: float | None  # the server's flush lag; None once the position has been observed to advance
     waiting: WaitingRows
     decoded_since: int | None  # transactions that the slot's decoder has seen since it last advanced
-    ticking_seconds: float  # for how long a ticker has been seen
+    heartbeat_sender_seconds: float  # for how long a heartbeat sender has been seen
     session_seconds: float  # how long the present consumer has been seen on the slot
     offset_still: float | None  # time since Connect last stored an offset, while the slot was stalled
     groups: tuple[GroupFacts, ...]
@@ -141,23 +141,23 @@ class Facts:
         found = self.sample.destination
         return found if isinstance(found, DestinationSample) else DestinationSample()
 
-    def unreachable(self, source: str) -> Unseen | None:
+    def unreachable(self, source: str) -> UnreachableSource | None:
         """Return the reason why the server `source` counts as unreachable, or None if it does not.
 
         A single sample can fail just because a broker is busy or the Connect workers are rebalancing. So a
         server normally counts as unreachable only after two failed samples in a row. One failure is enough if
         the server rejected the request, or if no other sample was taken shortly before.
         """
-        unseen = next((u for u in self.sample.unseen if u.source == source), None)
-        if unseen is None or unseen.refused or not self.sample_past:
-            return unseen
+        unreachable = next((u for u in self.sample.unreachable if u.source == source), None)
+        if unreachable is None or unreachable.refused or not self.sample_past:
+            return unreachable
         last = self.sample_past[-1]
         alone = self.sample.at - last.at > SECOND_LOOK_SECONDS
-        return unseen if alone or source in last.unseen else None
+        return unreachable if alone or source in last.unreachable else None
 
-    def unseen_seconds(self, source: str) -> float:
+    def unreachable_seconds(self, source: str) -> float:
         """Return how many seconds a server has been unreachable, or 0 if it responded to this sample."""
-        return lasted((*self.sample_past, self.present), lambda point: source in point.unseen)
+        return lasted((*self.sample_past, self.present), lambda point: source in point.unreachable)
 
 
 def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
@@ -208,7 +208,9 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         flush_lag=flush_lag,
         waiting=waiting,
         decoded_since=_since(still_from, present, lambda p: p.total_txns),
-        ticking_seconds=lasted(points, lambda p: None if p.tickers is None else p.tickers > 0),
+        heartbeat_sender_seconds=lasted(
+            points, lambda p: None if p.heartbeat_senders is None else p.heartbeat_senders > 0
+        ),
         session_seconds=unchanged_seconds(points, lambda p: p.pid),
         offset_still=None if offset_moved_at is None else sample.at - offset_moved_at,
         groups=_groups(sample, points),
@@ -260,7 +262,7 @@ def _undelivered(unconfirmed: int | None, present: Point) -> int | None:
 
     The count starts at the slot's confirmed position or at Kafka Connect's stored offset, whichever is
     further ahead. The stored offset can be ahead because Debezium confirms a position to the slot only when
-    the next record arrives. This was observed on Debezium 3.7.0.Final, with no ticks being sent.
+    the next record arrives. This was observed on Debezium 3.7.0.Final, with no heartbeats being sent.
     """
     if unconfirmed is None or present.offset is None or present.wal is None:
         return unconfirmed

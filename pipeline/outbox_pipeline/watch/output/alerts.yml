@@ -26,12 +26,12 @@ groups:
           summary: "it is not known whether some events of pipeline {{ $$labels.pipeline }} reached Kafka"
           runbook: outboxctl runbook OutboxEventsUnknown
 
-      - alert: OutboxRescueWindow
-        expr: max by (pipeline, shard) (outbox_finding{pipeline="$pipeline", $OutboxRescueWindow}) == 2
+      - alert: OutboxSlotUnreserved
+        expr: max by (pipeline, shard) (outbox_finding{pipeline="$pipeline", $OutboxSlotUnreserved}) == 2
         labels: {severity: critical}
         annotations:
           summary: "the slot of pipeline {{ $$labels.pipeline }} will be lost at the next checkpoint; it can still be saved until then"
-          runbook: outboxctl runbook OutboxRescueWindow
+          runbook: outboxctl runbook OutboxSlotUnreserved
 
       - alert: OutboxEndIsNear
         expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxEndIsNear}) == 2
@@ -93,7 +93,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "pipeline {{ $$labels.pipeline }} is idle and no ticks advance its slot, so WAL piles up"
+          summary: "pipeline {{ $$labels.pipeline }} is idle and no heartbeats advance its slot, so WAL piles up"
           runbook: outboxctl runbook OutboxHeartbeatMissing
 
       - alert: OutboxGroupBehind
@@ -117,7 +117,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "events of pipeline {{ $$labels.pipeline }} could not be published; requeue or discard these dead letters"
+          summary: "events of pipeline {{ $$labels.pipeline }} could not be published; retry or discard these dead letters"
           runbook: outboxctl runbook OutboxRelayDeadLetters
 
       - alert: OutboxRelayUnhealthy
@@ -148,7 +148,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "a tick of pipeline {{ $$labels.pipeline }} takes {{ $$value | humanizeDuration }} from commit to Kafka"
+          summary: "a heartbeat of pipeline {{ $$labels.pipeline }} takes {{ $$value | humanizeDuration }} from commit to Kafka"
           runbook: outboxctl runbook OutboxSlow
 
       - alert: OutboxConsumerBlocked
@@ -218,5 +218,5 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "nobody watches pipeline $pipeline: outboxctl watch is down or stuck, and the slot gets no ticks from it"
+          summary: "nobody watches pipeline $pipeline: outboxctl watch is down or stuck, and the slot gets no heartbeats from it"
           runbook: outboxctl runbook OutboxWatchGone

@@ -19,12 +19,12 @@ groups:
           summary: "slot $slot does not exist on {{ $$labels.instance }}"
           runbook: outboxctl runbook OutboxSlotMissing
 
-      - alert: OutboxSlotRescueWindow
+      - alert: OutboxExporterSlotUnreserved
         expr: (pg_replication_slots_safe_wal_size_bytes{slot_name="$slot"} <= 0) and on (instance, slot_name) (pg_replication_slots_wal_status{wal_status="unreserved"} == 1)
         labels: {severity: critical}
         annotations:
           summary: "slot {{ $$labels.slot_name }} will be lost at the next checkpoint; it can still be saved until then"
-          runbook: outboxctl runbook OutboxSlotRescueWindow
+          runbook: outboxctl runbook OutboxExporterSlotUnreserved
 
       - alert: OutboxSlotDiesSoon
         expr: (pg_replication_slots_safe_wal_size_bytes{slot_name="$slot"} / on (instance, slot_name) clamp_min(rate(pg_replication_slots_slot_current_wal_lsn{slot_name="$slot"}[1h]), 1) < $warn_seconds) and on (instance, slot_name) (delta(pg_replication_slots_safe_wal_size_bytes{slot_name="$slot"}[30m]) < 0)

@@ -29,7 +29,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "cause": verdict.cause,
         "next_step": verdict.next_step.document(),
         "runbook": runbook.command(verdict.key),
-        "unseen": [asdict(unseen) for unseen in verdict.unseen],
+        "unreachable": [asdict(unreachable) for unreachable in verdict.unreachable],
         "findings": [found.document() for found in verdict.findings],
         "notes": list(verdict.notes),
         "catch_up_seconds": verdict.catch_up_seconds,
@@ -43,7 +43,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "topics": _topics(facts),
         "groups": _groups(facts),
         "server": _server(facts),
-        "tick": _tick(facts),
+        "heartbeat": _heartbeat(facts),
         "reconciliation": facts.sample.standing.document() if facts.sample.standing else None,
         "evidence": dict(verdict.evidence),
         **({"shards": [_shard(*one) for one in enumerate(verdict.shards, 1)]} if verdict.shards else {}),
@@ -60,10 +60,10 @@ def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
     }
 
 
-def _tick(facts: Facts) -> dict[str, Any]:
-    reason = facts.sample.no_tick
+def _heartbeat(facts: Facts) -> dict[str, Any]:
+    reason = facts.sample.why_no_heartbeat
     return {
-        "wanted": bool(facts.names.ticker),
+        "wanted": bool(facts.names.heartbeat_sender),
         "allowed": None if reason is None else not reason,
         "why_not": reason or "",
     }
@@ -207,7 +207,7 @@ def _server(facts: Facts) -> dict[str, Any] | None:
         "wal_directory_bytes": server.wal_dir_bytes,
         "max_slot_wal_keep_size_bytes": server.settings.slot_cap_bytes,
         "free_disk_bytes": facts.sample.disk.free_bytes,
-        "tickers": facts.postgres.tickers,
+        "heartbeat_senders": facts.postgres.heartbeat_senders,
     }
 
 

@@ -92,8 +92,8 @@ def _by(label: str, name: str, text: str, values: Mapping[str, float], *, counte
 def _watch(counts: WatchCounts) -> Iterator[Metric]:
     for name, text, count in (
         ("samples", "Samples taken.", counts.samples),
-        ("ticks", "Ticks written to the heartbeat table.", counts.ticks),
-        ("failed_ticks", "Failed attempts to send a tick.", counts.failed_ticks),
+        ("heartbeats", "Heartbeats written to the heartbeat table.", counts.heartbeats),
+        ("failed_heartbeats", "Failed attempts to send a heartbeat.", counts.failed_heartbeats),
         ("restarts", "Failed tasks restarted by --restart-failed.", counts.restarts),
         (
             "refused_restarts",
@@ -136,10 +136,10 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
         ("outbox_severity", "0 fine, 1 warning, 2 critical.", rank(verdict.severity)),
         ("outbox_last_sample_timestamp_seconds", "When the last sample was taken.", sample.at),
     )
-    unseen = {one.source for one in verdict.unseen}
-    unneeded = {one.source for one in sample.unseen} - unseen
+    unreachable = {one.source for one in verdict.unreachable}
+    unneeded = {one.source for one in sample.unreachable} - unreachable
     sources = ("postgres", *sample.names.destination.servers)
-    up = {source: source not in unseen for source in sources if source not in unneeded}
+    up = {source: source not in unreachable for source in sources if source not in unneeded}
     yield _by("source", "outbox_source_up", "1 if the server could be sampled.", up)
 
 
@@ -185,7 +185,7 @@ def _slot(facts: Facts) -> Iterator[Metric]:
             "safe_wal_size: WAL that can be written before the slot is at risk of being lost.",
             kept.safe_wal_bytes if kept else None,
         ),
-        ("outbox_slot_standing_seconds", "Time since confirmed_flush_lsn moved.", facts.confirmed_still),
+        ("outbox_slot_stalled_seconds", "Time since confirmed_flush_lsn moved.", facts.confirmed_still),
         (
             "outbox_slot_catalog_xmin_age",
             "Age of catalog_xmin in transactions.",
@@ -247,7 +247,7 @@ def _connector(facts: Facts) -> Iterator[Metric]:
         ("outbox_connector_running", "1 if connector and task are RUNNING.", running),
         (
             "outbox_commit_to_kafka_seconds",
-            "Latency of the last tick from commit to Kafka.",
+            "Latency of the last heartbeat from commit to Kafka.",
             facts.sample.canary_seconds,
         ),
     )

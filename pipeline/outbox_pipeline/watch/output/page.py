@@ -75,7 +75,7 @@ def html_document(title: str, body: str, *, source: str = "fragment") -> str:
 def fragment(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
     """Render the HTML fragment that the status page refreshes periodically."""
     if answer is None:
-        return '<section class="card verdict unseen"><h1>The watch is waiting for a sample</h1></section>'
+        return '<section class="card verdict unknown"><h1>The watch is waiting for a sample</h1></section>'
     charts = "".join(map(_chart, charts_of(answer, MINUTES if recent else HOURS)))
     return (
         f"{_header(answer)}{_verdict(answer)}{_remarks(answer.verdict)}"
@@ -137,7 +137,10 @@ def _remarks(verdict: Verdict) -> str:
     rows += [
         _remark(found.severity, declared()[found.code].headline, found.cause) for found in beside.findings
     ]
-    rows += [_remark(None, f"Not seen: {unseen.source}", unseen.reason) for unseen in beside.unseen]
+    rows += [
+        _remark(None, f"Not seen: {unreachable.source}", unreachable.reason)
+        for unreachable in beside.unreachable
+    ]
     rows += [_remark(None, "Note", note) for note in verdict.notes]
     return f'<ul class="card rows" aria-label="Other findings">{"".join(rows)}</ul>' if rows else ""
 
@@ -211,7 +214,7 @@ def _icon(severity: Severity | None) -> str:
 
 
 def _tone(severity: Severity | None) -> str:
-    return severity.value if severity else "unseen"
+    return severity.value if severity else "unknown"
 
 
 def _time(at: float, form: str) -> str:

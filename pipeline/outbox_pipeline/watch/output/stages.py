@@ -21,7 +21,7 @@ from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, rec
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 from outbox_pipeline.watch.sources.sample import ConnectSample, RelaySample
-from outbox_pipeline.watch.verdict import Unseen, rank
+from outbox_pipeline.watch.verdict import UnreachableSource, rank
 
 TOPICS_SHOWN = 12
 TOPIC_DEPTH = 3
@@ -181,7 +181,7 @@ def _destination(facts: Facts) -> Iterator[Stage]:
 
 
 def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:
-    if isinstance(sample, Unseen) or sample is None:
+    if isinstance(sample, UnreachableSource) or sample is None:
         return Stage(depth, kind, name, "not seen", "", None)
     return Stage(depth, kind, name, "missing", "", Severity.CRITICAL)
 

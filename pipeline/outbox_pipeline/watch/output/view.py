@@ -52,8 +52,8 @@ def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> 
     """
     verdict = answer.verdict
     parts: list[RenderableType] = [_verdict(verdict)]
-    unseen = remarks(verdict).unseen
-    parts += [Text(excerpt(f"not seen: {one.source}: {one.reason}"), "yellow") for one in unseen]
+    unreachable = remarks(verdict).unreachable
+    parts += [Text(excerpt(f"not seen: {one.source}: {one.reason}"), "yellow") for one in unreachable]
     parts += [Text(f"note: {excerpt(note)}", "dim") for note in verdict.notes]
     parts += [Text(), *_stages(answer, width), Text()]
     parts += [part for chart in charts_of(answer) for part in _chart(chart, width)]

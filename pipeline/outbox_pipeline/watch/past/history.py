@@ -24,6 +24,7 @@ COARSE_SECONDS = 10.0  # older points are downsampled to this interval
 KEPT_SECONDS = 1800.0  # points that are older than this are dropped, except the newest
 FORMAT = 1
 RESTART_TOLERANCE = 2.0
+_RENAMED_FIELDS = {"tickers": "heartbeat_senders", "unseen": "unreachable"}  # as older files name them
 _EMPTY: tuple[object, ...] = (None, (), {})
 
 
@@ -191,12 +192,13 @@ def load(path: Path) -> History:
 
 def _point(raw: Mapping[str, Any]) -> Point:
     groups = {name: GroupPoint(**group) for name, group in raw.get("groups", {}).items()}
+    raw = {_RENAMED_FIELDS.get(name, name): value for name, value in raw.items()}
     return Point(
         **{
             **{name: value for name, value in raw.items() if name in Point.__slots__},
             "groups": groups,
             "topics": tuple(raw.get("topics", ())),
-            "unseen": tuple(raw.get("unseen", ())),
+            "unreachable": tuple(raw.get("unreachable", ())),
         }
     )
 

@@ -48,7 +48,7 @@ class Point:
     since_analyze: int | None = None  # changes only with committed rows, and with ANALYZE
     kept_or_deleted: int | None = None  # grows with each row that was committed or deleted again
     offset: int | None = None
-    tickers: int | None = None  # sessions of the ticker
+    heartbeat_senders: int | None = None  # sessions of the heartbeat sender
     produced: int | None = None  # sum of the topics' end offsets
     relayed: bool | None = None  # whether the relay publishes the outbox
     relay_workers: int | None = None
@@ -56,7 +56,7 @@ class Point:
     never_proven: bool | None = None  # True while the reconciliation is in its first pass
     groups: Mapping[str, GroupPoint] = field(default_factory=dict)
     topics: tuple[str, ...] = ()  # the definition's topics that existed
-    unseen: tuple[str, ...] = ()
+    unreachable: tuple[str, ...] = ()
 
 
 def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
@@ -76,7 +76,7 @@ def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
 
 def point_of(sample: Sample) -> Point:
     """Reduce a sample to a Point, which holds only the measurements that are kept as history."""
-    point = Point(at=sample.at, unseen=tuple(unseen.source for unseen in sample.unseen))
+    point = Point(at=sample.at, unreachable=tuple(unreachable.source for unreachable in sample.unreachable))
     if sample.standing is not None and not sample.standing.unavailable:
         point = replace(point, never_proven=sample.standing.proven_at is None)
     if isinstance(sample.postgres, PostgresSample):
@@ -99,7 +99,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         started_at=server.started_at,
         wal=server.wal_position,
         redo=server.redo_position,
-        tickers=postgres.tickers,
+        heartbeat_senders=postgres.heartbeat_senders,
         inserted=outbox.inserted if outbox else postgres.changed_rows,
         since_analyze=outbox.since_analyze if outbox else postgres.since_analyze,
         kept_or_deleted=outbox.live + outbox.deleted if outbox else None,

@@ -23,7 +23,7 @@ DEFAULT_ALERT = "OutboxHousekeeping"
 
 # Findings that are the effects of many causes, for `VerdictKind.explains`.
 UNREAD = frozenset({"connector_down", "heartbeat_missing"})
-NO_TASK = UNREAD | {"task_failed", "sink_not_acking"}
+NO_TASK = UNREAD | {"task_failed", "kafka_not_acking"}
 RELAY_WAITS = frozenset({"relay_not_running", "relay_behind"})
 NO_KAFKA = UNREAD | RELAY_WAITS | {"kafka_unreachable", "connect_unreachable"}
 

@@ -167,7 +167,7 @@ def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.Expla
     setups=Setup.CONNECTOR,
     alerts=("OutboxConnectorLeftStopped",),
     effect=Effect.STANDSTILL,
-    explains=UNREAD | {"sink_not_acking"},
+    explains=UNREAD | {"kafka_not_acking"},
 )
 def connector_stopped(facts: Facts) -> Diagnosis | None:
     connect = facts.connect
@@ -316,8 +316,8 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
     explains=UNREAD,
 )
 def connect_unreachable(facts: Facts) -> Diagnosis | None:
-    unseen = facts.unreachable("connect")
-    if unseen is None:
+    unreachable = facts.unreachable("connect")
+    if unreachable is None:
         return None
     down = down_seconds(facts)
     flowing = facts.slot is not None and facts.slot.active
@@ -325,8 +325,8 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
         "the slot is still in use" if flowing else f"nobody uses the slot{waiting(facts)}{time_left(facts)}"
     )
     return Diagnosis(
-        f"{unseen.reason}; {effect}",
-        NextStep(unseen.remedy or "start the Connect worker"),
+        f"{unreachable.reason}; {effect}",
+        NextStep(unreachable.remedy or "start the Connect worker"),
         evidence={"slot_active": flowing, "down_seconds": down},
         stalled=down,
     )
@@ -368,7 +368,7 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
         )
     if connect.state is None:
         return f"there is no connector {name} on Kafka Connect", NextStep(
-            "register it; a secret that only Connect had (connect.keep) must first become a reference",
+            "register it; a secret that only Connect had (connect.preserve) must first become a reference",
             ("outboxctl connectors register",),
         )
     if connect.state == "STOPPED":
@@ -381,7 +381,7 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
 
 
 @VerdictKind(
-    "sink_not_acking",
+    "kafka_not_acking",
     "topic",
     "Kafka is not acknowledging events",
     Severity.WARNING,
@@ -391,28 +391,28 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
     effect=Effect.STANDSTILL,
     explains=NO_KAFKA,
 )
-def sink_not_acking(facts: Facts) -> Diagnosis | None:
+def kafka_not_acking(facts: Facts) -> Diagnosis | None:
     slot, sender = facts.slot, facts.sender
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
         return None
     if (missing := _topic_missing(facts)) is not None:
         return missing
     kafka = facts.unreachable("kafka")
-    unreachable = kafka is not None and not kafka.refused
-    pending = bool(_rows_waiting(facts)) or ticking(facts)
+    kafka_down = kafka is not None and not kafka.refused
+    pending = bool(_rows_waiting(facts)) or sending_heartbeats(facts)
     standing = unacknowledged_seconds(facts)
-    if unreachable:
+    if kafka_down:
         if still_delivers(facts) or not facts.unconfirmed or not pending:
             return None  # unreachable only from here, or nothing to deliver
     elif standing < facts.thresholds.stuck or not pending or not facts.undelivered:
         return None
-    reason = kafka.reason if kafka is not None and unreachable else _why_not_taken(facts)
+    reason = kafka.reason if kafka is not None and kafka_down else _why_not_taken(facts)
     rows = f" ({count(facts.waiting.count, 'row')} written since)" if facts.waiting.count else ""
     return Diagnosis(
         f"the connector reads slot {slot.name} but has confirmed nothing for {duration(standing)}{rows}: "
         f"{reason}{waiting(facts)}{time_left(facts)}",
         NextStep("start the brokers; the connector resumes by itself")
-        if unreachable
+        if kafka_down
         else NextStep(
             "check topics, rights and brokers; the connector then resumes by itself",
             ("outboxctl doctor",),
@@ -481,10 +481,10 @@ def _why_not_taken(facts: Facts) -> str:
 def unacknowledged_seconds(facts: Facts) -> float:
     """Return for how many seconds the connector has confirmed nothing although data was waiting.
 
-    Both outbox events and ticks count as data.
+    Both outbox events and heartbeats count as data.
     """
-    ticked = min(facts.confirmed_still, facts.ticking_seconds)
-    waited = max(ticked, facts.waiting.seconds)
+    heartbeats_waited = min(facts.confirmed_still, facts.heartbeat_sender_seconds)
+    waited = max(heartbeats_waited, facts.waiting.seconds)
     standing = max(min(waited, facts.session_seconds), facts.waiting.flush_lag)
     # Debezium confirms to the slot only with the next record, so a stored offset is more accurate.
     return standing if facts.offset_still is None else min(standing, facts.offset_still)
@@ -495,9 +495,9 @@ def silent(facts: Facts) -> bool:
     return connector_frozen(facts) is not None
 
 
-def ticking(facts: Facts) -> bool:
-    """Return whether a ticker is connected to PostgreSQL, and the heartbeat table is published."""
-    return bool(facts.postgres and facts.postgres.tickers) and not facts.sample.lost_heartbeat_table
+def sending_heartbeats(facts: Facts) -> bool:
+    """Return whether a heartbeat sender is connected to PostgreSQL, and the heartbeat table is published."""
+    return bool(facts.postgres and facts.postgres.heartbeat_senders) and not facts.sample.lost_heartbeat_table
 
 
 @VerdictKind(
@@ -512,9 +512,9 @@ def ticking(facts: Facts) -> bool:
     effect=Effect.WAL_GROWS,
 )
 def heartbeat_missing(facts: Facts) -> Diagnosis | None:
-    """Report that WAL is piling up because the outbox is idle and no tick advances the slot.
+    """Report that WAL is piling up because the outbox is idle and no heartbeat advances the slot.
 
-    A lost heartbeat table is reported at once, because no tick can arrive until it is restored.
+    A lost heartbeat table is reported at once, because no heartbeat can arrive until it is restored.
     """
     slot = facts.slot
     if table := facts.sample.lost_heartbeat_table:
@@ -525,7 +525,11 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
         return Diagnosis(cause, SET_UP, stalled=0.0)
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
         return None
-    if facts.unconfirmed < facts.thresholds.quiet_bytes or _rows_waiting(facts) != 0 or ticking(facts):
+    if (
+        facts.unconfirmed < facts.thresholds.quiet_bytes
+        or _rows_waiting(facts) != 0
+        or sending_heartbeats(facts)
+    ):
         return None
     lag = facts.flush_lag
     long_enough = facts.confirmed_still >= facts.thresholds.stuck or (lag or 0.0) >= facts.thresholds.stuck
@@ -534,9 +538,13 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
     unsent = unsent and facts.confirmed_still >= facts.thresholds.stuck / 3
     if not (long_enough or unsent):
         return None
-    who = f"no ticker ({facts.names.ticker}) is connected" if facts.names.ticker else "no heartbeat arrives"
-    if facts.sample.no_tick:
-        who = f"no tick is sent ({facts.sample.no_tick})"
+    who = (
+        f"no heartbeat sender ({facts.names.heartbeat_sender}) is connected"
+        if facts.names.heartbeat_sender
+        else "no heartbeat arrives"
+    )
+    if facts.sample.why_no_heartbeat:
+        who = f"no heartbeat is sent ({facts.sample.why_no_heartbeat})"
     quiet = "the outbox is" if facts.names.capture is Capture.OUTBOX else "the captured tables are"
     why = f"{quiet} quiet and {who}; other tables or databases keep writing WAL"
     outlook = "the next event will advance the slot"
@@ -544,16 +552,16 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
         outlook = "or else Kafka accepts nothing: a standby counts no rows, so it cannot tell the two apart"
     return Diagnosis(
         f"slot {slot.name} does not advance, because {why}{waiting(facts)}{time_left(facts)}; {outlook}",
-        _bring_ticks_back(facts),
-        evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "tickers": 0},
+        _bring_heartbeats_back(facts),
+        evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "heartbeat_senders": 0},
         stalled=0.0,
     )
 
 
-def _bring_ticks_back(facts: Facts) -> NextStep:
-    if facts.names.ticker and not facts.sample.no_tick:
-        return NextStep("keep the watch running, as a service: it sends the ticks", ("outboxctl watch",))
-    if facts.sample.no_tick and not facts.sample.foreign:
+def _bring_heartbeats_back(facts: Facts) -> NextStep:
+    if facts.names.heartbeat_sender and not facts.sample.why_no_heartbeat:
+        return NextStep("keep the watch running, as a service: it sends the heartbeats", ("outboxctl watch",))
+    if facts.sample.why_no_heartbeat and not facts.sample.foreign:
         return SET_UP
     return NextStep("find out why the connector gets no heartbeat", ("outboxctl doctor",))
 
@@ -571,7 +579,7 @@ def catching_up(facts: Facts) -> Diagnosis | None:
     slot = facts.slot
     if slot is None or not slot.active or facts.undelivered is None:
         return None
-    came_back = any(p.pid is None or p.unseen for p in facts.past if facts.sample.at - p.at < 120)
+    came_back = any(p.pid is None or p.unreachable for p in facts.past if facts.sample.at - p.at < 120)
     enough = facts.thresholds.quiet_bytes if not came_back else 64 * 1024
     if facts.undelivered < enough:
         return None

@@ -32,11 +32,11 @@ from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
 )
 def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
     """Report that the broker does not answer or rejects the login."""
-    unseen = facts.unreachable("rabbitmq")
-    if unseen is None:
+    unreachable = facts.unreachable("rabbitmq")
+    if unreachable is None:
         return None
-    cause = unseen.reason + since(facts.unseen_seconds("rabbitmq"))
-    return relay.while_rows_wait(facts, cause, NextStep(unseen.remedy))
+    cause = unreachable.reason + since(facts.unreachable_seconds("rabbitmq"))
+    return relay.while_rows_wait(facts, cause, NextStep(unreachable.remedy))
 
 
 @VerdictKind(
@@ -96,7 +96,7 @@ def events_unroutable(facts: Facts) -> Diagnosis | None:
         f"RabbitMQ returned {more}{count(found.unroutable, 'event')}: no queue was bound to exchange "
         f"{dict(names.parts)['exchange']} for the routing key",
         NextStep(
-            "bind a queue for the routing keys in the list, then requeue the events",
+            "bind a queue for the routing keys in the list, then retry the events",
             (relay.LIST_DEAD_LETTERS,),
         ),
         evidence={"unroutable": found.unroutable},

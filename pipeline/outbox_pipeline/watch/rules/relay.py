@@ -225,9 +225,9 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
     if known := facts.names.destination.why_behind:
         return known
     arriving = rate(facts.points, lambda point: point.produced)
-    unseen = facts.unreachable("kafka")
-    if unseen is not None:
-        return unseen.reason, NextStep(unseen.remedy or _START_BROKERS)
+    unreachable = facts.unreachable("kafka")
+    if unreachable is not None:
+        return unreachable.reason, NextStep(unreachable.remedy or _START_BROKERS)
     missing = facts.kafka.missing_topics if facts.kafka else ()
     if missing:
         topic = missing[0]
@@ -266,15 +266,15 @@ def relay_dead_letters(facts: Facts) -> Diagnosis | None:
     return Diagnosis(
         f"{more}{count(relay.dead_letters, 'event')} of outbox {facts.names.table} could not be published "
         f"and {are} in no {facts.names.destination.holder}{behind}",
-        NextStep("see why each one failed, then requeue or discard them", (LIST_DEAD_LETTERS,)),
+        NextStep("see why each one failed, then retry or discard them", (LIST_DEAD_LETTERS,)),
         evidence={"dead_letters": relay.dead_letters, "blocking": relay.blocking},
     )
 
 
 @rule_of("kafka_unreachable", Setup.RELAY)
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:
-    unseen, relay = facts.unreachable("kafka"), seen(facts)
-    if unseen is None:
+    unreachable, relay = facts.unreachable("kafka"), seen(facts)
+    if unreachable is None:
         return None
     waits = longest_wait(relay) if relay is not None else ""
     published = relay is not None and not relay.oldest_free_seconds and bool(facts.insert_rate)
@@ -284,9 +284,9 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
         else f"it is not known whether events arrive{waits}"
     )
     return Diagnosis(
-        f"{unseen.reason}{since(facts.unseen_seconds('kafka'))}; {effect}",
-        NextStep(unseen.remedy or _START_BROKERS),
-        evidence={"seconds": facts.unseen_seconds("kafka")},
+        f"{unreachable.reason}{since(facts.unreachable_seconds('kafka'))}; {effect}",
+        NextStep(unreachable.remedy or _START_BROKERS),
+        evidence={"seconds": facts.unreachable_seconds("kafka")},
         severity=Severity.WARNING if relay is None or published else severity_by_wait(facts, relay),
     )
 

@@ -28,7 +28,7 @@ from outbox_pipeline.watch.rules.next_steps import (
     table,
 )
 from outbox_pipeline.watch.sources.sample import PostgresSample
-from outbox_pipeline.watch.verdict import Unseen
+from outbox_pipeline.watch.verdict import UnreachableSource
 
 ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confirmed this much later
 
@@ -44,14 +44,14 @@ ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confir
     effect=Effect.NO_PROOF,
 )
 def postgres_unreachable(facts: Facts) -> Diagnosis | None:
-    unseen = facts.sample.postgres
-    if not isinstance(unseen, Unseen):
+    unreachable = facts.sample.postgres
+    if not isinstance(unreachable, UnreachableSource):
         return None
-    gone = facts.unseen_seconds("postgres")
+    gone = facts.unreachable_seconds("postgres")
     subject = "outbox" if facts.names.destination.only_relay else "slot"
     return Diagnosis(
-        f"{unseen.reason}{since(gone)}; the state of the {subject} is unknown",
-        NextStep(unseen.remedy or "check that PostgreSQL runs"),
+        f"{unreachable.reason}{since(gone)}; the state of the {subject} is unknown",
+        NextStep(unreachable.remedy or "check that PostgreSQL runs"),
         severity=Severity.CRITICAL if gone >= facts.thresholds.stuck else Severity.WARNING,
     )
 
@@ -68,21 +68,21 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     explains=NO_KAFKA,
 )
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:
-    unseen = facts.unreachable("kafka")
-    if unseen is None:
+    unreachable = facts.unreachable("kafka")
+    if unreachable is None:
         return None
-    gone = facts.unseen_seconds("kafka")
-    if unseen.refused:
+    gone = facts.unreachable_seconds("kafka")
+    if unreachable.refused:
         effect = "it is not known whether events arrive and are read"
     elif still_delivers(facts):
         effect = "but the connector still delivers, so only this command cannot reach Kafka"
-    elif isinstance(facts.sample.connect, Unseen):
+    elif isinstance(facts.sample.connect, UnreachableSource):
         effect = "Kafka Connect keeps its state in Kafka and cannot answer or deliver without it"
     else:
         effect = "nothing can be delivered"
     return Diagnosis(
-        f"{unseen.reason}{since(gone)}; {effect}{waiting(facts)}{time_left(facts)}",
-        NextStep(unseen.remedy or "start the brokers; the connector resumes by itself"),
+        f"{unreachable.reason}{since(gone)}; {effect}{waiting(facts)}{time_left(facts)}",
+        NextStep(unreachable.remedy or "start the brokers; the connector resumes by itself"),
         evidence={"seconds": gone},
         stalled=gone,
     )
@@ -90,7 +90,7 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 
 def still_delivers(facts: Facts) -> bool:
     """Return whether the connector is still delivering, although this process cannot reach Kafka."""
-    return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unseen_seconds("kafka")
+    return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unreachable_seconds("kafka")
 
 
 @VerdictKind(

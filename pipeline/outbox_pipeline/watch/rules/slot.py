@@ -119,23 +119,23 @@ def slot_foreign(facts: Facts) -> Diagnosis | None:
 
 
 @VerdictKind(
-    "rescue_window",
+    "slot_unreserved",
     "slot",
     "The next checkpoint will invalidate the slot",
     Severity.CRITICAL,
     precedence=240,
     setups=Setup.ANY_SLOT,
-    alerts=("OutboxRescueWindow",),
+    alerts=("OutboxSlotUnreserved",),
     effect=Effect.STANDSTILL,
 )
-def rescue_window(facts: Facts) -> Diagnosis | None:
+def slot_unreserved(facts: Facts) -> Diagnosis | None:
     """Report that the slot has exceeded its WAL limit but is not lost yet.
 
     PostgreSQL will invalidate the slot at the end of the next checkpoint. Until then, raising
     `max_slot_wal_keep_size` can save the slot.
     """
     slot, postgres = facts.slot, facts.postgres
-    if slot is None or postgres is None or not slot.in_rescue_window or facts.is_copy:
+    if slot is None or postgres is None or not slot.unreserved or facts.is_copy:
         return None
     settings = postgres.server.settings
     due = checkpoints.next_start(postgres.server, facts.wal_rate)

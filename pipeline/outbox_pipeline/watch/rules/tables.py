@@ -73,7 +73,7 @@ def _reader_stands(key: str, facts: Facts) -> Finding | None:
     """Report a slot that does not advance, without assuming what kind of program reads it."""
     found = (
         connector.connector_down(facts)
-        or connector.sink_not_acking(facts)
+        or connector.kafka_not_acking(facts)
         or connector.heartbeat_missing(facts)
     )
     if found is None or found.code != key or facts.slot is None or facts.postgres is None:
@@ -84,7 +84,7 @@ def _reader_stands(key: str, facts: Facts) -> Finding | None:
             "has no reader",
             "start its reader, or ask its owner whether it may be dropped",
         ),
-        "sink_not_acking": (
+        "kafka_not_acking": (
             f"has confirmed nothing for {still}, while tables of its database change",
             "look at its reader: it cannot pass changes on, or it ignores those tables and has no heartbeat",
         ),
@@ -97,7 +97,7 @@ def _reader_stands(key: str, facts: Facts) -> Finding | None:
     return replace(found, cause=cause, next_step=NextStep(advice, (show_slot(facts.slot.name),)))
 
 
-for _key in ("connector_down", "sink_not_acking", "heartbeat_missing"):
+for _key in ("connector_down", "kafka_not_acking", "heartbeat_missing"):
     rule_of(_key, Setup.UNKNOWN)(partial(_reader_stands, _key))
 
 

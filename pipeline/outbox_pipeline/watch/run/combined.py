@@ -89,7 +89,7 @@ class CombinedWatch:
         pipelines.
         """
         answer = watch.state.answer
-        return self._silent if answer is not None and answer.facts.sample.unseen else self._answering
+        return self._silent if answer is not None and answer.facts.sample.unreachable else self._answering
 
     def _watch(self, definition: Definition) -> None:
         watch, show = self._new_watch(definition)

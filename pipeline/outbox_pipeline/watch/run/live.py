@@ -22,7 +22,7 @@ from outbox_pipeline.connect.heartbeats import HeartbeatCheck
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher
-from outbox_pipeline.watch.actions import ticker as heartbeat
+from outbox_pipeline.watch.actions import heartbeat_sender
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.actions.restarts import FailedTaskRestarts
 from outbox_pipeline.watch.assessment import Assessment, AssessmentLog, Assessor, WatchCounts, assess_all
@@ -33,7 +33,12 @@ from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.sources.reconciliation import STEP_SECONDS, ReconciliationSource
 from outbox_pipeline.watch.sources.sample import PostgresSample
-from outbox_pipeline.watch.sources.sampling import APPLICATION_NAME, LONGEST_SECONDS, TICKER_NAME, Sampler
+from outbox_pipeline.watch.sources.sampling import (
+    APPLICATION_NAME,
+    HEARTBEAT_SENDER,
+    LONGEST_SECONDS,
+    Sampler,
+)
 from outbox_pipeline.watch.thresholds import thresholds_of
 from outbox_pipeline.watch.verdict import SecondsLeft
 
@@ -114,11 +119,11 @@ class WatchOptions:
     on_change: str = ""
     notify_url: str = ""
     repeat_seconds: float = notify.REPEAT_SECONDS
-    tick: bool = True
-    sample: bool = True  # False: only tick
+    send_heartbeats: bool = True
+    sample: bool = True  # False: only send heartbeats
     history_file: Path | None = None
     store: bool = True  # False: remember no gap or proof in the database
-    only_ours: bool = True  # tick and maintain only if apply created the connector
+    only_ours: bool = True  # send heartbeats and maintain only if apply created the connector
     maintain: Callable[[], object] | None = None  # its result is reported unless it is empty
     maintenance_seconds: float = 6 * 3600.0
     restart_failed: bool = False
@@ -138,11 +143,13 @@ class _WatchedShard:
         self._definition, self._options, self._stopped = definition, options, stopped
         self._report: Callable[[str], None] = lambda line: report(definition.about(line))
         self._history_file = history.of_shard(options.history_file, definition.shard)
-        interval = definition.watch.ticker
+        interval = definition.watch.heartbeat_interval
         self._relayed = False  # written by the thread that samples
-        self.tick_seconds = interval.total_seconds() if options.tick and interval else 0.0  # 0: no ticks
-        self.ticks = heartbeat.Ticks()
-        self.latency = LatencyProbe(definition.heartbeat_topic if definition.watch.ticker else "")
+        self.heartbeat_seconds = 0.0  # no heartbeats
+        if options.send_heartbeats and interval:
+            self.heartbeat_seconds = interval.total_seconds()
+        self.heartbeat_counts = heartbeat_sender.HeartbeatCounts()
+        self.latency = LatencyProbe(definition.heartbeat_topic if definition.watch.heartbeat_interval else "")
         self.sampler = Sampler.of(definition, reconciliation)
         past = history.load(self._history_file) if self._history_file else history.History()
         memory = GapMemory(definition, store=options.store)
@@ -159,7 +166,9 @@ class _WatchedShard:
 
     def step(self) -> Assessment:
         self._follow_clock()
-        sample = self.sampler.take(self.latency.seconds(3 * self.tick_seconds) if self.tick_seconds else None)
+        sample = self.sampler.take(
+            self.latency.seconds(3 * self.heartbeat_seconds) if self.heartbeat_seconds else None
+        )
         if isinstance(sample.postgres, PostgresSample):
             self._relayed = sample.postgres.by_relay(sample.names.slot)
         if self._relayed:
@@ -174,31 +183,31 @@ class _WatchedShard:
             self._assessor.history = history.shifted(self._assessor.history, origin - self._clock_origin)
         self._clock_origin = origin
 
-    def _why_no_tick(self, check: HeartbeatCheck) -> str:
+    def _why_no_heartbeat(self, check: HeartbeatCheck) -> str:
         if self._relayed:
             return "the relay publishes the outbox, and there is no slot to advance"
         return check.why_not(only_ours=self._options.only_ours)
 
-    def tick(self) -> None:
+    def send_heartbeats(self) -> None:
         with closing(HeartbeatCheck(self._definition)) as check:
-            heartbeat.run(
-                self._ticker_session,
+            heartbeat_sender.run(
+                self._heartbeat_session,
                 self._definition,
-                interval_seconds=self.tick_seconds,
+                interval_seconds=self.heartbeat_seconds,
                 stopped=self._stopped.is_set,
                 sleep=self._stopped.wait,
                 clock=time.monotonic,
                 report=self._report,
-                ticks=self.ticks,
-                ticked=self.latency.sent,
-                why_not=lambda: self._why_no_tick(check),
+                counts=self.heartbeat_counts,
+                on_sent=self.latency.sent,
+                why_not=lambda: self._why_no_heartbeat(check),
             )
 
-    def _ticker_session(self) -> psycopg.Connection[TupleRow]:
+    def _heartbeat_session(self) -> psycopg.Connection[TupleRow]:
         try:
-            return postgres.as_admin(self._definition, TICKER_NAME)
-        except Refused as error:  # a pooler, for example; the ticker retries only after Unreachable
-            if not self._options.sample:  # no verdict would tell that no tick is sent
+            return postgres.as_admin(self._definition, HEARTBEAT_SENDER)
+        except Refused as error:  # a pooler, for example; the heartbeat sender retries only after Unreachable
+            if not self._options.sample:  # no verdict would tell that no heartbeat is sent
                 raise
             raise Unreachable(str(error)) from error
 
@@ -241,15 +250,15 @@ class RunningWatch:
         """Ask the watch to stop, without waiting for `run` to return."""
         self._stopped.set()
 
-    def ticks(self) -> heartbeat.Ticks:
-        return heartbeat.total([shard.ticks for shard in self._shards])
+    def heartbeat_counts(self) -> heartbeat_sender.HeartbeatCounts:
+        return heartbeat_sender.total([shard.heartbeat_counts for shard in self._shards])
 
     def counts(self) -> WatchCounts:
         return replace(
             self.state.counts,
             pipeline=self._definition.pipeline,
-            ticks=self.ticks().sent,
-            failed_ticks=self.ticks().failed,
+            heartbeats=self.heartbeat_counts().sent,
+            failed_heartbeats=self.heartbeat_counts().failed,
             restarts=sum(shard.restarts.done for shard in self._shards),
             refused_restarts=sum(shard.restarts.refused for shard in self._shards),
             maintenance_failures=self._maintenance_runs.failed,
@@ -273,15 +282,16 @@ class RunningWatch:
                 server = StatusServer(self.pages.reply, *listen_address(options.serve, "--serve"))
                 self._report(f"serving {stack.enter_context(server).url}")
             if not options.store:
-                self._report("observing only: no ticks are sent, no partitions created, no rows pruned")
+                self._report("observing only: no heartbeats are sent, no partitions created, no rows pruned")
             for shard, defined in zip(self._shards, self._definition.shards, strict=True):
                 if not options.sample:
                     self._report(
-                        f"ticking every {shard.tick_seconds:g} s for connector {defined.connect.connector}"
+                        f"sending a heartbeat every {shard.heartbeat_seconds:g} s "
+                        f"for connector {defined.connect.connector}"
                     )
-                if shard.tick_seconds:
-                    self._start(stack, "ticker", shard.tick)
-                if shard.tick_seconds and options.sample:
+                if shard.heartbeat_seconds:
+                    self._start(stack, "heartbeat", shard.send_heartbeats)
+                if shard.heartbeat_seconds and options.sample:
                     self._start(
                         stack, "latency", partial(shard.latency.run, self._definition.kafka, self._stopped)
                     )
@@ -310,7 +320,7 @@ class RunningWatch:
         stack.callback(self.stop)
 
     def _check_session(self) -> None:
-        """Raise Refused if postgres.admin points to a connection pooler, or a ticker alone would be refused.
+        """Raise Refused if postgres.admin is a connection pooler, or --heartbeat-only would be refused.
 
         This check runs before the threads start, so that the error is reported only once.
         """

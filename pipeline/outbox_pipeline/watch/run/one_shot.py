@@ -52,7 +52,7 @@ def look(
     left = seconds_left(clock() - began - sampler.login_seconds)
     newest = assessor.history.points[-1] if assessor.history.points else Point(at=0.0)
     spared = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
-    spared = spared and all(unseen.source in newest.unseen for unseen in sample.unseen)
+    spared = spared and all(unreachable.source in newest.unreachable for unreachable in sample.unreachable)
     if not spared and isinstance(sample.postgres, PostgresSample) and left > 0:
         assessor.step(sample)
         sleep(interval_seconds)
@@ -65,8 +65,10 @@ def look(
         sleep(REPLY_POLL_SECONDS)
         answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
     if wait_seconds and sampler.reconciliation is not None and _undecided(answer):
-        may_tick = sample.no_tick == "" and not sample.foreign and answer.facts.slot is not None
-        sampler.reconciliation.settle(wait_seconds, tick=may_tick)
+        may_send_heartbeat = (
+            sample.why_no_heartbeat == "" and not sample.foreign and answer.facts.slot is not None
+        )
+        sampler.reconciliation.settle(wait_seconds, send_heartbeats=may_send_heartbeat)
         answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
     if history_file is not None:
         with suppress(OSError):

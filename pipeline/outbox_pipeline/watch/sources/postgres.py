@@ -34,7 +34,7 @@ from outbox_pipeline.watch.sources.sample import (
     ServerSettings,
     WatchedNames,
 )
-from outbox_pipeline.watch.verdict import Unseen
+from outbox_pipeline.watch.verdict import UnreachableSource
 
 TIMEOUTS = {"statement_timeout": "3s", "lock_timeout": "300ms"}
 SETTINGS = (
@@ -103,7 +103,7 @@ class PostgresSource(_Session):
         self._shape = OutboxShape(table)
         self._parameters = {
             **catalog.publication_values(names.publication, table, members=False),
-            "ticker": names.ticker,
+            "heartbeat_sender": names.heartbeat_sender,
             "settings": list(SETTINGS),
             "slot": names.slot,
             "gap": gap_table.relation(table)["gap"],
@@ -271,7 +271,7 @@ def read(
         transactions=tuple(OpenTransaction(**raw) for raw in document["transactions"]),
         outbox=OutboxSample(**outbox, oldest_seconds=age(oldest)) if outbox else None,
         publication=Publication(**publication) if publication else None,
-        tickers=document["tickers"],
+        heartbeat_senders=document["heartbeat_senders"],
         other_origin=origin.parse(document["identity"]).difference,
     )
 
@@ -313,7 +313,9 @@ class TablesSource(_Session):
         self._first_live_config: Mapping[str, str] | None = None
         self._moved: list[str] = []  # the properties of _SOURCE that differ from it
 
-    def follow(self, sample: PostgresSample, config: Mapping[str, str] | None) -> PostgresSample | Unseen:
+    def follow(
+        self, sample: PostgresSample, config: Mapping[str, str] | None
+    ) -> PostgresSample | UnreachableSource:
         """Return the sample as far as it holds for the connector's live `config`, and use that from now on.
 
         While the filters are new, no table counts as skipped. Another server or slot is not followed.
@@ -323,7 +325,7 @@ class TablesSource(_Session):
             self._moved = [key for key in _SOURCE if config.get(key) != self._first_live_config.get(key)]
         if self._moved:
             reason = f"the connector's {self._moved[0]} has changed, so it reads another slot now"
-            return Unseen("postgres", reason, "start the watch again", refused=True)
+            return UnreachableSource("postgres", reason, "start the watch again", refused=True)
         if config is not None and _filters(config) != _filters(self._config):
             self._config = config
             self._reconfigured_at = time.monotonic()
@@ -347,7 +349,7 @@ class TablesSource(_Session):
             self._list_tables(conn)
         major = conn.info.server_version // 10000
         no_outbox = catalog.publication_values(publication_of(self._config), None, members=False)
-        values = {**no_outbox, "settings": list(SETTINGS), "ticker": "", "base_publication": None}
+        values = {**no_outbox, "settings": list(SETTINGS), "heartbeat_sender": "", "base_publication": None}
         document = first(conn.execute(sample_statement(), values, prepare=True))
         publication = conn.execute(publication_statement("read_publication", major), values, prepare=True)
         wal = conn.execute(sql.get("watch_wal_size"), prepare=True) if document["may_list_wal"] else None

@@ -20,7 +20,7 @@ from outbox_pipeline.reconciliation import Reconciler, Standing
 from outbox_pipeline.servers import postgres
 
 STEP_SECONDS = 2.0
-APPLICATION_NAME = "outboxctl status tick"
+APPLICATION_NAME = "outboxctl status heartbeat"
 
 
 class ReconciliationSource:
@@ -49,16 +49,16 @@ class ReconciliationSource:
                 self._running.result(max(0.0, seconds))
         return self._latest or Standing(waiting_for="PostgreSQL")
 
-    def settle(self, seconds: float, *, tick: bool) -> None:
+    def settle(self, seconds: float, *, send_heartbeats: bool) -> None:
         """Compare until every row committed by now is decided, or `seconds` are over.
 
-        With `tick`, a role that may write sends heartbeats meanwhile, or an idle slot confirms nothing.
+        With `send_heartbeats`, a role that may write sends them meanwhile, or an idle slot confirms nothing.
         """
         deadline = time.monotonic() + seconds
         stored = self.result(seconds).stored
-        ticks = self._tick if tick and stored else None
+        send_heartbeat = self._send_heartbeat if send_heartbeats and stored else None
         if (left := deadline - time.monotonic()) > 0:
-            self._start(partial(self._reconciler.step, left, wait=True, tick=ticks))
+            self._start(partial(self._reconciler.step, left, wait=True, send_heartbeat=send_heartbeat))
             self.result(left)
 
     def close(self) -> None:
@@ -82,7 +82,7 @@ class ReconciliationSource:
                 self._latest = self._reconciler.standing()
             self._latest = replace(self._latest or Standing(), waiting_for=f"a server ({error})")
 
-    def _tick(self) -> None:
+    def _send_heartbeat(self) -> None:
         with (
             suppress(OutboxError, psycopg.Error),
             postgres.as_admin(self._definition, APPLICATION_NAME) as conn,

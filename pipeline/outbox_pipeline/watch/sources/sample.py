@@ -20,7 +20,7 @@ from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.servers.state.publisher import SWITCH_TO_RELAY, Publisher, slot_seen
 from outbox_pipeline.servers.state.shard_layout import ShardLayout
-from outbox_pipeline.watch.verdict import Unseen
+from outbox_pipeline.watch.verdict import UnreachableSource
 
 DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have grown for months
 
@@ -90,7 +90,7 @@ class WatchedNames:
     connector_user: str
     groups: tuple[str, ...] = ()
     topics: tuple[str, ...] = ()
-    ticker: str = ""  # application_name of the ticker; empty: the connector's own heartbeat is used
+    heartbeat_sender: str = ""  # its application_name; empty: the connector sends its own heartbeats
     failover: bool = False  # asked for in the definition
     kafka_servers: str = ""  # as in bootstrap.servers
     destination: DestinationNames = field(default_factory=DestinationNames)
@@ -191,7 +191,7 @@ class PostgresSample:
     transactions: tuple[OpenTransaction, ...]  # oldest first
     outbox: OutboxSample | None  # None: no such table
     publication: Publication | None  # None: no such publication
-    tickers: int  # sessions of the ticker
+    heartbeat_senders: int  # sessions of the heartbeat sender
     changed_rows: int | None = None  # without an outbox: in the captured tables, by the statistics
     since_analyze: int | None = None  # of those tables, as in `OutboxSample`
     skipped: tuple[SkippedTables, ...] = ()  # without an outbox: tables whose changes do not arrive
@@ -283,7 +283,7 @@ class KafkaSample:
     starts: Mapping[tuple[str, int], int]
     groups: tuple[GroupSample, ...]
     missing_topics: tuple[str, ...] = ()
-    heartbeat_topic: bool | None = None  # whether the topic of ticks and canaries exists; None: not checked
+    heartbeat_topic: bool | None = None  # whether it exists; None: not checked
 
     def totals(self) -> dict[str, int]:
         """Return the sum of the end offsets of each topic."""
@@ -321,18 +321,18 @@ class DiskSample:
 class Sample:
     """The state of all servers at time `at` (epoch seconds).
 
-    A server's field is None if it was not queried, and `Unseen` if the query failed.
+    A server's field is None if it was not queried, and `UnreachableSource` if the query failed.
     """
 
     at: float
     names: WatchedNames
-    postgres: PostgresSample | Unseen | None
-    connect: ConnectSample | Unseen | None = None
-    kafka: KafkaSample | Unseen | None = None
-    destination: DestinationSample | Unseen | None = None
+    postgres: PostgresSample | UnreachableSource | None
+    connect: ConnectSample | UnreachableSource | None = None
+    kafka: KafkaSample | UnreachableSource | None = None
+    destination: DestinationSample | UnreachableSource | None = None
     disk: DiskSample = DiskSample()
-    canary_seconds: float | None = None  # commit to Kafka, measured by the ticker; None: not measured
-    no_tick: str | None = None  # why no tick may be sent; empty: it may; None: not known or not wanted
+    canary_seconds: float | None = None  # from the commit of a heartbeat to Kafka; None: not measured
+    why_no_heartbeat: str | None = None  # empty: one may be sent; None: not known or not wanted
     lost_heartbeat_table: str = ""  # its name, if our connector needs it and the publication lacks it
     foreign: str | None = None  # evidence that apply did not create the connector; None: unknown
     drift: tuple[Drift, ...] = ()  # safety-related properties that differ from the definition
@@ -342,7 +342,9 @@ class Sample:
     gaps: tuple[Gap, ...] | None = None  # the gaps that are known; None: those in the table
 
     @property
-    def unseen(self) -> tuple[Unseen, ...]:
+    def unreachable(self) -> tuple[UnreachableSource, ...]:
         return tuple(
-            s for s in (self.postgres, self.connect, self.kafka, self.destination) if isinstance(s, Unseen)
+            s
+            for s in (self.postgres, self.connect, self.kafka, self.destination)
+            if isinstance(s, UnreachableSource)
         )

@@ -44,13 +44,13 @@ from outbox_pipeline.watch.sources.sample import (
     TaskSample,
     WatchedNames,
 )
-from outbox_pipeline.watch.verdict import Unseen
+from outbox_pipeline.watch.verdict import UnreachableSource
 
 RECONCILIATION_SECONDS = 3.0  # a step that takes longer goes on, and the sample gets the previous result
-LONGEST_SECONDS = 10.0  # for a whole sample; a source that takes longer counts as unseen
+LONGEST_SECONDS = 10.0  # for a whole sample; a source that takes longer counts as unreachable
 APPLICATION_NAME = "outboxctl watch sample"
 ANY_MAJOR = 18  # any PostgreSQL version will do: the safety-related properties are the same for all
-TICKER_NAME = slots.TICKER_APPLICATION
+HEARTBEAT_SENDER = slots.HEARTBEAT_SENDER
 ANSWERED = (LoginFailed, AccessDenied, NotKafkaConnect, UnknownServer)  # answered, but gave no sample
 
 Seen = TypeVar("Seen", covariant=True)
@@ -132,7 +132,7 @@ def names_of(definition: Definition) -> WatchedNames:
         connector=definition.connect.connector,
         connector_user="",
         groups=definition.watch.groups,
-        ticker=TICKER_NAME if definition.watch.ticker is not None else "",
+        heartbeat_sender=HEARTBEAT_SENDER if definition.watch.heartbeat_interval is not None else "",
         failover=definition.postgres.failover,
         destination=destination_of(definition).names(),
         shard=definition.shard,
@@ -154,8 +154,8 @@ def names_of(definition: Definition) -> WatchedNames:
 class Sampler:
     """Samples a pipeline's servers, keeping the connections open until `close` is called.
 
-    Only one sample can be taken at a time. If a server fails, `take` does not raise, but puts an `Unseen`
-    with the reason in the sample. `take` returns within LONGEST_SECONDS.
+    Only one sample can be taken at a time. If a server fails, `take` does not raise, but puts an
+    `UnreachableSource` with the reason in the sample. `take` returns within LONGEST_SECONDS.
     """
 
     def __init__(
@@ -236,15 +236,15 @@ class Sampler:
     ) -> Sample:
         """Sample all servers in parallel, waiting at most `longest_seconds`.
 
-        A server that takes longer is recorded as `Unseen`. Its request continues in a daemon thread, which
-        does not block process exit.
+        A server that takes longer is recorded as `UnreachableSource`. Its request continues in a daemon
+        thread, which does not block process exit.
 
         Raises Refused if the first connection to PostgreSQL goes through a pooler. A pooler detected on a
-        later connection is recorded as `Unseen` instead.
+        later connection is recorded as `UnreachableSource` instead.
         """
         at, deadline = time.time(), time.monotonic() + longest_seconds
 
-        def answer(name: str, kind: type[Kind]) -> Kind | Unseen | None:
+        def answer(name: str, kind: type[Kind]) -> Kind | UnreachableSource | None:
             return self._answer(name, kind, deadline, longest_seconds)
 
         if self.reconciliation is not None:
@@ -282,7 +282,7 @@ class Sampler:
             sample = replace(sample, standing=self.reconciliation.result(left))
         return sample
 
-    def _look_at_disk(self, seen: PostgresSample | Unseen | None, deadline: float) -> DiskSample:
+    def _look_at_disk(self, seen: PostgresSample | UnreachableSource | None, deadline: float) -> DiskSample:
         server = seen if isinstance(seen, PostgresSample) else None
         if isinstance(self._disk, str):
             return of_path(self._disk, server)
@@ -290,7 +290,7 @@ class Sampler:
             return DiskSample()
         return self._disk.result(server, max(0.0, deadline - time.monotonic()))
 
-    def _other_database(self, seen: PostgresSample | Unseen | None, deadline: float) -> str | None:
+    def _other_database(self, seen: PostgresSample | UnreachableSource | None, deadline: float) -> str | None:
         if not isinstance(seen, PostgresSample):
             return None
         if seen.other_origin is not None or self.identity is None:
@@ -298,7 +298,9 @@ class Sampler:
         return self.identity.look(seen, deadline - time.monotonic())
 
     def _offset_seems_behind(
-        self, connect: ConnectSample | Unseen | None, seen: PostgresSample | Unseen | None
+        self,
+        connect: ConnectSample | UnreachableSource | None,
+        seen: PostgresSample | UnreachableSource | None,
     ) -> bool:
         """Return whether the stored offset is lower than the slot's `restart_lsn`.
 
@@ -310,7 +312,9 @@ class Sampler:
             return False
         return any(one.name == self._names.slot and (one.restart_lsn or 0) > offset for one in seen.slots)
 
-    def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
+    def _own_topics(
+        self, kafka: KafkaSample | UnreachableSource | None
+    ) -> KafkaSample | UnreachableSource | None:
         if not (
             isinstance(kafka, KafkaSample) and self._definition and self._definition.kafka.only_aggregates
         ):
@@ -324,21 +328,27 @@ class Sampler:
         if self._is_idle(name):
             self._running[name] = background_thread.start(self._sources[name].look)
 
-    def _answer(self, name: str, kind: type[Kind], deadline: float, seconds: float) -> Kind | Unseen | None:
+    def _answer(
+        self, name: str, kind: type[Kind], deadline: float, seconds: float
+    ) -> Kind | UnreachableSource | None:
         if name not in self._sources:
             return None
         server = self._names.destination.name if name == "destination" else name
         try:
             found = self._running[name].result(timeout=max(0.0, deadline - time.monotonic()))
         except TimeoutError:
-            return Unseen(server, f"no answer within {seconds:.2g} s", "look at its log and at the network")
+            return UnreachableSource(
+                server, f"no answer within {seconds:.2g} s", "look at its log and at the network"
+            )
         except OutboxError as error:
             if isinstance(error, Refused) and name == "postgres" and not self._postgres_seen:
                 raise
             reason = f"{error.where}: {error.problem}" if error.where else error.problem
-            return Unseen(server, reason, error.remedy, refused=isinstance(error, ANSWERED))
+            return UnreachableSource(server, reason, error.remedy, refused=isinstance(error, ANSWERED))
         except KafkaException as error:
-            return Unseen(server, f"Kafka: {error.args[0].str()}", "check that the brokers are running")
+            return UnreachableSource(
+                server, f"Kafka: {error.args[0].str()}", "check that the brokers are running"
+            )
         assert isinstance(found, kind)
         return found
 
@@ -385,9 +395,9 @@ def _disk_of(definition: Definition, connect: Callable[[], Connection]) -> Sized
 
 def _compared(sample: Sample, config: Mapping[str, str] | None, definition: Definition) -> Sample:
     """Add what follows from the live connector's `config` and the definition."""
-    if definition.watch.ticker is not None and isinstance(sample.kafka, KafkaSample):
+    if definition.watch.heartbeat_interval is not None and isinstance(sample.kafka, KafkaSample):
         reason = ownership.why_no_heartbeat(definition, config, sample.kafka.heartbeat_topic)
-        sample = replace(sample, no_tick=reason)
+        sample = replace(sample, why_no_heartbeat=reason)
     if config is None:
         return sample
     seen = sample.postgres if isinstance(sample.postgres, PostgresSample) else None

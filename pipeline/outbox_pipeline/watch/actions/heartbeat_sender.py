@@ -1,8 +1,8 @@
 """Keep an idle replication slot advancing by writing a row to the heartbeat table at regular intervals.
 
 A slot's `confirmed_flush_lsn` advances only when the connector delivers something. If the outbox is
-idle while other tables change, PostgreSQL therefore retains more and more WAL. The row, called
-a tick, gives the connector something to deliver.
+idle while other tables change, PostgreSQL therefore retains more and more WAL. The row gives
+the connector something to deliver.
 
 Debezium's own heartbeats (`heartbeat.interval.ms`) are not a safe alternative. They can store an
 offset of type BEGIN, and restarting from that offset loses rows (Debezium dbz#76, unfixed in 3.7.1).
@@ -25,59 +25,61 @@ from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import lsn, slots
 
-APPLICATION_NAME = slots.TICKER_APPLICATION  # in pg_stat_activity, where others find tickers
+APPLICATION_NAME = slots.HEARTBEAT_SENDER  # in pg_stat_activity, where others find heartbeat senders
 FIRST_PAUSE_SECONDS = 0.5
 LONGEST_PAUSE_SECONDS = 30.0
 
 
 @dataclass(slots=True)
-class Ticks:
-    """The number of ticks that were sent, and the number of attempts that failed."""
+class HeartbeatCounts:
+    """The number of heartbeats that were sent, and the number of attempts that failed."""
 
     sent: int = 0
     failed: int = 0
     last_lsn: str = ""
 
 
-def total(shards: Sequence[Ticks]) -> Ticks:
-    """Add up the ticks of a pipeline's shards."""
-    return Ticks(sum(one.sent for one in shards), sum(one.failed for one in shards), shards[-1].last_lsn)
+def total(shards: Sequence[HeartbeatCounts]) -> HeartbeatCounts:
+    """Add up the heartbeats of a pipeline's shards."""
+    return HeartbeatCounts(
+        sum(one.sent for one in shards), sum(one.failed for one in shards), shards[-1].last_lsn
+    )
 
 
-def once(shard: Definition, *, only_ours: bool) -> Ticks:
-    """Send one tick. Raises Refused if it could block the connector, and Failed if it cannot be written."""
+def once(shard: Definition, *, only_ours: bool) -> HeartbeatCounts:
+    """Send a heartbeat. Raises Refused if it could block the connector, Failed if it cannot be written."""
     with postgres.as_admin(shard, APPLICATION_NAME) as conn:
         with closing(heartbeats.HeartbeatCheck(shard)) as check:
             reason = check.why_not(only_ours=only_ours)
         if reason:
-            raise Refused(f"no tick is sent: {reason}", remedy="see outboxctl plan")
+            raise Refused(f"no heartbeat is sent: {reason}", remedy="see outboxctl plan")
         try:
-            return Ticks(sent=1, last_lsn=lsn.text(heartbeats.write(conn, shard).position))
+            return HeartbeatCounts(sent=1, last_lsn=lsn.text(heartbeats.write(conn, shard).position))
         except psycopg.Error as error:
             raise Failed(
-                f"no tick: {problem_of(error)}", where=f"database {shard.postgres.database}"
+                f"no heartbeat: {problem_of(error)}", where=f"database {shard.postgres.database}"
             ) from error
 
 
 def pause_after(failures: int, interval_seconds: float) -> float:
     """Return the retry delay in seconds after `failures` consecutive failures.
 
-    The delay doubles each time, up to the tick interval or 30 s, whichever is shorter.
+    The delay doubles each time, up to the heartbeat interval or 30 s, whichever is shorter.
     """
     longest = min(LONGEST_PAUSE_SECONDS, max(interval_seconds, FIRST_PAUSE_SECONDS))
     return backoff.delay(failures, FIRST_PAUSE_SECONDS, longest)
 
 
 def next_due(due: float, now: float, interval_seconds: float) -> float:
-    """Return when to send the next tick.
+    """Return when to send the next heartbeat.
 
-    Missed ticks are skipped, not sent in a burst.
+    Missed heartbeats are skipped, not sent in a burst.
     """
     return due + interval_seconds if due + interval_seconds > now else now + interval_seconds
 
 
 def problem_of(error: Exception) -> str:
-    """Return why a tick failed, as one line without the statement's text."""
+    """Return why a heartbeat failed, as one line without the statement's text."""
     primary = error.diag.message_primary if isinstance(error, psycopg.Error) else None
     return primary or " ".join(str(error).split())
 
@@ -91,13 +93,13 @@ def run(
     sleep: Callable[[float], object],
     clock: Callable[[], float],
     report: Callable[[str], None],
-    ticks: Ticks,
-    ticked: Callable[[Heartbeat], None] = lambda tick: None,
+    counts: HeartbeatCounts,
+    on_sent: Callable[[Heartbeat], None] = lambda heartbeat: None,
     why_not: Callable[[], str] = lambda: "",
 ) -> None:
-    """Send a tick every `interval_seconds` until `stopped()` is true, reconnecting as needed.
+    """Send a heartbeat every `interval_seconds` until `stopped()` is true, reconnecting as needed.
 
-    `connect` opens an autocommit connection. While `why_not` gives a reason, ticks are skipped and the
+    `connect` opens an autocommit connection. While `why_not` gives a reason, heartbeats are skipped and the
     connection is closed. `sleep` should return early when a stop is requested.
     """
     conn: psycopg.Connection[Any] | None = None
@@ -115,21 +117,21 @@ def run(
                 continue
             try:
                 conn = conn or connect()
-                tick = heartbeats.write(conn, shard)
+                heartbeat = heartbeats.write(conn, shard)
             except (psycopg.Error, Unreachable) as error:
                 _close(conn)
                 conn = None
-                failures, ticks.failed = failures + 1, ticks.failed + 1
+                failures, counts.failed = failures + 1, counts.failed + 1
                 if failures == 1:
-                    report(f"no tick: {problem_of(error)}; trying again until it works")
+                    report(f"no heartbeat: {problem_of(error)}; trying again until it works")
                 sleep(pause_after(failures, interval_seconds))
                 continue
-            ticks.last_lsn = lsn.text(tick.position)
+            counts.last_lsn = lsn.text(heartbeat.position)
             if failures:
-                report(f"ticking again at {ticks.last_lsn}, after {failures} failed attempts")
+                report(f"heartbeats are sent again at {counts.last_lsn}, after {failures} failed attempts")
                 failures = 0
-            ticks.sent += 1
-            ticked(tick)
+            counts.sent += 1
+            on_sent(heartbeat)
             due = next_due(due, clock(), interval_seconds)
             sleep(max(0.0, due - clock()))
     finally:
@@ -138,9 +140,9 @@ def run(
 
 def _report_withheld(before: str, now: str, report: Callable[[str], None]) -> None:
     if now and now != before:
-        report(f"no tick is sent: {now}")
+        report(f"no heartbeat is sent: {now}")
     elif not now:
-        report("ticks have resumed: the connector captures them")
+        report("heartbeats have resumed: the connector captures them")
 
 
 def _close(conn: psycopg.Connection[Any] | None) -> None:
