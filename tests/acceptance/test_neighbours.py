@@ -273,7 +273,9 @@ def consume(ours: Operator) -> None:
     Path("neighbourly.py").write_text(text, "utf-8")
     ours.run("inbox init --durable --webhooks", file=False)
     ours.serve("consume neighbourly:app", lambda: rows(database, "SELECT 1 FROM inbox LIMIT 1"))
+    ours.run("check neighbourly:app", codes=(0, 4), file=False)
     for line in (
+        "rewind neighbourly:app --to 2020-01-01",
         "inbox maintain neighbourly:app",
         "inbox status",
         f"inbox forget --consumer {name} --since 2020-01-01 --reason test --yes",

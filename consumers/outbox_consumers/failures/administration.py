@@ -39,7 +39,7 @@ def find(
     found = list(heapq.merge(*lists, key=lambda one: one["last_failed_at"]))[: wanted.limit]
     cursor = wanted.after
     for one in found:
-        one["cursor"] = cursor = _after(one, cursor)
+        one["cursor"] = cursor = cursor_after(one, cursor)
     return found
 
 
@@ -55,7 +55,8 @@ def states_of(
     return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
 
-def _after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
+def cursor_after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
+    """Return the cursor for the entries after one that was listed with the cursor `before`."""
     if entry["kind"] == EVENT:
         return replace(before, letter=entry["position"])
     if entry["kind"] == PARKED:

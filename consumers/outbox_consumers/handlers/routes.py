@@ -34,6 +34,8 @@ OnFailure: TypeAlias = Literal["block", "park", "dead_letter", "stop"]
 DEFAULT_ATTEMPTS: Final = 5
 DEFAULT_JOB_ATTEMPTS: Final = 10
 
+NO_HANDLER: Final = "no handler for this event type"  # the reason of such a dead letter
+
 _NOT_CALLED: Final = float("inf")
 
 
@@ -285,7 +287,7 @@ def _fail_unknown(conn: Connection[Any], event: Event) -> None:
 
 
 _FAIL_UNKNOWN: Final = Route("", _fail_unknown)
-_REJECT_UNKNOWN: Final = _rejecting("no handler for this event type")
+_REJECT_UNKNOWN: Final = _rejecting(NO_HANDLER)
 _REJECT_UNTYPED: Final = _rejecting("the record has no event type")
 _FOR_UNKNOWN: Final = {"skip": None, "dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}  # by policy
 _FOR_UNTYPED: Final = {"skip": None, "dead_letter": _REJECT_UNTYPED, "fail": _FAIL_UNKNOWN}

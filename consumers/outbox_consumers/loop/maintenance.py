@@ -32,6 +32,7 @@ from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.retention import MARGIN, Partition, RetentionPlan
 from outbox_consumers.loop.kafka_settings import connection_settings
+from outbox_consumers.loop.offsets import offsets_at
 from outbox_consumers.loop.topic_listing import RETENTION_SECONDS, TopicListing, retentions
 from outbox_consumers.records.subscription import includes_topic
 
@@ -176,8 +177,8 @@ class InboxMaintenance:
         # This client joins no group. The same request of AdminClient can crash the process.
         settings = connection_settings(self.kafka) | {"group.id": self.kafka["group.id"], "log_level": 0}
         with closing(confluent_kafka.Consumer(settings)) as client:
-            oldest = _offsets_at(client, partitions, 0)
-            recent = _offsets_at(client, partitions, int(moment.timestamp() * 1000))
+            oldest = offsets_at(client, partitions, 0)
+            recent = offsets_at(client, partitions, int(moment.timestamp() * 1000))
         for (topic, number), offset in oldest.items():
             if offset >= 0 and offset != recent[topic, number]:
                 raise Failed(
@@ -228,19 +229,6 @@ def days_to_create(todo: RetentionPlan, partitions: Sequence[Partition], today: 
     if default is None or default.bytes > MAX_BYTES_TO_READ:
         return []
     return [day for day in todo.create if day > today or default.bytes <= MAX_BYTES_TO_MOVE]
-
-
-def _offsets_at(
-    client: confluent_kafka.Consumer, partitions: Sequence[tuple[str, int]], milliseconds: int
-) -> dict[tuple[str, int], int]:
-    """Return the offset of each partition's first record from a time on; negative if there is none."""
-    asked = [confluent_kafka.TopicPartition(topic, number, milliseconds) for topic, number in partitions]
-    offsets = {}
-    for place in client.offsets_for_times(asked, RETENTION_SECONDS):
-        if place.error is not None:
-            raise confluent_kafka.KafkaException(place.error)
-        offsets[place.topic, place.partition] = place.offset
-    return offsets
 
 
 def _reason(error: Exception) -> str:

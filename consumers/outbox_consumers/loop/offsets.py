@@ -63,7 +63,7 @@ class Offsets:
         latest = known is None and self.rules.start == "latest"
         if latest and new:
             places = [TopicPartition(name, n) for name, (_, count) in new.items() for n in range(count)]
-            latest = all(place.offset < 0 for place in _committed(client, places))
+            latest = all(place.offset < 0 for place in committed(client, places))
         if new or known is None:
             self._add(client, new, latest=latest)
 
@@ -76,16 +76,15 @@ class Offsets:
         if new := {name: topic for name, topic in topics.items() if name not in self._starts}:
             self._add(client, new, latest=False)
         moves, recreated = [], set()
-        for place in _committed(client, assigned):
+        for place in committed(client, assigned):
             if place.topic not in topics:
                 raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
-            topic_id, (first_id, starts) = topics[place.topic][0], self._starts[place.topic]
-            mark = place.metadata or ""  # other tools set an offset without it
-            if place.offset >= 0 and (mark == _MARK + topic_id or not mark.startswith(_MARK)):
+            topic_id, began = topics[place.topic][0], self._starts[place.topic]
+            if is_committed_in(place, topic_id):
                 continue
-            if place.offset >= 0 or topic_id != first_id:
+            if place.offset >= 0 or topic_id != began[0]:
                 recreated.add(place.topic)
-            start = starts[place.partition] if topic_id == first_id and place.partition < len(starts) else 0
+            start = first_offset(began, topic_id, place.partition)
             moves.append(self.marked(place.topic, place.partition, start))
         for topic in recreated:
             log.warning(
@@ -94,8 +93,7 @@ class Offsets:
         return moves
 
     def marked(self, topic: str, partition: int, offset: int, epoch: int | None = None) -> TopicPartition:
-        mark = _MARK + self.topic_ids.get(topic, "")
-        return TopicPartition(topic, partition, offset, mark, -1 if epoch is None else epoch)
+        return with_topic_id(topic, partition, offset, self.topic_ids.get(topic, ""), epoch)
 
     def reset(self, client: Consumer, place: TopicPartition, *, refused: bool) -> bool:
         """Commit the first offset of a partition if `place` is not in its log; return whether it was done.
@@ -119,7 +117,7 @@ class Offsets:
             )
         first = [self.marked(place.topic, place.partition, low)]
         client.store_offsets(offsets=first)
-        _checked(client.commit(offsets=first, asynchronous=False))
+        commit(client, first)
         if lost > 0:
             self.counters.expired += lost
             log.error("%s; going on without these records", problem)
@@ -140,8 +138,42 @@ class Offsets:
         return row[0] if row else None
 
 
-def _committed(client: Consumer, places: list[TopicPartition]) -> Sequence[TopicPartition]:
+def with_topic_id(
+    topic: str, partition: int, offset: int, topic_id: str, epoch: int | None = None
+) -> TopicPartition:
+    """Return an offset to commit, with the id of its topic as metadata."""
+    return TopicPartition(topic, partition, offset, _MARK + topic_id, -1 if epoch is None else epoch)
+
+
+def is_committed_in(place: TopicPartition, topic_id: str) -> bool:
+    """Return whether a group has an offset, and not one of an earlier topic with the same name."""
+    mark = place.metadata or ""  # other tools set an offset without it
+    return place.offset >= 0 and (mark == _MARK + topic_id or not mark.startswith(_MARK))
+
+
+def first_offset(began: Sequence[Any], topic_id: str, partition: int) -> int:
+    """Return where a group without an offset reads. `began` is the topic's entry in `<inbox>_group`."""
+    first_id, starts = began
+    return int(starts[partition]) if topic_id == first_id and partition < len(starts) else 0
+
+
+def offsets_at(
+    client: Consumer, partitions: Sequence[tuple[str, int]], milliseconds: int
+) -> dict[tuple[str, int], int]:
+    """Return the offset of each partition's first record from a time on; negative if there is none."""
+    asked = [TopicPartition(topic, number, milliseconds) for topic, number in partitions]
+    answers = _checked(client.offsets_for_times(asked, REQUEST_SECONDS))
+    return {(place.topic, place.partition): place.offset for place in answers}
+
+
+def committed(client: Consumer, places: list[TopicPartition]) -> Sequence[TopicPartition]:
+    """Return the group's offsets, which are negative where it has none. Raises KafkaException."""
     return _checked(client.committed(places, REQUEST_SECONDS))
+
+
+def commit(client: Consumer, places: list[TopicPartition]) -> None:
+    """Commit offsets and wait for the broker's answer. Raises KafkaException."""
+    _checked(client.commit(offsets=places, asynchronous=False))
 
 
 def _checked(places: Sequence[TopicPartition]) -> Sequence[TopicPartition]:

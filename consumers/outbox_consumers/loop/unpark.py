@@ -26,7 +26,7 @@ from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.attempt import Attempts, Superseded
 from outbox_consumers.handlers.executor import Call
 from outbox_consumers.handlers.retry import RetryStrategy
-from outbox_consumers.handlers.routes import Route, Routes
+from outbox_consumers.handlers.routes import NO_HANDLER, Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.loop.inbox_tables import InboxTables
 
@@ -108,7 +108,7 @@ class Unparker:
             if event.raw_type is None:
                 raise Reject("the record has no readable event type")
             if (route := self._routes.find(event.raw_type)) is None:
-                raise Reject("no handler for this event type any more")
+                raise Reject(f"{NO_HANDLER} any more")
         except Exception as error:
             return TakenEvent(parked, parked.event, _raising(error))
         return TakenEvent(parked, event, route)

@@ -44,6 +44,6 @@ class SkippedTypes:
 def _warn(name: str, record: Message) -> None:
     log.warning(
         "no handler for %s: skipping such events, from record %s/%s/%s on; if that is meant, name the type "
-        "in app.ignore(...), otherwise add a handler and let Kafka deliver them again (outboxctl replay)",
+        "in app.ignore(...), otherwise add a handler and let Kafka deliver them again (outboxctl rewind)",
         name, record.topic(), record.partition(), record.offset(),
     )  # fmt: skip

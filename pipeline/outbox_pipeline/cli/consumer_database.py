@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 import click
+import psycopg
 from confluent_kafka import Message
 
-from outbox_connectors.errors import Failed, UsageError
+from outbox_connectors.errors import AccessDenied, Failed, UsageError
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import RecordLayout, application, sql
 from outbox_consumers.failures.dead_letter import describe
-from outbox_consumers.inbox.claims import DEFAULT_TABLE
+from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_consumers.records.subscription import Subscription
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli.secret_options import connection_string
@@ -56,6 +58,20 @@ def connect(dsn: str, command: str, table: str) -> Connection:
         conn.close()
         raise
     return conn
+
+
+@contextmanager
+def inbox_session(dsn: str, command: str, table: str) -> Iterator[Connection]:
+    """Connect as `connect` does, and report a missing inbox or a missing right in one line."""
+    with connect(dsn, command, table) as conn:
+        try:
+            yield conn
+        except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
+            raise inbox_missing(table, location(conn)) from None
+        except psycopg.errors.InsufficientPrivilege as error:
+            raise AccessDenied(
+                str(error).splitlines()[0], remedy="run it as the owner of the inbox"
+            ) from None
 
 
 _REFERENCE: Final = re.compile(r"[\w.]+:[\w.]+")  # a connection string has "=" or "://"

@@ -16,7 +16,7 @@ from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text import quantities
 from outbox_consumers import durable, sql
 from outbox_consumers.inbox import retention, row_security, schema
-from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
+from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.options import Entries, dry_run_option, moment, yes_option
@@ -107,7 +107,7 @@ def status(dsn: str, table: str) -> CommandResult:
 
     Also shows how far back the inbox keeps event ids. Reads the whole table.
     """
-    with _session(dsn, "status", table) as conn:
+    with consumer_database.inbox_session(dsn, "inbox status", table) as conn:
         parts = retention.partitions(conn, table)
         who = retention.consumers(conn, table)
         window = retention.window_start(conn, table)
@@ -208,7 +208,7 @@ def maintain(reference: str, retention: str | None, also: tuple[str, ...], dry_r
     app = consumer_database.load_application(reference)
     window = app._id_window(_duration(retention) if retention else None)
     pruned = 0
-    with _session(app.dsn.value, "maintain", app.table) as conn:
+    with consumer_database.inbox_session(app.dsn.value, "inbox maintain", app.table) as conn:
         todo = retention.plan(
             retention.partitions(conn, app.table), datetime.now(UTC), window, (app.name, *also)
         )
@@ -269,7 +269,10 @@ def forget(
         raise UsageError("no events are selected", remedy="give --id, or --since and --until")
     limits = {"since": moment(since), "until": moment(until, "--until")}
     invocation.confirm(f"Let {consumer} handle these events again?", "inbox forget", yes=yes or dry_run)
-    with _session(dsn, "forget", table) as conn, conn.transaction(force_rollback=dry_run):
+    with (
+        consumer_database.inbox_session(dsn, "inbox forget", table) as conn,
+        conn.transaction(force_rollback=dry_run),
+    ):
         forgotten = retention.forget(conn, table, consumer, reason, ids=ids, **limits)
     lines: list[str | Line] = [f"{forgotten} events {'would be ' if dry_run else ''}forgotten"]
     if forgotten != len(ids):
@@ -278,7 +281,7 @@ def forget(
     if forgotten:
         again = (
             "Kafka does not deliver them again by itself: publish them again with outboxctl replay, "
-            "or stop the consumer and move the offsets of its group back"
+            "or stop the consumer and run outboxctl rewind"
         )
         lines.append(output.hint(again))
     return CommandResult({"forgotten": forgotten, "applied": not dry_run}, lines)
@@ -289,19 +292,6 @@ def _duration(text: str) -> timedelta:
         return quantities.duration(text)
     except ValueError as error:
         raise UsageError(f"--retention: {error}", remedy="write '14 days'") from None
-
-
-@contextmanager
-def _session(dsn: str, verb: str, table: str) -> Iterator[psycopg.Connection]:
-    with consumer_database.connect(dsn, f"inbox {verb}", table) as conn:
-        try:
-            yield conn
-        except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
-            raise inbox_missing(table, consumer_database.location(conn)) from None
-        except psycopg.errors.InsufficientPrivilege as error:
-            raise AccessDenied(
-                str(error).splitlines()[0], remedy="run it as the owner of the inbox"
-            ) from None
 
 
 @contextmanager

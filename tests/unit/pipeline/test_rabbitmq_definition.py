@@ -56,7 +56,17 @@ WORKING = {
     "dead-letters",
     "support-bundle",
 }
-WITHOUT_DEFINITION = {"adopt", "consume", "inbox", "schema", "completion", "runbook", "webhooks"}
+WITHOUT_DEFINITION = {
+    "adopt",
+    "check",
+    "consume",
+    "inbox",
+    "rewind",
+    "schema",
+    "completion",
+    "runbook",
+    "webhooks",
+}
 
 
 def load(relay: dict[str, str | None], **sections: object) -> Definition:

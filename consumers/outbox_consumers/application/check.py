@@ -1,0 +1,221 @@
+"""Rehearse a deployment: route, upcast and validate real events, without calling a handler.
+
+Records pass through the reader and the routes of a running consumer. Nothing is written, to Kafka or to the
+database.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from itertools import groupby
+from typing import Any, Final
+
+import psycopg
+from confluent_kafka import Message
+
+from outbox_connectors.shared.text.escaping import excerpt
+from outbox_consumers.application import Application
+from outbox_consumers.application.topics import event_reader, open_topics, receiver_of, type_text
+from outbox_consumers.consumer import Consumer
+from outbox_consumers.durable import DurableInbox
+from outbox_consumers.errors import Reject, Skip, Stopped, UnreadablePayload, UntypedRecords, UsageError
+from outbox_consumers.event import Event
+from outbox_consumers.failures import dead_letter
+from outbox_consumers.failures.administration import cursor_after
+from outbox_consumers.failures.dead_letter import DeadLetterFilter, describe, text_of
+from outbox_consumers.handlers.routes import NO_HANDLER, Route, Routes
+from outbox_consumers.loop.event_reader import RecordBatch
+from outbox_consumers.loop.group_member import Partition
+from outbox_consumers.records.mapped_event import read_event
+
+_PAGE_SIZE: Final = 100  # dead letters in memory
+_MAX_TEXT_BYTES: Final = 300
+# How the stored error of a dead letter begins if the event had no handler, or a payload that did not fit.
+_ERRORS_BEFORE_THE_HANDLER: Final = (f"{UnreadablePayload.__name__}:", describe(Reject(NO_HANDLER)))
+
+
+class Forecast(StrEnum):
+    """What the application would do with an event."""
+
+    STOPS = "stops"  # the consumer
+    BLOCKS = "blocks"  # its partition or key
+    PARKED = "parked"
+    DEAD_LETTER = "dead_letter"  # or a dead job
+    UNREADABLE = "unreadable"  # a dead letter if its handler, which has no payload class, reads `data`
+    NO_HANDLER = "no_handler"
+    NO_TYPE = "no_type"
+    STILL_FAILS = "still_fails"  # it is a dead letter already
+    UNTESTED = "untested"  # a dead letter that reaches its handler, and may have failed in there
+    NOW_PASSES = "now_passes"  # a dead letter whose cause is gone
+    IGNORED = "ignored"
+    PASSES = "passes"
+
+
+@dataclass(frozen=True, slots=True)
+class Prediction:
+    """The forecast for an event of some type, and the error behind it, if any."""
+
+    forecast: Forecast
+    event_type: str
+    reason: str = ""
+
+
+@dataclass(slots=True)
+class Rehearsal:
+    """The number of events with each prediction, and the position (topic/partition/offset) of the first."""
+
+    records: int = 0
+    dead_letters: int = 0
+    records_by_type: Counter[str] = field(default_factory=Counter)
+    counts: Counter[Prediction] = field(default_factory=Counter)
+    examples: dict[Prediction, str] = field(default_factory=dict)
+
+    def add(self, prediction: Prediction, record: Message) -> None:
+        self.counts[prediction] += 1
+        if prediction not in self.examples and record.topic():  # a job from `put` has no topic
+            self.examples[prediction] = f"{record.topic()}/{record.partition()}/{record.offset()}"
+
+
+def rehearse(app: Application, conn: psycopg.Connection[Any] | None, last: int) -> Rehearsal:
+    """Predict what `app` would do with its dead letters, and with the `last` records of each of its topics.
+
+    `conn` leads to the inbox; it is None if there is none yet. A record whose event is a dead letter is
+    judged only as that. Raises UsageError for an application without handlers of its own, and the errors of
+    `open_topics`.
+    """
+    if not isinstance(app, Consumer | DurableInbox):
+        raise UsageError(f"{app!r} has no handlers to check", remedy="name a Consumer or a DurableInbox")
+    rehearsal = Rehearsal()
+    dead_ids = set()
+    if conn is not None:
+        for row in _dead_letters(app, conn):
+            event = dead_letter.event_of(row, app._layout)
+            dead_ids.add(event._packed_id)
+            rehearsal.dead_letters += 1
+            rehearsal.add(_predict_dead_letter(app, event, row["error"]), event.message)
+    receiver = receiver_of(app)
+    if receiver is not None:
+        _rehearse_records(app, receiver, last, dead_ids, rehearsal)
+    return rehearsal
+
+
+def last_offsets(offsets: Mapping[Partition, range], count: int) -> dict[Partition, range]:
+    """Choose the last `count` offsets of each topic, evenly from the partitions that have enough."""
+    chosen = {}
+    for _, of_topic in groupby(sorted(offsets), key=lambda partition: partition[0]):
+        partitions = sorted(of_topic, key=lambda partition: len(offsets[partition]))
+        wanted = count
+        for index, partition in enumerate(partitions):
+            share = min(len(offsets[partition]), wanted // (len(partitions) - index))
+            chosen[partition] = range(offsets[partition].stop - share, offsets[partition].stop)
+            wanted -= share
+    return chosen
+
+
+def _rehearse_records(
+    app: Consumer | DurableInbox, receiver: Consumer, last: int, dead_ids: set[bytes], rehearsal: Rehearsal
+) -> None:
+    with open_topics(receiver) as topics:
+        reader = event_reader(receiver, topics)
+        for records in topics.read(last_offsets(topics.offsets, last)):
+            rehearsal.records += len(records)
+            try:
+                batch = reader.read(records)
+            except UntypedRecords as error:
+                rehearsal.add(Prediction(Forecast.STOPS, "", str(error)), records[0])
+                return
+            for record, prediction in _predict_batch(app, batch, dead_ids):
+                rehearsal.records_by_type[prediction.event_type] += 1
+                rehearsal.add(prediction, record)
+
+
+def _predict_batch(
+    app: Consumer | DurableInbox, batch: RecordBatch, dead_ids: set[bytes]
+) -> Iterator[tuple[Message, Prediction]]:
+    for place in batch.untyped:
+        yield batch.records[place], Prediction(Forecast.NO_TYPE, "")
+    for place, raw_type in batch.unhandled:
+        forecast = Forecast.IGNORED if raw_type in app._routes.ignored else Forecast.NO_HANDLER
+        yield batch.records[place], Prediction(forecast, type_text(raw_type))
+    for event in batch.events:
+        if event._packed_id not in dead_ids:
+            yield event.message, _predict(app, event)
+
+
+def _predict(app: Consumer | DurableInbox, event: Event) -> Prediction:
+    event_type = type_text(event.raw_type)
+    route = _handler_route(app._routes, event)
+    try:
+        if route is None:
+            event._route.function(None, event)  # ours, not a handler: it raises what the policy asks for
+        else:
+            _read_payload(route, event)
+    except Skip:
+        pass
+    except Exception as error:
+        return Prediction(_forecast_of(app, route, error), event_type, _reason(error, event))
+    return Prediction(Forecast.PASSES, event_type)
+
+
+def _handler_route(routes: Routes, event: Event) -> Route | None:
+    """Return the route of the application's handler for an event, unless its record could not be read."""
+    if getattr(event, "error", None) is not None:
+        return None
+    return routes.by_type.get(event.raw_type)
+
+
+def _read_payload(route: Route, event: Event) -> None:
+    route.prepare([event])
+    _ = event.data  # without a payload class, the upcasts run only when the handler asks for it
+
+
+def _forecast_of(app: Consumer | DurableInbox, route: Route | None, error: Exception) -> Forecast:
+    if isinstance(error, Reject):
+        expects_json = route is None or route.payload_class or route.upcasts or route.version is not None
+        return Forecast.DEAD_LETTER if expects_json else Forecast.UNREADABLE
+    if route is None:
+        return Forecast.STOPS if isinstance(error, Stopped) else Forecast.BLOCKS
+    if isinstance(app, DurableInbox):
+        return Forecast.DEAD_LETTER
+    return {
+        "block": Forecast.BLOCKS,
+        "park": Forecast.PARKED,
+        "dead_letter": Forecast.DEAD_LETTER,
+        "stop": Forecast.STOPS,
+    }[route.on_failure]
+
+
+def _dead_letters(app: Consumer | DurableInbox, conn: psycopg.Connection[Any]) -> Iterator[dict[str, Any]]:
+    for kind in (dead_letter.EVENT, dead_letter.JOB):
+        wanted = DeadLetterFilter(consumer=app.name, limit=_PAGE_SIZE)
+        while page := dead_letter.find(conn, wanted, app.table, kind):
+            yield from page
+            wanted = replace(wanted, after=cursor_after(page[-1], wanted.after))
+
+
+def _predict_dead_letter(app: Consumer | DurableInbox, event: Event, stored_error: str) -> Prediction:
+    was_unreadable = event.raw_type is None
+    receiver = receiver_of(app)
+    try:
+        if was_unreadable and receiver is not None:  # as a retry does: the RecordLayout may have changed
+            event = read_event(event.message, receiver._id_rules, receiver._layout)
+        route = _handler_route(app._routes, event)
+        if route is None:
+            raise getattr(event, "error", None) or Reject(NO_HANDLER)
+        _read_payload(route, event)
+    except Skip:
+        pass
+    except Exception as error:
+        return Prediction(Forecast.STILL_FAILS, type_text(event.raw_type), _reason(error, event))
+    if was_unreadable or stored_error.startswith(_ERRORS_BEFORE_THE_HANDLER):
+        return Prediction(Forecast.NOW_PASSES, type_text(event.raw_type))
+    return Prediction(Forecast.UNTESTED, type_text(event.raw_type), excerpt(stored_error, _MAX_TEXT_BYTES))
+
+
+def _reason(error: Exception, event: Event) -> str:
+    """Describe an error without id_rules its event, so that equal reasons can be counted."""
+    text = text_of(error) if isinstance(error, Reject | Stopped) else describe(error)
+    return excerpt(text.replace(f" of {event!r}", "").replace(repr(event), "the event"), _MAX_TEXT_BYTES)

@@ -1,0 +1,256 @@
+"""Move a consumer group back to a time, and optionally let the inbox forget the events of one type.
+
+`plan_rewind` reads the records from that time on and looks their ids up in the inbox, which does not know
+the types of its events. `rewind` makes the change. It can be repeated after any interruption.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cached_property
+from typing import Any, Final
+from uuid import UUID
+
+import psycopg
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
+
+from outbox_connectors.errors import Failed, Refused
+from outbox_consumers import sql
+from outbox_consumers.application.topics import ConsumerTopics, event_reader, group_of, type_text
+from outbox_consumers.consumer import Consumer
+from outbox_consumers.event import Event
+from outbox_consumers.failures.dead_letter import describe
+from outbox_consumers.inbox import retention
+from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
+from outbox_consumers.loop import offsets
+from outbox_consumers.loop.group_member import Partition
+
+_IDS_PER_STATEMENT: Final = 50_000
+# A broker accepts offsets from outside a group only while the group has no members.
+_GROUP_HAS_MEMBERS: Final = (
+    KafkaError.UNKNOWN_MEMBER_ID,
+    KafkaError.REBALANCE_IN_PROGRESS,
+    KafkaError.ILLEGAL_GENERATION,
+)
+_STOP_THEM: Final = (
+    "stop them and run this again; a member that was killed, or has a group.instance.id, "
+    "stays until its session times out"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class OffsetMove:
+    """Where a group stands in a partition, and where it will. `target` is never beyond `current`."""
+
+    topic: str
+    partition: int
+    current: int
+    target: int
+    truncated: bool  # Kafka has deleted records, and has none from before the time
+
+
+@dataclass(frozen=True, slots=True)
+class RewindPlan:
+    """What a rewind does, and what the consumer then does with the events that have a handler."""
+
+    moment: datetime
+    moves: Sequence[OffsetMove]
+    new: Counter[str]  # by type: events that are not in the inbox, and will be handled
+    known: int  # events that are in the inbox
+    to_forget: Sequence[bytes]  # ids of known events
+    too_old: int  # events of which the inbox cannot tell whether they were applied
+    too_old_to_forget: int  # known events that would be stale without their ids
+    inbox_since: datetime | None  # set if the inbox has removed the ids of events after `moment`
+
+
+def plan_rewind(
+    consumer: Consumer,
+    topics: ConsumerTopics,
+    conn: psycopg.Connection[Any],
+    moment: datetime,
+    forgotten_type: bytes | None,
+) -> RewindPlan:
+    """Plan a rewind to the first records with the timestamp `moment` or a later one. Changes nothing.
+
+    Raises Refused while the group has members, and Failed if it has never read or a decoder fails.
+    """
+    _refuse_members(consumer, topics)
+    current = _current_offsets(consumer, topics, conn)
+    later = topics.offsets_from(moment)
+    every = topics.offsets_from(datetime.fromtimestamp(0, UTC))
+    moves = []
+    for partition, held in topics.offsets.items():
+        truncated = held.start > 0 and later[partition].start == every[partition].start
+        target = min(current[partition], later[partition].start)
+        moves.append(OffsetMove(*partition, current[partition], target, truncated))
+    tally = _EventTally(consumer, conn, forgotten_type)
+    for events in _events(consumer, topics, later):
+        tally.add(events)
+    return RewindPlan(
+        moment,
+        moves,
+        Counter(map(type_text, tally.new.values())),
+        len(tally.known),
+        sorted(tally.to_forget),
+        len(tally.too_old),
+        len(tally.too_old_to_forget),
+        _inbox_since(consumer, conn, moment),
+    )
+
+
+def rewind(
+    consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any], plan: RewindPlan
+) -> int:
+    """Commit the offsets of a plan, forget its ids, and return how many were forgotten.
+
+    Raises Refused if a member has joined the group meanwhile.
+    """
+    _commit(consumer, topics, plan, "nothing was changed")
+    if not plan.to_forget:
+        return 0
+    with conn.transaction():
+        forgotten = forget(consumer, conn, plan)
+    # A member that started in between has skipped these events as duplicates.
+    _commit(consumer, topics, plan, f"{forgotten:,} events are forgotten, but may not be read again")
+    return forgotten
+
+
+def forget(consumer: Consumer, conn: psycopg.Connection[Any], plan: RewindPlan) -> int:
+    """Delete a plan's ids in the caller's transaction, as `retention.forget` does. Returns their number."""
+    reason = f"rewind of group {group_of(consumer)} to {plan.moment.isoformat()}"
+    forgotten = 0
+    for start in range(0, len(plan.to_forget), _IDS_PER_STATEMENT):
+        ids = [UUID(bytes=packed) for packed in plan.to_forget[start : start + _IDS_PER_STATEMENT]]
+        forgotten += retention.forget(conn, consumer.table, consumer.name, reason, ids=ids)
+    return forgotten
+
+
+def _refuse_members(consumer: Consumer, topics: ConsumerTopics) -> None:
+    group = group_of(consumer)
+    answers = topics.listing.admin.describe_consumer_groups([group], request_timeout=offsets.REQUEST_SECONDS)
+    try:
+        members = answers[group].result().members
+    except KafkaException as error:
+        if error.args[0].code() == KafkaError.GROUP_ID_NOT_FOUND:
+            return
+        raise
+    if members:
+        hosts = ", ".join(sorted({member.host.lstrip("/") for member in members}))
+        raise Refused(f"group {group} has {len(members)} running member(s), on {hosts}", remedy=_STOP_THEM)
+
+
+def _current_offsets(
+    consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]
+) -> dict[Partition, int]:
+    """Return where the consumer would go on reading, also if Kafka has forgotten the group's offsets."""
+    group = group_of(consumer)
+    key = {"consumer": consumer.name, "cluster": topics.listing.cluster_id, "group": group}
+    recorded = cursor_of(conn).execute(sql.of(consumer.table)["read_group"], key).fetchone()
+    committed = offsets.committed(topics.client, [TopicPartition(*place) for place in topics.offsets])
+    if recorded is None and all(place.offset < 0 for place in committed):
+        raise Failed(
+            f"group {group} has never read these topics, so there is nothing to rewind",
+            remedy="check the consumer's name and group.id, or start it",
+        )
+    starts = recorded[0] if recorded else {}
+    current = {}
+    for place in committed:
+        topic_id, held = topics.topic_ids[place.topic], topics.offsets[place.topic, place.partition]
+        if offsets.is_committed_in(place, topic_id):
+            offset = place.offset
+        elif place.topic in starts:
+            offset = offsets.first_offset(starts[place.topic], topic_id, place.partition)
+        else:
+            offset = held.start
+        current[place.topic, place.partition] = offset
+    return current
+
+
+def _commit(consumer: Consumer, topics: ConsumerTopics, plan: RewindPlan, state: str) -> None:
+    targets = [
+        offsets.with_topic_id(move.topic, move.partition, move.target, topics.topic_ids[move.topic])
+        for move in plan.moves
+    ]
+    try:
+        offsets.commit(topics.client, targets)
+    except KafkaException as error:
+        if error.args[0].code() not in _GROUP_HAS_MEMBERS:
+            raise
+        raise Refused(f"members have joined group {group_of(consumer)}; {state}", remedy=_STOP_THEM) from None
+
+
+def _events(
+    consumer: Consumer, topics: ConsumerTopics, wanted: dict[Partition, range]
+) -> Iterator[list[Event]]:
+    reader = event_reader(consumer, topics)
+    for records in topics.read(wanted):
+        batch = reader.read(records)
+        if undecoded := reader.first_undecoded(batch):
+            event, error = undecoded
+            raise Failed(
+                f"the application cannot decode {event!r}: {describe(error)}",
+                remedy="run this where the application's decoder works",
+            )
+        if batch.events:
+            yield batch.events
+
+
+def _inbox_since(consumer: Consumer, conn: psycopg.Connection[Any], moment: datetime) -> datetime | None:
+    window = retention.window_start(conn, consumer.table, consumer.name)
+    if window <= retention.first_id(moment).bytes:
+        return None
+    return datetime.fromtimestamp(int.from_bytes(window[:6]) / 1000, UTC)
+
+
+class _EventTally:
+    """Sorts events by what the inbox knows of them. An event with several records counts once."""
+
+    def __init__(
+        self, consumer: Consumer, conn: psycopg.Connection[Any], forgotten_type: bytes | None
+    ) -> None:
+        self.new: dict[bytes, bytes | None] = {}  # id: type
+        self.known: set[bytes] = set()
+        self.to_forget: set[bytes] = set()
+        self.too_old: set[bytes] = set()
+        self.too_old_to_forget: set[bytes] = set()
+        self._consumer = consumer
+        self._conn = conn
+        self._inbox = Inbox(consumer.name, consumer.table)
+        self._forgotten_type = forgotten_type
+        self._now = datetime.now(UTC)
+
+    def add(self, events: Sequence[Event]) -> None:
+        statements = OwnStatements(self._conn)
+        known = self._inbox.handled(statements, events)
+        stale = {event._packed_id for event in self._inbox.stale(statements, events)}
+        self.known |= known
+        for event in events:
+            packed_id = event._packed_id
+            if packed_id not in known:
+                if packed_id in stale or self._may_have_expired(event):
+                    self.too_old.add(packed_id)
+                else:
+                    self.new[packed_id] = event.raw_type
+            elif self._forgotten_type is not None and event.raw_type == self._forgotten_type:
+                if packed_id in stale and not self._consumer._routes.trusts_stale:
+                    self.too_old_to_forget.add(packed_id)
+                else:
+                    self.to_forget.add(packed_id)
+
+    def _may_have_expired(self, event: Event) -> bool:
+        """An id that is no UUIDv7 expires without a trace, but not within MARGIN and not before older ids."""
+        _, milliseconds = event.message.timestamp()
+        if event.id.version == 7 or milliseconds / 1000 > (self._now - retention.MARGIN).timestamp():
+            return False
+        return milliseconds / 1000 < self._first_received.timestamp()
+
+    @cached_property
+    def _first_received(self) -> datetime:
+        for row in retention.consumers(self._conn, self._consumer.table):
+            if row["consumer"] == self._consumer.name:
+                first: datetime = row["first_received"]
+                return first
+        return self._now

@@ -1,0 +1,139 @@
+"""`outboxctl check`: rehearse the deployment of a consumer on real events."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import redirect_stdout
+from itertools import groupby
+from typing import Any, Final
+
+import click
+import psycopg
+
+from outbox_connectors.errors import ExitCode
+from outbox_consumers import sql
+from outbox_consumers.application import Application
+from outbox_consumers.application.check import Forecast, Rehearsal, rehearse
+from outbox_pipeline.cli import consumer_database, output
+from outbox_pipeline.cli.options import Entries
+from outbox_pipeline.cli.output import CommandResult, Line, Lines
+
+REASONS_SHOWN: Final = 5  # for each forecast and event type
+_LABELS: Final = {
+    ExitCode.CRITICAL: ("fails  ", "red"),
+    ExitCode.WARNING: ("warning", "yellow"),
+    ExitCode.OK: ("ok     ", "green"),
+}
+_FORECASTS: Final = {
+    Forecast.STOPS: (ExitCode.CRITICAL, "{share} would stop the consumer"),
+    Forecast.BLOCKS: (ExitCode.CRITICAL, "{share} would block the events behind them"),
+    Forecast.PARKED: (ExitCode.CRITICAL, "{share} would be parked"),
+    Forecast.DEAD_LETTER: (ExitCode.CRITICAL, "{share} would become dead letters"),
+    Forecast.UNREADABLE: (ExitCode.WARNING, "{share} would become dead letters if the handler reads data"),
+    Forecast.NO_HANDLER: (ExitCode.WARNING, "{type} has no handler: {count:,} would be skipped"),
+    Forecast.NO_TYPE: (ExitCode.OK, "{count:,} {type} would be skipped"),
+    Forecast.STILL_FAILS: (ExitCode.WARNING, "{dead_letters} would still fail ({type})"),
+    Forecast.UNTESTED: (ExitCode.OK, "{dead_letters} would reach the handler of {type}, and failed with"),
+    Forecast.NOW_PASSES: (ExitCode.OK, "{dead_letters} would now pass ({type})"),
+    Forecast.IGNORED: (ExitCode.OK, "{type} is ignored: {count:,} would be skipped"),
+    Forecast.PASSES: (ExitCode.OK, "{share} would reach the handler"),
+}
+
+
+@click.command()
+@click.argument("reference", metavar="MODULE:APP")
+@click.option(
+    "--last",
+    type=click.IntRange(min=1),
+    default=10_000,
+    show_default=True,
+    metavar="N",
+    help="How many of the latest records to read from each topic.",
+)
+def check(reference: str, last: int) -> CommandResult:
+    """Rehearse a deployment: say what the code of MODULE:APP would do with real events.
+
+    Runs its routing, upcasts and payload validation on recent records and on its dead letters. Calls no
+    handler, joins no group and writes nothing.
+
+    Exits with 5 if events would fail. Exits with 4 if a type has no handler, if dead letters would still
+    fail, or if there was nothing to check.
+    """
+    with redirect_stdout(sys.stderr):  # what the application prints is no part of the result
+        app = consumer_database.load_application(reference)
+        with consumer_database.inbox_session(app.dsn.value, "check", app.table) as conn:
+            has_inbox = _has_inbox(conn, app)
+            rehearsal = rehearse(app, conn if has_inbox else None, last)
+    findings = _findings(rehearsal)
+    warnings = []
+    if not has_inbox:
+        warnings.append(f"table {app.table} does not exist: create it with outboxctl inbox init")
+    if not rehearsal.records and not rehearsal.dead_letters:
+        warnings.append("nothing was checked: there are no records and no dead letters")
+    elif all(finding["forecast"] == Forecast.NO_TYPE for finding in findings):
+        warnings.append("nothing was checked: no record has an event type")
+    exit_codes = [_FORECASTS[finding["forecast"]][0] for finding in findings]
+    if warnings:
+        exit_codes.append(ExitCode.WARNING)
+    document = {
+        "consumer": app.name,
+        "records": rehearsal.records,
+        "dead_letters": rehearsal.dead_letters,
+        "findings": findings,
+        "warnings": warnings,
+    }
+    notes = [output.warning_line(text) for text in warnings]
+    return CommandResult(document, _lines(document), output.most_important(exit_codes), notes)
+
+
+def _has_inbox(conn: psycopg.Connection[Any], app: Application) -> bool:
+    tables = {"tables": [sql.table(app.table).as_string(None)]}
+    return conn.execute(sql.get("find_tables"), tables).fetchone() is not None
+
+
+def _findings(rehearsal: Rehearsal) -> Entries:
+    """Return one entry for each forecast and event type, the worst first, with its most frequent reasons."""
+    order = list(Forecast)
+    predictions = sorted(
+        rehearsal.counts, key=lambda p: (order.index(p.forecast), p.event_type, -rehearsal.counts[p])
+    )
+    findings = []
+    for (forecast, event_type), group in groupby(predictions, key=lambda p: (p.forecast, p.event_type)):
+        alike = list(group)
+        reasons = [
+            {"reason": p.reason, "events": rehearsal.counts[p], "example": rehearsal.examples.get(p)}
+            for p in alike[:REASONS_SHOWN]
+            if p.reason
+        ]
+        findings.append(
+            {
+                "forecast": forecast,
+                "event_type": event_type,
+                "events": sum(rehearsal.counts[p] for p in alike),
+                "records_of_type": rehearsal.records_by_type[event_type],
+                "reasons": reasons,
+            }
+        )
+    return findings
+
+
+def _lines(document: dict[str, Any]) -> Lines:
+    dead_letters = _dead_letters(document["dead_letters"])
+    yield f"{document['consumer']}: checked {document['records']:,} records and {dead_letters}"
+    for finding in document["findings"]:
+        exit_code, template = _FORECASTS[finding["forecast"]]
+        label, colour = _LABELS[exit_code]
+        count, event_type = finding["events"], finding["event_type"] or "records without a type"
+        share = f"{count:,} of {finding['records_of_type']:,} {event_type}"
+        text = template.format(share=share, count=count, type=event_type, dead_letters=_dead_letters(count))
+        yield Line(text, f"{label}  ", colour)
+        for reason in finding["reasons"]:
+            example = f" (first: {reason['example']})" if reason["example"] else ""
+            yield f"{'':11}{reason['events']:,}: {reason['reason']}{example}"
+        others = count - sum(reason["events"] for reason in finding["reasons"])
+        if finding["reasons"] and others:
+            yield f"{'':11}{others:,}: other reasons"
+
+
+def _dead_letters(count: int) -> str:
+    return "1 dead letter" if count == 1 else f"{count:,} dead letters"

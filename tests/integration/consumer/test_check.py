@@ -1,0 +1,189 @@
+"""`outboxctl check` predicts what a consumer then really does, and leaves no trace."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from confluent_kafka import Producer
+
+from fixtures.consumer import Bench, running
+from outbox_consumers import Consumer, DurableInbox, Event, Policies, Reject
+from outbox_consumers.durable import steps
+from outbox_consumers.inbox import schema
+from support import pages
+from support.aged import age_topics
+from support.kafka_admin import administrator
+from support.named_application import ApplicationCommands
+from support.waiting import PATIENCE_SECONDS, until
+
+PAGE = "how-to/check-a-deployment"
+CHECK = "check billing:app"
+
+
+@dataclass
+class OrderPlaced:
+    total: int
+
+
+@dataclass
+class OrderPaid:
+    reference: str
+
+
+def never(conn: object, event: Event) -> None:
+    pytest.exit("a handler was called")
+
+
+def done(conn: object, event: Event) -> None:
+    pass
+
+
+def forecasts(document: dict[str, Any]) -> dict[tuple[str, str], int]:
+    return {(entry["forecast"], entry["event_type"]): entry["events"] for entry in document["findings"]}
+
+
+def consume(app: Consumer, records: int) -> None:
+    counters = app.counters
+    with running(app):
+        until(lambda: counters.processed + counters.dead_letters + counters.skipped == records)
+
+
+def test_the_guide_and_then_the_deployment(bench: Bench, on_app: ApplicationCommands) -> None:
+    for number in range(5):
+        bench.send({"reference": number}, kind="OrderPaid")
+    bench.flush()
+    old = bench.app()
+    old.handler(OrderPaid)(done)
+    consume(old, 5)
+    for number in range(900):
+        bench.send({"amount" if number < 31 else "total": 1}, kind="OrderPlaced", key=str(number))
+    for number in range(95):
+        bench.send({}, kind="OrderShipped", key=str(number))
+    bench.flush()
+
+    def new(handler: Any) -> Consumer:
+        app = bench.app()
+        app.handler(OrderPlaced)(handler)
+        app.handler(OrderPaid)(handler)
+        app.upcast(OrderPaid, from_version=1)(lambda data: {"reference": str(data["reference"])})
+        return app
+
+    plain, in_ci = (block.strip() for block in pages.code(PAGE, "sh"))
+    (shown,) = pages.code(PAGE, "text")
+    example = re.compile(r"\(first: \S+/\d/\d+\)")
+    assert example.sub("", on_app(new(never), plain, 5)) == example.sub("", shown)
+    predicted = forecasts(on_app.document(new(never), in_ci.partition(">")[0], 5))
+
+    deployed = new(done)
+    consume(deployed, 995)
+    assert deployed.counters.dead_letters == predicted["dead_letter", "OrderPlaced"]
+    assert deployed.counters.processed == predicted["passes", "OrderPlaced"]
+    assert deployed.counters.skipped == predicted["no_handler", "OrderShipped"]
+    assert "31 dead letters would still fail (OrderPlaced)" in on_app(new(never), CHECK, 4)
+
+
+def test_it_joins_no_group_and_needs_only_to_read(bench: Bench, on_app: ApplicationCommands) -> None:
+    client = {"bootstrap.servers": bench.server.kafka}
+    age_topics(client, [bench.topic])
+    bench.send({"total": 1}, kind="OrderPlaced")
+    bench.flush()
+    bench.run(f"ALTER DATABASE {bench.database.name} SET default_transaction_read_only = on")
+    app = bench.app(topics=[f"^{bench.topic}$"], kafka={"group.instance.id": "first"})
+    app.handler(OrderPlaced)(never)
+    app.ignore("OfThePast")
+    document = on_app.document(app, CHECK)
+    assert forecasts(document) == {("passes", "OrderPlaced"): 1, ("ignored", "OfThePast"): 6}
+    admin = administrator(client)
+    groups = admin.list_consumer_groups().result(PATIENCE_SECONDS).valid
+    assert f"{bench.topic}.billing" not in [group.group_id for group in groups]
+
+
+def test_only_the_last_committed_records_count(bench: Bench, on_app: ApplicationCommands) -> None:
+    app = bench.app()
+    app.handler(OrderPlaced)(never)
+    assert "nothing was checked" in on_app(app, CHECK, 4)
+    for number in range(30):
+        bench.send({"amount" if number < 10 else "total": 1}, kind="OrderPlaced", partition=0)
+    bench.flush()
+    producer = Producer({"bootstrap.servers": bench.server.kafka, "transactional.id": bench.topic})
+    producer.init_transactions(PATIENCE_SECONDS)
+    producer.begin_transaction()
+    producer.produce(bench.topic, b"{}", partition=1, headers=[("event_type", b"OrderPlaced")])
+    producer.flush(PATIENCE_SECONDS)
+    producer.abort_transaction(PATIENCE_SECONDS)
+    assert list(forecasts(on_app.document(app, f"{CHECK} --last 20"))) == [("passes", "OrderPlaced")]
+    assert forecasts(on_app.document(app, CHECK, 5))["dead_letter", "OrderPlaced"] == 10
+
+
+def test_each_way_to_fail_is_named(bench: Bench, on_app: ApplicationCommands) -> None:
+    app = bench.app(policies=Policies(unknown="dead_letter"))
+    policy: Any
+    for policy in ("block", "park", "dead_letter", "stop"):
+        app.handler(policy, on_failure=policy)(never)
+        app.upcast(policy, from_version=1)(lambda data: print("noise") or data["absent"])
+        bench.send({}, kind=policy)
+    app.handler("Newer", version=0)(never)
+    app.handler("Binary")(never)
+    for kind in ("Newer", "\x1b[2J"):
+        bench.send({}, kind=kind)
+    bench.send(b"\xff", kind="Binary")
+    bench.flush()
+    assert set(forecasts(on_app.document(app, CHECK, 5))) == {
+        ("blocks", "block"),
+        ("parked", "park"),
+        ("dead_letter", "dead_letter"),
+        ("stops", "stop"),
+        ("dead_letter", "Newer"),
+        ("dead_letter", "\\x1b[2J"),
+        ("unreadable", "Binary"),
+    }
+    assert "1: KeyError: 'absent'" in on_app(app, CHECK, 5)
+
+
+def test_a_wrong_type_header_would_stop_the_consumer(bench: Bench, on_app: ApplicationCommands) -> None:
+    bench.send({}, headers=[("id", str(uuid.uuid4())), ("eventType", "Placed")])
+    bench.flush()
+    assert "RecordLayout(type='header:eventType')" in on_app(bench.applying(), CHECK, 5)
+
+
+def test_a_dead_letter_of_the_handler_is_not_said_to_pass(bench: Bench, on_app: ApplicationCommands) -> None:
+    def reject(conn: object, event: Event) -> None:
+        raise Reject("no such customer")
+
+    bench.send({})
+    bench.send({}, kind="Paid")
+    bench.flush()
+    app = bench.app(policies=Policies(unknown="dead_letter"))
+    app.handler("Placed")(reject)
+    consume(app, 2)
+    app.handler("Paid")(never)
+    assert forecasts(on_app.document(app, CHECK)) == {("untested", "Placed"): 1, ("now_passes", "Paid"): 1}
+
+
+def test_jobs_are_checked_with_the_handlers_of_the_workers(bench: Bench, on_app: ApplicationCommands) -> None:
+    kafka = {"bootstrap.servers": bench.server.kafka}
+    app = DurableInbox("billing", kafka=kafka, dsn=bench.dsn, topics=[bench.topic])
+    app.handler(OrderPlaced)(never)
+    with bench.database.connect() as conn:
+        schema.apply(conn, steps("inbox", ()))
+        for number in range(150):
+            app.put(conn, "OrderPlaced", {"total": number}, allow_autocommit=True)
+        conn.execute("UPDATE inbox_job SET state = 'dead', ended_at = now(), error = 'UnreadablePayload: x'")
+    bench.send({"amount": 1}, kind="OrderPlaced")
+    bench.flush()
+    assert forecasts(on_app.document(app, CHECK, 5)) == {
+        ("dead_letter", "OrderPlaced"): 1,
+        ("now_passes", "OrderPlaced"): 150,
+    }
+
+
+def test_what_is_missing_is_not_reported_as_fine(bench: Bench, on_app: ApplicationCommands) -> None:
+    bench.send_many(3)
+    assert "outboxctl inbox init" in on_app(bench.applying(table="absent"), CHECK, 4)
+    assert "no such topic: absent" in on_app(bench.applying(topics=["absent"]), CHECK, 1)
+    assert "nothing was checked" in on_app(bench.applying(topics=["^absent"]), CHECK, 4)
+    on_app(bench.applying(dsn="host=127.0.0.1 port=1"), CHECK, 6)

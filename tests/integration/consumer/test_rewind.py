@@ -1,0 +1,152 @@
+"""`outboxctl rewind`, judged by the effects that the consumer has afterwards."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from uuid import UUID, uuid4
+
+import pytest
+
+from fixtures.consumer import Bench, running, write_effect
+from outbox_connectors.errors import Refused
+from outbox_consumers import Consumer, Event, Reject
+from outbox_consumers.application import rewind
+from outbox_consumers.application.topics import open_topics
+from outbox_consumers.inbox import retention
+from support import pages
+from support.aged import age_topics
+from support.kafka_admin import administrator
+from support.named_application import ApplicationCommands
+from support.waiting import PATIENCE_SECONDS, until
+
+HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+
+
+def ago(span: timedelta) -> datetime:
+    return datetime.now(UTC) - span
+
+
+def to(span: timedelta) -> str:
+    return f"rewind billing:app --to {ago(span).isoformat()}"
+
+
+def id_of(moment: datetime) -> UUID:
+    return UUID(int=retention.first_id(moment).int | 7 << 76 | 2 << 62 | uuid4().int >> 70)
+
+
+def handle(conn: Any, event: Event) -> None:
+    if event.data["n"] < 0:
+        raise Reject("negative")
+    write_effect(conn, event)
+
+
+def handling(bench: Bench, *types: str, **settings: Any) -> Consumer:
+    app = bench.app(id_retention="forever", **settings)
+    for event_type in types:
+        app.handler(event_type)(handle)
+    return app
+
+
+def consume(app: Consumer, records: int) -> None:
+    counts = app.counters
+    with running(app):
+        until(lambda: counts.processed + counts.duplicates + counts.skipped + counts.dead_letters >= records)
+
+
+def test_the_guide(bench: Bench, on_app: ApplicationCommands) -> None:
+    for number, age in enumerate((3 * HOUR, HOUR, HOUR)):
+        bench.send({"n": number}, kind="OrderPlaced", partition=number % 2, at=ago(age))
+        bench.send({"n": 10 + number}, kind="OrderShipped", partition=number % 2, at=ago(age))
+    bench.send({"n": 3}, kind="OrderPlaced", partition=0, headers=[("event_type", "OrderPlaced")])
+    bench.send({"n": -1}, kind="OrderPlaced", partition=0)
+    bench.flush()
+    consume(handling(bench, "OrderPlaced"), 8)
+    blocks = "".join(pages.code("how-to/rewind", "sh"))
+    dry_run, plain, forget = blocks.replace("2026-03-01T08:00Z", ago(2 * HOUR).isoformat()).splitlines()
+
+    def new() -> Consumer:
+        return handling(bench, "OrderPlaced", "OrderShipped")
+
+    planned = on_app.document(new(), dry_run)
+    assert (planned["new"], planned["duplicates"], planned["warnings"]) == ({"OrderShipped": 2}, 4, [])
+    assert on_app.document(new(), dry_run)["partitions"] == planned["partitions"]
+    assert "  2 OrderShipped to handle for the first time\n" in on_app(new(), plain)
+    consume(new(), 6)
+    assert sorted(bench.effects()) == [0, 1, 2, 3, 11, 12]
+
+    inbox = bench.query("TABLE inbox ORDER BY 1")
+    assert on_app.document(new(), f"{forget} --dry-run")["forgotten"] == 3
+    assert "add --yes" in on_app(new(), forget.removesuffix("--yes"), 2)
+    assert bench.query("TABLE inbox ORDER BY 1") == inbox
+    on_app(new(), plain)  # as after an interruption between the offsets and the inbox
+    assert on_app.document(new(), forget)["forgotten"] == 3
+    consume(new(), 6)
+    assert sorted(bench.effects()) == [0, 1, 1, 2, 2, 3, 3, 11, 12]
+    assert bench.query("SELECT count(*) FROM inbox_dead_letter") == [(1,)]
+    assert bench.query("SELECT action FROM inbox_journal") == [("forgotten",)]
+
+
+def test_members_are_refused_also_if_they_join_after_the_plan(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
+    app = handling(bench, "Placed")
+    assert "has never read" in on_app(app, to(HOUR), 1)
+    bench.send_many(5)
+    consume(app, 5)
+    with bench.database.connect() as conn, open_topics(app) as topics:
+        plan = rewind.plan_rewind(app, topics, conn, ago(HOUR), b"Placed")
+        bench.send_many(1)
+        with running(handling(bench, "Placed")) as member:
+            until(lambda: member.counters.processed)
+            assert "has 1 running member" in on_app(app, f"{to(HOUR)} --forget Placed --yes", 7)
+            with pytest.raises(Refused, match="nothing was changed"):
+                rewind.rewind(app, topics, conn, plan)
+    assert bench.query("SELECT count(*) FROM inbox") == [(6,)]
+
+
+@pytest.mark.parametrize("offsets", ["committed", "expired"])
+def test_no_unread_record_is_skipped(bench: Bench, on_app: ApplicationCommands, offsets: str) -> None:
+    bench.send({"n": 0}, at=ago(4 * HOUR))
+    bench.flush()
+    consume(handling(bench, "Placed"), 1)
+    bench.send({"n": 1}, at=ago(3 * HOUR))
+    bench.send({"n": 2})
+    bench.flush()
+    if offsets == "expired":
+        admin, group = administrator({"bootstrap.servers": bench.server.kafka}), f"{bench.topic}.billing"
+        admin.delete_consumer_groups([group])[group].result(PATIENCE_SECONDS)
+    on_app(handling(bench, "Placed"), to(HOUR))
+    with running(handling(bench, "Placed")):
+        until(lambda: 2 in bench.effects())
+    bench.applied_once()
+
+
+def test_it_says_how_far_kafka_and_the_inbox_reach(bench: Bench, on_app: ApplicationCommands) -> None:
+    age_topics({"bootstrap.servers": bench.server.kafka}, [bench.topic])
+    old = ago(5 * DAY)
+    bench.send({"n": 0}, id=id_of(old), at=old, partition=0)
+    bench.send({"n": 1}, id=uuid4(), at=old, partition=0)
+    kept = bench.send({"n": 2}, id=id_of(old - HOUR), at=old, partition=0)
+    bench.send({"n": 3}, partition=0)
+    bench.flush()
+    app = handling(bench, "Placed")
+    consume(app, 10)
+    assert on_app.document(app, f"{to(HOUR)} --dry-run")["warnings"] == []
+    with bench.database.connect() as conn:
+        conn.execute("UPDATE inbox SET received_at = %s WHERE event_id = ANY(%s)", (old, bench.sent[:2]))
+        assert retention.prune(conn, "inbox", "billing", ago(2 * DAY)) == 2
+
+    text = on_app(app, to(7 * DAY), 2)
+    assert "Kafka may not reach back that far" in text
+    assert f"the inbox no longer has the ids of events before {old:%Y-%m-%d}" in text
+    assert "cannot tell whether 2 events were applied" in text
+    assert on_app.document(app, f"{to(7 * DAY)} --forget Placed --yes")["forgotten"] == 1
+    assert bench.query("SELECT event_id FROM inbox") == [(kept,)]
+
+
+def test_mistakes_get_one_line(bench: Bench, on_app: ApplicationCommands) -> None:
+    app = handling(bench, "Placed")
+    assert "is in the future" in on_app(app, to(-HOUR), 2)
+    assert "did you mean Placed?" in on_app(app, f"{to(HOUR)} --forget Plaecd", 2)
+    assert "outboxctl inbox init" in on_app(handling(bench, "Placed", table="absent"), to(HOUR), 1)
