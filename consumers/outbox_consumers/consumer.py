@@ -22,7 +22,7 @@ from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.process_crashes import ProcessCrashes
 from outbox_consumers.handlers.attempt import Attempts
-from outbox_consumers.handlers.database import BookkeepingConnection, Database, connect, located
+from outbox_consumers.handlers.database import BookkeepingConnection, Database, Dsn, connect, located
 from outbox_consumers.handlers.executor import Executor
 from outbox_consumers.handlers.middleware import M
 from outbox_consumers.handlers.optional_tracing import trace_handlers
@@ -101,7 +101,9 @@ class Consumer:
       topics that match are found within seconds.
     - `start` sets where a new consumer group starts reading, once. Partitions and topics that come later,
       and recreated topics, are read from their beginning.
-    - `dsn` is a libpq connection string. If it is empty, the PG* environment variables apply.
+    - `dsn` is a libpq connection string. If it is empty, the PG* environment variables apply. For
+      passwords that rotate, pass a function that returns the string. It is called for each new connection,
+      from several threads. If it raises, the database counts as unreachable.
     - `sessions` puts handlers into the transaction of your ORM: `sessionmaker(engine)`,
       `async_sessionmaker(engine)`, a scoped session such as Flask-SQLAlchemy's `db.session`, or
       `django.db.connection`. A handler then receives a new session, or that connection, and `dsn` can be left
@@ -143,7 +145,7 @@ class Consumer:
         *,
         kafka: Mapping[str, Any],
         topics: Sequence[str],
-        dsn: str | Secret = "",
+        dsn: Dsn = "",
         sessions: object = None,
         retry: RetryStrategy | None = None,
         batch_size: int = 1000,

@@ -34,6 +34,7 @@ from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.failures import process_crashes
 from outbox_consumers.failures.dead_letter import DeadLetters
 from outbox_consumers.failures.parked import Parked
+from outbox_consumers.handlers.database import Dsn, secret_of
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.loop.dispatcher import Dispatcher
 from outbox_consumers.loop.group_member import GroupMember
@@ -67,9 +68,9 @@ _MAY_BE_EMPTY: Final = ("_take", "take", "fetch")  # an empty result does not co
 
 
 @contextmanager
-def connection(dsn: str = "") -> Iterator[psycopg.Connection[Any]]:
+def connection(dsn: Dsn = "") -> Iterator[psycopg.Connection[Any]]:
     """Open a connection in a transaction that is rolled back on exit. It refuses `commit()`."""
-    conn = psycopg.connect(dsn, client_encoding="UTF8")
+    conn = psycopg.connect(secret_of(dsn).value, client_encoding="UTF8")
     try:
         conn.execute("SELECT")
         with conn.transaction(force_rollback=True):

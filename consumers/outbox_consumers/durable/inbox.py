@@ -33,7 +33,7 @@ from outbox_consumers.event import Event, type_and_data
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.administration import DeadJob, dead_job
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
-from outbox_consumers.handlers.database import Database, located
+from outbox_consumers.handlers.database import Database, Dsn, located
 from outbox_consumers.handlers.middleware import M
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import check_handler, dsn_of, orm_of
@@ -84,8 +84,8 @@ class DurableInbox(JobApplication):
     `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain a NOTIFY, so on a busy
     database `notify=False` may be better. A job then waits up to a second before a worker finds it.
 
-    `concurrency` is how many handlers each worker runs at once. It, `pool_size` and `sessions` are as for
-    `Consumer`.
+    `concurrency` is how many handlers each worker runs at once. It, `dsn`, `pool_size` and `sessions` are
+    as for `Consumer`.
 
     `start`, `policies`, `record`, `id_scope` and `id_retention` apply to events from Kafka, as for
     `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`. The ids given to `put` are
@@ -96,7 +96,7 @@ class DurableInbox(JobApplication):
         self,
         name: str,
         *,
-        dsn: str = "",
+        dsn: Dsn = "",
         sessions: object = None,
         kafka: Mapping[str, Any] | None = None,
         topics: Sequence[str] = (),

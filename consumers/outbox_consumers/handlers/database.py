@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, TypeAlias
 
 import psycopg
 from psycopg import conninfo, pq
@@ -14,7 +16,7 @@ from psycopg.rows import dict_row
 
 from outbox_connectors.connector.versions import refuse_old_postgres
 from outbox_connectors.shared.clients.postgres_connection import kept_alive, shares_sessions, unreachable
-from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.shared.text.masking import Secret, without_passwords
 from outbox_consumers import sql
 from outbox_consumers.errors import (
     CommitNotConfirmed,
@@ -32,6 +34,47 @@ log = logging.getLogger("outbox_consumers")
 
 Status: Final = pq.TransactionStatus
 CONNECT_SECONDS: Final = 5
+
+Dsn: TypeAlias = str | Secret | Callable[[], str] | None
+
+
+class ComputedDsn(Secret):
+    """A connection string that a function returns anew whenever its `value` is read."""
+
+    _function: Callable[[], str]
+
+    def __init__(self, function: Callable[[], str]) -> None:
+        object.__setattr__(self, "_function", function)
+
+    def __getattr__(self, name: str) -> str:
+        if name != "value":
+            raise AttributeError(name)
+        return self._function()
+
+
+def secret_of(dsn: Dsn) -> Secret:
+    """Wrap the argument `dsn`, without calling it. Raises UsageError if it is neither text nor a function."""
+    if isinstance(dsn, Secret):
+        return dsn
+    if isinstance(dsn, str | None):  # None is what os.environ.get() gives
+        return Secret(dsn or "")
+    if not callable(dsn):
+        raise UsageError(f"dsn= was given a {type(dsn).__name__}", remedy="pass a string, or a function")
+    if inspect.iscoroutinefunction(dsn):
+        raise UsageError("the dsn function is asynchronous", remedy="write `def`: it is called on a thread")
+    return ComputedDsn(partial(_call_for_dsn, dsn))
+
+
+def _call_for_dsn(function: Callable[[], object]) -> str:
+    """A failure counts as a failed connection, so that a running consumer waits and asks again."""
+    try:
+        dsn = function()
+    except Exception as error:
+        reason = without_passwords(f"{type(error).__name__}: {error}")
+        raise psycopg.OperationalError(f"the dsn function raised {reason}") from None
+    if not isinstance(dsn, str):
+        raise psycopg.OperationalError(f"the dsn function returned a {type(dsn).__name__}, not a string")
+    return dsn
 
 
 @dataclass(frozen=True, slots=True)

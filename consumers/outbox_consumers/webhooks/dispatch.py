@@ -15,7 +15,6 @@ import psycopg
 from confluent_kafka import Message
 
 from outbox_connectors.record import time_text
-from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.job_application import JobApplication
 from outbox_consumers.durable.jobs import Job, JobWriter
@@ -23,7 +22,7 @@ from outbox_consumers.durable.lease import Lease
 from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.handlers.database import Database, Status, located
+from outbox_consumers.handlers.database import Database, Dsn, Status, located, secret_of
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
 from outbox_consumers.loop.maintenance import IdRetention
@@ -68,7 +67,7 @@ class Webhooks(JobApplication):
         self,
         name: str,
         *,
-        dsn: str = "",
+        dsn: Dsn = "",
         kafka: Mapping[str, Any] | None = None,
         topics: Sequence[str] = (),
         policy: DeliveryPolicy | None = None,
@@ -91,7 +90,7 @@ class Webhooks(JobApplication):
                 "lease must be at least 1 second, and retention must not be negative"
             )
         self._policy = policy or DeliveryPolicy()
-        database = Database(Secret(dsn), CONSUMER, table, idle_timeout=0)
+        database = Database(secret_of(dsn), CONSUMER, table, idle_timeout=0)
         super().__init__(name, database, self._policy.timeout + RECORD_SECONDS, id_retention)
         self._lease, self._retention = Lease(lease), retention
         self._resolve, self._clock = resolve, clock

@@ -20,7 +20,7 @@ from outbox_connectors.shared.clients.drivers import Rows
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.errors import NoConnection, Unreachable, UsageError
-from outbox_consumers.handlers.database import BookkeepingConnection
+from outbox_consumers.handlers.database import BookkeepingConnection, ComputedDsn, Dsn, secret_of
 from outbox_consumers.handlers.executor import Call, Executor, run_blocking
 from outbox_consumers.handlers.orm.base import Orm
 from outbox_consumers.handlers.pool import Pool
@@ -63,25 +63,11 @@ def orm_of(sessions: object) -> Orm | None:
     )
 
 
-class _DerivedDsn(Secret):
-    """A connection string that is read from the ORM when it is needed: its settings may come later."""
-
-    _orm: Orm
-
-    def __init__(self, orm: Orm) -> None:
-        object.__setattr__(self, "_orm", orm)
-
-    def __getattr__(self, name: str) -> str:
-        if name != "value":
-            raise AttributeError(name)
-        return self._orm.dsn()
-
-
-def dsn_of(dsn: str | Secret, orm: Orm | None) -> Secret:
+def dsn_of(dsn: Dsn, orm: Orm | None) -> Secret:
     """Return the connection string of our own connections: the one that was given, or else the ORM's."""
-    if isinstance(dsn, Secret):
-        return dsn
-    return Secret(dsn) if dsn or orm is None else _DerivedDsn(orm)
+    if orm is not None and dsn in ("", None):
+        return ComputedDsn(orm.dsn)  # the ORM's settings may come later
+    return secret_of(dsn)
 
 
 def check_handler(orm: Orm | None, function: Callable[..., object]) -> None:

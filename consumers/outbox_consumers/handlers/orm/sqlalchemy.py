@@ -72,7 +72,7 @@ class SqlAlchemy:
         elif not isinstance(tls, str | None) or callable(settings.get("password")):
             raise UsageError(
                 "the engine has an SSL context or a password function, which libpq cannot use",
-                remedy="pass dsn= as well, for the consumer's own connection",
+                remedy="pass dsn= as well, as a string or a function, for the consumer's own connection",
             )
         for name, value in (settings.get("server_settings") or {}).items():
             escaped = str(value).replace("\\", "\\\\").replace(" ", "\\ ")
