@@ -79,11 +79,7 @@ async def _by_hand(topic: str) -> None:
 
 
 async def _faststream(topic: str) -> None:
-    async def without_nulls(record: Any, parse: Callable[[Any], Awaitable[Any]]) -> Any:
-        record.headers = [one for one in record.headers if one[1] is not None]  # or the parser fails
-        return await parse(record)
-
-    broker = KafkaBroker(kafka()["bootstrap.servers"], logger=None, parser=without_nulls)
+    broker = KafkaBroker(kafka()["bootstrap.servers"], logger=None)
 
     # Within one partition, FastStream runs handlers at once only if it acknowledges before they run.
     @broker.subscriber(topic, group_id=NAME, auto_offset_reset="earliest", max_workers=CONCURRENCY)

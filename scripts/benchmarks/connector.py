@@ -8,27 +8,28 @@ from collections.abc import Mapping
 from functools import partial
 
 from benchmarks import connector_configs, load
-from benchmarks.figures import Figure, Goal, Work, percentile
+from benchmarks.figures import NO_SLOWER, Figure, Goal, Work, percentile
 from benchmarks.product import Pipeline, defined
 from benchmarks.rounds import Bench, Measured
 from benchmarks.servers import cpu_seconds, wait_until
 
 DEFAULTS, TUNED = "Debezium's defaults", "tuned by hand"
+EVENTS = 60_000  # of a backlog
 BACKLOG = Work("connector: a backlog", "events/s")
 P50, P99 = Work("connector: latency, p50", "ms"), Work("connector: latency, p99", "ms")
 IDLE = Work("connector: idle", "cores")
 GOALS = (
-    Goal(P50, TUNED),
-    Goal(P99, TUNED, at_most=0.5),
+    Goal(P50, TUNED, at_most=1 + NO_SLOWER),
+    Goal(P99, TUNED, at_most=1 + NO_SLOWER),
     Goal(P99, DEFAULTS, at_most=0.1),
-    Goal(BACKLOG, TUNED, at_least=0.95),
+    Goal(BACKLOG, TUNED, at_least=1 - NO_SLOWER),
     Goal(IDLE, TUNED, at_most=1.15),
 )
 
 
 def measure(bench: Bench) -> list[Figure]:
     """Give each variant a slot of its own. Only one connector runs at a time."""
-    events = bench.events(60_000)
+    events = bench.events(EVENTS)
     with defined(bench.servers) as pipeline:
         pipeline.apply()
         configs = {

@@ -19,7 +19,8 @@ from outbox_consumers import Consumer, DurableInbox, Event
 
 Connection = psycopg.Connection[Any]
 
-DSN = "dbname=billing"
+DATABASE = "bench_effects"
+DSN = f"dbname={DATABASE}"
 NAME = f"bench-{uuid.uuid4().hex[:8]}"
 BATCH = 1000
 SETTINGS = {

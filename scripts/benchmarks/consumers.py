@@ -8,12 +8,15 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from benchmarks import load
+from benchmarks.consumer_program import DATABASE, DSN
 from benchmarks.figures import Figure, Goal, Work
 from benchmarks.product import OUTBOXCTL, WORKING_TREE, Code
 from benchmarks.rounds import Bench, Measured
 from benchmarks.servers import Servers, value, wait_until
+from outbox_consumers import durable
+from outbox_consumers.inbox import schema
 
-PROGRAM, DATABASE = "benchmarks.consumer_program", "billing"
+PROGRAM = "benchmarks.consumer_program"
 TURN_SECONDS = 2.5  # at most, because the rate depends on the disk
 PLAIN = "the same loop without an inbox"
 USUAL = "a transaction for each event"  # which records its id, too
@@ -62,9 +65,8 @@ def compared(
                 return ended or value(conn, "SELECT count(*) FROM effect") >= rows
 
             wait_until(partial(reached, 1), f"{' '.join(program)} handles nothing")
-            wait_until(
-                partial(reached, events, time.monotonic() + TURN_SECONDS), "time stands still", every=0.2
-            )
+            deadline = time.monotonic() + TURN_SECONDS
+            wait_until(partial(reached, events, deadline), "time stands still", every=0.2)
             return {work: value(conn, RATE)}
 
     return bench.alternate({name: partial(consume, *one) for name, one in variants.items()}, 3)
@@ -72,6 +74,12 @@ def compared(
 
 def prepare(servers: Servers, code: Code) -> None:
     """Replace the consumer's tables with empty ones, as this revision creates them."""
+    with servers.connect("postgres") as conn:
+        if not value(conn, "SELECT count(*) FROM pg_database WHERE datname = %s", DATABASE):
+            conn.execute(f"CREATE DATABASE {DATABASE}".encode())
     with servers.connect(DATABASE) as conn:
         conn.execute(TABLES)
-    code.run(servers, OUTBOXCTL, "inbox", "init", "--durable", f"--dsn=dbname={DATABASE}")
+        if code is WORKING_TREE:  # which saves the start of a program in each turn
+            schema.apply(conn, schema.steps() + durable.steps())
+        else:
+            code.run(servers, OUTBOXCTL, "inbox", "init", "--durable", f"--dsn={DSN}")

@@ -15,6 +15,7 @@ from statistics import fmean
 from confluent_kafka import Producer
 
 from benchmarks import consumers, load, relay
+from benchmarks.consumer_program import DATABASE
 from benchmarks.figures import Figure, Goal, Work, percentile
 from benchmarks.product import WORKING_TREE, Pipeline, defined, family
 from benchmarks.rounds import Bench, Measured
@@ -22,6 +23,7 @@ from benchmarks.servers import Connection, cpu_seconds, value, wait_until
 
 CDC, RELAY, BARE = "by CDC", "by relay", "bare dual write"
 RATES = (200, 5000)
+SECONDS = (3.0, 1.5)  # at each rate
 STAGES = ("commit to broker", "broker to handler", "handler to commit")
 USERS = ("publisher", "its sessions", "broker", "consumer")
 TIMES = """
@@ -44,7 +46,7 @@ def measure(bench: Bench) -> list[Figure]:
     servers = bench.servers
     consumers.prepare(servers, WORKING_TREE)
     with ExitStack() as stack:
-        effects = stack.enter_context(servers.connect(consumers.DATABASE))
+        effects = stack.enter_context(servers.connect(DATABASE))
         captured = stack.enter_context(defined(servers))
         relayed, bare = (stack.enter_context(relay.initialized(servers)) for _ in range(2))
         connectors = captured.apply()
@@ -79,11 +81,11 @@ def _turn(
     effects: Connection, send: load.Send, users: Mapping[str, Callable[[], list[int]]], scale: float
 ) -> Measured:
     found: dict[Work, float] = {}
-    for rate in RATES:
+    for rate, duration in zip(RATES, SECONDS, strict=True):
         _times(effects, send([time.time()] * 50))  # publisher and consumer have caught up
         pids = {user: find() for user, find in users.items()}
         began, used = time.perf_counter(), {user: cpu_seconds(own) for user, own in pids.items()}
-        sent = load.paced(send, rate, (3 if rate == load.RATE else 1.5) * scale)
+        sent = load.paced(send, rate, duration * scale)
         seconds = time.perf_counter() - began
         cores = {user: (cpu_seconds(own) - used[user]) / seconds for user, own in pids.items() if own}
         times = _times(effects, sent)

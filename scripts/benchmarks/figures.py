@@ -82,6 +82,7 @@ class Run:
     commit: str
     day: str
     cores: int
+    scale: float
     figures: tuple[Figure, ...]
     goals: tuple[Goal, ...]
 
@@ -93,6 +94,11 @@ class Run:
         )
         goals = (Goal(**{**one, "work": Work(*one["work"])}) for one in document["goals"])
         return cls(**{**document, "figures": tuple(figures), "goals": tuple(goals)})
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether it has too few rounds to mean anything."""
+        return any(len(figure.rounds) < LEAST_ROUNDS for figure in self.figures)
 
     def outcomes(self) -> Iterator[Outcome]:
         """Divide round by round, since a disturbance slows both variants of a round."""

@@ -17,7 +17,7 @@ from pgqueuer.db import AsyncpgDriver
 from pgqueuer.queries import Queries
 
 from benchmarks import consumers
-from benchmarks.consumer_program import DSN, EFFECT, NAME
+from benchmarks.consumer_program import DATABASE, DSN, EFFECT, NAME
 from benchmarks.figures import OURS, Figure, Goal, Work
 from benchmarks.product import WORKING_TREE
 from benchmarks.rounds import Bench
@@ -54,8 +54,8 @@ async def _ours(wait: float, jobs: int) -> None:
 
 
 async def _pgqueuer(wait: float, jobs: int) -> None:
-    driver = AsyncpgDriver(await asyncpg.connect(database=consumers.DATABASE))
-    pool = await asyncpg.create_pool(database=consumers.DATABASE, min_size=CONNECTIONS, max_size=CONNECTIONS)
+    driver = AsyncpgDriver(await asyncpg.connect(database=DATABASE))
+    pool = await asyncpg.create_pool(database=DATABASE, min_size=CONNECTIONS, max_size=CONNECTIONS)
     queries = Queries(driver)
     await queries.install()
     await queries.enqueue(["Job"] * jobs, [str(number).encode() for number in range(jobs)], [0] * jobs)

@@ -33,7 +33,10 @@ _HEADERS = [
     ("event_type", b"OrderPlaced"),
     ("event_version", b"1"),
     ("occurred_at", b"2026-01-01T12:00:00.000000Z"),
-    *((name, None) for name in ("traceparent", "correlation_id", "causation_id", "headers")),
+    *((name, b"") for name in ("traceparent", "correlation_id", "causation_id")),
+    ("headers", b"{}"),
+    ("aggregate_type", b"order"),
+    ("content-type", b"application/json"),
 ]
 
 Moments = dict[str, float]  # by the id of an event

@@ -25,23 +25,23 @@ from benchmarks import page
 from benchmarks.figures import Figure, Goal, Run, tables, with_revisions
 from benchmarks.product import WORKING_TREE, Code, ProgramFailed, extracted, git
 from benchmarks.rounds import Bench
-from benchmarks.servers import started
+from benchmarks.servers import ROOT, started
 from local_stack.java import FLAGS_VARIABLE
 
-HANDLERS = ("consumers", "orm", "concurrency", "jobs")
-DEFAULT = ("audit", "connector", "relay", "effect", "durable", "writer", *HANDLERS)
-OTHERS = ("orm-writes", "webhooks", "faststream", "exactly-once")
+# The parts of the page's first table. The first three warm the servers up for the others.
+DEFAULT = ("connector", "relay", "effect", "writer", "consumers", "concurrency", "jobs", "durable", "orm")
+OTHERS = ("audit", "orm-writes", "webhooks", "faststream", "exactly-once")
 # The arguments of `scripts/stack up` and its environment, for parts that do not run on the usual stack.
 OWN_STACKS: dict[str, tuple[tuple[str, ...], dict[str, str]]] = {
-    **{part: (("postgres", "kafka"), {}) for part in HANDLERS},
     "rabbitmq": (("postgres", "rabbitmq"), {}),
     "shards": (("--workers=4",), {FLAGS_VARIABLE: "-XX:TieredStopAtLevel=1"}),
 }
-PARTS = tuple(dict.fromkeys((*DEFAULT, *OTHERS, *OWN_STACKS)))
+PARTS = (*DEFAULT, *OTHERS, *OWN_STACKS)
 ERRORS = (subprocess.SubprocessError, psycopg.Error, KafkaException, ProgramFailed, OSError)
 EPILOG = """\
-Starts a stack of its own and deletes it at the end. Exit code: 0 measured, even if a goal was missed; 1 a
-part failed, and the figures of the others were printed; 2 wrong usage."""
+Starts a stack of its own and deletes it at the end. A whole run of the default parts, with three rounds or
+more, replaces the figures of the page on performance and of the README. Exit code: 0 measured, even if a
+goal was missed; 1 a part failed, and the figures of the others were printed and saved; 2 wrong usage."""
 
 
 def main(argv: Sequence[str] = sys.argv[1:]) -> None:
@@ -68,10 +68,13 @@ def main(argv: Sequence[str] = sys.argv[1:]) -> None:
         failures.append(str(error) or "interrupted")
     if figures:
         today, cores = datetime.now(UTC).date().isoformat(), len(os.sched_getaffinity(0))
-        run = Run(_command(options), commit, today, cores, tuple(figures), tuple(goals))
+        run = Run(_command(options), commit, today, cores, options.scale, tuple(figures), tuple(goals))
         print(f"\n{commit}, {cores} cores, {time.monotonic() - began:.0f} s\n\n{tables(run)}")
         options.json.parent.mkdir(parents=True, exist_ok=True)
         options.json.write_text(json.dumps(asdict(run)))
+        if not (failures or options.only or run.is_trial):
+            page.regenerate([options.json])
+            print(f"\nwrote {page.PAGE.relative_to(ROOT)}")
     if failures:
         sys.exit(f"bench: {'; '.join(failures)}")
 
@@ -81,15 +84,16 @@ def _benches(options: argparse.Namespace, codes: Sequence[Code], began: float) -
         print(f"bench {time.monotonic() - began:4.0f} s  {text}", file=sys.stderr, flush=True)
 
     chosen = [part for part in PARTS if part in (options.only or DEFAULT)]
-    for (words, environ), parts in groupby(chosen, lambda part: OWN_STACKS.get(part, ((), {}))):
+    usual = ("postgres",) if chosen == ["jobs"] else ()  # all servers, unless Kafka is not needed
+    for (words, environ), parts in groupby(chosen, lambda part: OWN_STACKS.get(part, (usual, {}))):
         with started(options.name, words, environ) as servers:
             bench = Bench(servers, codes, log, options.scale, options.rounds, options.warm_up)
             yield from ((part, bench) for part in parts)
 
 
 def _command(options: argparse.Namespace) -> str:
-    """Return the command line, without the options that do not change what is measured."""
-    words = [f"--{name}={one}" for name in ("only", "against") for one in getattr(options, name)]
+    """Return the command line, without the options that do not change the figures of the page."""
+    words = [f"--only={part}" for part in options.only]
     for name in ("rounds", "scale", "warm_up"):
         if (given := getattr(options, name)) != _parser().get_default(name):
             words.append(f"--{name.replace('_', '-')}={given:g}")

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from benchmarks import consumers, load
-from benchmarks.consumer_program import NAME, RECORD_ID, batches, event_id, kafka, text
+from benchmarks.consumer_program import DATABASE, NAME, RECORD_ID, batches, event_id, kafka, text
 from benchmarks.figures import OURS, Figure, Goal, Work
 from benchmarks.product import WORKING_TREE
 from benchmarks.rounds import Bench
@@ -54,7 +54,7 @@ def measure(bench: Bench) -> list[Figure]:
 
 
 def _django() -> Callable[[Any, str, str], object]:
-    database = {"ENGINE": "django.db.backends.postgresql", "NAME": consumers.DATABASE}
+    database = {"ENGINE": "django.db.backends.postgresql", "NAME": DATABASE}
     settings.configure(DATABASES={"default": database})
     django.setup()
 
@@ -100,9 +100,9 @@ def main(orm: str, how: str, topic: str) -> None:
     sessions: Any = connection
     save = _django() if orm == DJANGO else _add
     if orm == SYNC:
-        sessions = sessionmaker(sqlalchemy.create_engine(f"postgresql+psycopg:///{consumers.DATABASE}"))
+        sessions = sessionmaker(sqlalchemy.create_engine(f"postgresql+psycopg:///{DATABASE}"))
     elif orm == ASYNC:
-        sessions = async_sessionmaker(create_async_engine(f"postgresql+asyncpg:///{consumers.DATABASE}"))
+        sessions = async_sessionmaker(create_async_engine(f"postgresql+asyncpg:///{DATABASE}"))
     app = Consumer(NAME, kafka=kafka(), topics=[topic], sessions=sessions)
 
     def placed(session: Any, event: Event) -> None:

@@ -1,4 +1,7 @@
-"""Generate the charts and tables of the page on performance from the runs that are stored beside it."""
+"""Generate the charts and tables of the page on performance from the runs that are stored beside it.
+
+What no stored run has measured is left out, or named as not measured.
+"""
 
 from __future__ import annotations
 
@@ -6,109 +9,169 @@ import json
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
-from benchmarks import audit, connector, durable, effect, relay, shards, writer
+from benchmarks import connector, effect, relay, shards, summary, writer
 from benchmarks.charts import Bar, chart
-from benchmarks.figures import LEAST_ROUNDS, OURS, Goal, Run, Work, goal_cells, number, spread, with_spread
+from benchmarks.figures import OURS, Figure, Goal, Run, Work, goal_cells, number, spread, with_spread
+from benchmarks.rounds import scaled_events
 from benchmarks.servers import ROOT
+from benchmarks.summary import Figures, table
 
 PAGE = ROOT / "docs" / "explanation" / "performance.md"
 RUNS = PAGE.with_suffix(".json")
-ORIGIN = "The runs behind these figures are listed [at the end](#goals)."
+README = ROOT / "README.md"
+IMAGES = ROOT / "docs" / "images"
 SIZED_RATES = (200, 1000, 5000, 20_000, 50_000)
+# name: (what it shows, its panels)
 CHARTS = {
-    "connector": (connector.P50, connector.P99, connector.BACKLOG),
-    "relay": (relay.P50, relay.BACKLOG),
-    "writer": (*writer.TIME.values(), writer.WAL[1]),
-    "inbox-and-audit": (durable.SPEED, audit.SPEED),
-    "effect": tuple(effect.work(rate, what) for rate in effect.RATES for what in ("p50", "p99")),
+    "effect": (
+        "Median and 99th percentile from commit to effect, at 200 and 5,000 events a second",
+        tuple(effect.work(rate, what) for rate in effect.RATES for what in ("p50", "p99")),
+    ),
+    "connector": (
+        "Latency and backlog of our connector, of one tuned by hand, and of Debezium's defaults",
+        (connector.P50, connector.P99, connector.BACKLOG),
+    ),
+    "relay": ("Latency and backlog of the relay and of its bare counterparts", (relay.P50, relay.BACKLOG)),
+    "writer": (
+        "Time and WAL of a transaction with outbox.add, with an INSERT by hand, and without an event",
+        (*writer.TIME.values(), writer.WAL[1]),
+    ),
 }
+STAGES_SHOW = "The mean time from commit to broker, from broker to handler, and from handler to commit"
+NO_RUN = "Not measured yet on this version's code."
 _GENERATED = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.S)
-
-Rounds = Mapping[Work, Mapping[str, Sequence[float]]]  # of all runs, by variant
+_REVISION = re.compile("[0-9a-f]{7,}")
 
 
 def regenerate(files: Sequence[Path]) -> None:
-    """Replace the stored runs with those in `files`, if there are any, and write page and charts.
+    """Replace the stored runs with those in `files`, if there are any, and write page, charts and README.
 
     To add a run, name the file of the stored runs too.
     """
-    joined = ",\n".join(file.read_text().strip().strip("[]\n") for file in files)
+    runs = (file.read_text().strip().strip("[]\n") for file in files)
+    joined = ",\n".join(filter(None, runs))
     stored = f"[\n{joined}\n]\n" if files else RUNS.read_text()
-    for path, text in {RUNS: stored, **generated(stored)}.items():
+    texts = {RUNS: stored, **generated(stored)}
+    for path in IMAGES.glob("performance-*.svg"):
+        path.unlink()
+    for path, text in texts.items():
         path.write_text(text, "utf-8")
 
 
 def generated(stored: str) -> dict[Path, str]:
-    """Return what the page and the charts must contain. Raises ValueError if a default part is missing."""
+    """Return what the page, its charts and the README must contain. Raises ValueError for a trial run."""
     runs = [Run.of(document) for document in json.loads(stored)]
-    rounds = _pooled(runs)
-    if missing := [work.name for works in CHARTS.values() for work in works if work not in rounds]:
-        raise ValueError(f"no run has measured {missing[0]}")
-    images = {name: chart(name, dict(_panel(rounds, x) for x in works)) for name, works in CHARTS.items()}
-    images["stages"] = chart("stages", dict(_stages(rounds, rate) for rate in effect.RATES), effect.STAGES)
-    blocks = {"runs": _runs(runs), "goals": _goals(runs), "sizing": _sizing(rounds)}
-    trial = any(len(figure.rounds) < LEAST_ROUNDS for run in runs for figure in run.figures)
-    blocks["origin"] = "**These are the figures of a trial run. They mean nothing.**" if trial else ORIGIN
-    text = _GENERATED.sub(
-        lambda found: f"{found[1]}\n{blocks[found[2]]}\n\n{found[3]}", PAGE.read_text("utf-8")
-    )
-    return {PAGE: text} | {PAGE.parents[1] / "images" / f"performance-{x}.svg": y for x, y in images.items()}
+    if any(run.is_trial for run in runs):
+        raise ValueError("a run with so few rounds means nothing, and does not belong on the page")
+    figures = _pooled(runs)
+    blocks = {
+        "summary": summary.first_table(figures),
+        "origin": "\n\n".join(map(_origin, runs)) or NO_RUN,
+        "goals": _goals(runs) if runs else NO_RUN,
+        "sizing": _sizing(figures),
+        "readme": _for_readme(runs, figures),
+    }
+    texts = {}
+    for name, (description, image) in _charts(figures).items():
+        blocks[name] = f"![{description}](../images/performance-{name}.svg)"
+        texts[IMAGES / f"performance-{name}.svg"] = image
+
+    def filled(marks: re.Match[str]) -> str:
+        block = blocks.get(marks[2])
+        return f"{marks[1]}\n{block}\n\n{marks[3]}" if block else marks[1] + marks[3]
+
+    return texts | {path: _GENERATED.sub(filled, path.read_text("utf-8")) for path in (PAGE, README)}
 
 
-def _pooled(runs: Iterable[Run]) -> Rounds:
-    """Pool the rounds of all runs. Earlier revisions appear only among the goals."""
-    pooled = defaultdict[Work, dict[str, list[float]]](dict)
+def _pooled(runs: Iterable[Run]) -> Figures:
+    """Pool the rounds of all runs, without those of earlier revisions."""
+    pooled = defaultdict[Work, dict[str, Figure]](dict)
     for figure in (figure for run in runs for figure in run.figures):
-        if not re.fullmatch("[0-9a-f]{7,}", figure.variant):
-            pooled[figure.work].setdefault(figure.variant, []).extend(figure.rounds)
+        if _REVISION.fullmatch(figure.variant):
+            continue
+        earlier = pooled[figure.work].get(figure.variant, replace(figure, rounds=()))
+        rounds, warm = earlier.rounds + figure.rounds, earlier.warm and figure.warm
+        pooled[figure.work][figure.variant] = replace(figure, rounds=rounds, warm=warm)
     return dict(pooled)
 
 
-def _panel(rounds: Rounds, work: Work) -> tuple[str, list[Bar]]:
-    ours = (OURS, effect.CDC, effect.RELAY)
-    bars = [
-        Bar(name, [median(own)], f"{number(median(own))} {work.unit}", spread(own), name in ours)
-        for name, own in rounds[work].items()
-    ]
+def _origin(run: Run) -> str:
+    size = "the full size" if run.scale == 1 else f"{run.scale:g} times the full size"
+    text = f"Measured on {run.day} on {run.cores} cores by `{run.command}`, at {size}."
+    if any(figure.work == connector.BACKLOG for figure in run.figures):
+        timed = round(effect.RATES[0] * effect.SECONDS[0] * run.scale)
+        text += (
+            f" In each round, {timed:,} events are timed from commit to effect, and the connector's backlog "
+            f"has {scaled_events(connector.EVENTS, run.scale):,}."
+        )
+    return text
+
+
+def _for_readme(runs: Sequence[Run], figures: Figures) -> str:
+    link = f"[Performance]({PAGE.relative_to(ROOT)})"
+    paragraph = summary.for_readme(figures)
+    if not paragraph:
+        return f"{link} says how `make bench` measures latency and throughput, beside the peers."
+    return f"{paragraph}\nAll on one machine with {runs[0].cores} cores; {link} has the method and the peers."
+
+
+def _charts(figures: Figures) -> dict[str, tuple[str, str]]:
+    """Return description and SVG of each chart whose figures are measured."""
+    charts = {
+        name: (description, chart(name, dict(_panel(figures, work) for work in works)))
+        for name, (description, works) in CHARTS.items()
+        if all(work in figures for work in works)
+    }
+    if "effect" in charts:
+        panels = dict(_stages(figures, rate) for rate in effect.RATES)
+        charts["stages"] = STAGES_SHOW, chart("stages", panels, effect.STAGES)
+    return charts
+
+
+def _panel(figures: Figures, work: Work) -> tuple[str, list[Bar]]:
+    bars = []
+    for name, figure in figures[work].items():
+        middle, is_ours = median(figure.rounds), name in (OURS, effect.CDC, effect.RELAY)
+        bars.append(Bar(name, [middle], f"{number(middle)} {work.unit}", spread(figure.rounds), is_ours))
     return f"{work.name} ({'more' if work.more_is_better else 'less'} is better)", bars
 
 
-def _stages(rounds: Rounds, rate: int) -> tuple[str, list[Bar]]:
+def _stages(figures: Figures, rate: int) -> tuple[str, list[Bar]]:
     bars = []
     for variant in (effect.CDC, effect.RELAY, effect.BARE):
-        means = [median(rounds[effect.work(rate, stage)][variant]) for stage in effect.STAGES]
+        means = [median(figures[effect.work(rate, stage)][variant].rounds) for stage in effect.STAGES]
         bars.append(Bar(variant, means, " + ".join(f"{x:.{int(x < 100)}f}" for x in means) + " ms"))
     return effect.work(rate, "the mean of each stage").name, bars
 
 
-def _runs(runs: Sequence[Run]) -> str:
-    rows = ((str(n), f"`{x.command}`", x.commit, x.day, str(x.cores)) for n, x in enumerate(runs, 1))
-    return _table(("run", "command", "commit", "day", "cores"), rows)
-
-
 def _goals(runs: Sequence[Run]) -> str:
-    found = defaultdict[Goal, list[str]](list)
-    for n, run in enumerate(runs, 1):
-        for one in run.outcomes():
-            if one.goal.aim:
-                found[one.goal].append(f"run {n}: {with_spread(one.ratios)}, **{one.verdict}**")
-    rows = ((*goal_cells(goal), "<br>".join(cells)) for goal, cells in found.items())
-    return _table(("work", "ratio", "aim", "median (spread)"), rows)
+    verdicts = defaultdict[Goal, list[str]](list)
+    for outcome in (outcome for run in runs for outcome in run.outcomes()):
+        if outcome.goal.aim and not _REVISION.fullmatch(outcome.goal.reference or ""):
+            verdicts[outcome.goal].append(f"{with_spread(outcome.ratios)}, **{outcome.verdict}**")
+    rows = ((*goal_cells(goal), "<br>".join(cells)) for goal, cells in verdicts.items())
+    return table(("work", "ratio", "aim", "median (spread)"), rows)
 
 
-def _sizing(rounds: Rounds) -> str:
+def _sizing(figures: Figures) -> str:
     """Draw a line through the CPU at the two measured rates. Every shard decodes all events."""
+    if not {effect.work(effect.RATES[0], "broker"), writer.WAL[1], connector.BACKLOG} <= figures.keys():
+        return NO_RUN
+
+    def middle(work: Work, variant: str) -> float:
+        return median(figures[work][variant].rounds)
 
     def cores(user: str, rate: float) -> float:
-        low, high = (median(rounds[effect.work(one, user)][effect.CDC]) for one in effect.RATES)
+        low, high = (middle(effect.work(measured, user), effect.CDC) for measured in effect.RATES)
         return low + max(high - low, 0) * (rate - effect.RATES[0]) / (effect.RATES[1] - effect.RATES[0])
 
-    wal = median(rounds[writer.WAL[1]][OURS]) - median(rounds[writer.WAL[1]][writer.NO_EVENT])
-    most, rows = median(rounds[connector.BACKLOG][OURS]), []
+    wal = middle(writer.WAL[1], OURS) - middle(writer.WAL[1], writer.NO_EVENT)
+    most, rows = middle(connector.BACKLOG, OURS), []
     for rate in SIZED_RATES:
         count = math.ceil(2 * rate / most)
         used = (
@@ -125,13 +188,12 @@ def _sizing(rounds: Rounds) -> str:
         "cores: decoding",
         "WAL, GB an hour",
     )
-    lines = [_table(header, rows), "", f"An event adds {number(wal)} bytes of WAL."]
+    lines = [table(header, rows), "", f"An event adds {number(wal)} bytes of WAL."]
     lines.append(f"One shard delivers a backlog at {number(most)} events a second.")
-    if scaled := rounds.get(shards.BACKLOG):
-        _, two, four = (median(own) / median(scaled[shards.VARIANTS[1]]) for own in scaled.values())
-        lines.append(f"With a worker each, two shards deliver {two:.1f} times as much, four {four:.1f}.")
+    if shards.BACKLOG in figures:
+        one, two, four = (middle(shards.BACKLOG, variant) for variant in figures[shards.BACKLOG])
+        lines.append(
+            f"With a Connect worker of 0.3 cores each, two shards deliver {two / one:.1f} times as much "
+            f"as one, and four {four / one:.1f}."
+        )
     return "\n".join(lines)
-
-
-def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))

@@ -189,6 +189,10 @@ def defined(servers: Servers, code: Code = WORKING_TREE, shards: int = 1) -> Ite
         pipeline = Pipeline(servers, code, name, Path(folder, "outbox.yaml"), conn, reader)
         pipeline.file.write_text(json.dumps(_definition(servers, name, shards)))
         yield pipeline
+        if servers.pids("connect"):
+            for connector in pipeline.rest("GET", ""):
+                if name in connector:
+                    pipeline.rest("DELETE", f"/{connector}")
         conn.execute(
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE database = %s",
             (name,),

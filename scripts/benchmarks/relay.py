@@ -1,4 +1,4 @@
-"""The relay beside the bare transactional producer, which has no database to read and to clear."""
+"""The relay's latency beside the bare transactional producer, its backlog beside a loop that deletes too."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from confluent_kafka import Producer
 from uuid_utils import uuid7
 
 from benchmarks import load
-from benchmarks.figures import Figure, Goal, Work, percentile
+from benchmarks.figures import NO_SLOWER, Figure, Goal, Work, percentile
 from benchmarks.product import WORKING_TREE, Code, Pipeline, defined, family
 from benchmarks.rounds import Bench, Measured, Trial
 from benchmarks.servers import Servers, frozen, value, wait_until, wal_position
@@ -26,8 +26,7 @@ TRANSACTIONS = Work("broker: small transactions", "transactions/s")
 GOALS = (
     Goal(P50, BARE, at_most=3),
     Goal(P99, BARE),
-    Goal(BACKLOG, BARE, at_least=0.6),
-    Goal(BACKLOG, LOOP),
+    Goal(BACKLOG, LOOP, at_least=1 - NO_SLOWER),
     Goal(WAL, LOOP),
 )
 WORKERS, BATCH = 4, 2000
@@ -101,11 +100,8 @@ def measure(bench: Bench) -> list[Figure]:
                 trials[name] = partial(_latency, pipeline, bench.scale, None)
             trials[BARE] = partial(_latency, bare, bench.scale, BareProducer(servers, bare.topic, 0).send)
             figures = bench.alternate(trials, 4)
-        for name, pipeline in pipelines.items():
-            trials[name] = backlog_trial(stack, pipeline, events)
-        producer = BareProducer(servers, bare.topic, 5)
-        trials[BARE] = partial(_bare_backlog, producer, _events(events))
-        trials[LOOP] = partial(_loop_backlog, bare, producer, events)
+        trials = {name: backlog_trial(stack, pipeline, events) for name, pipeline in pipelines.items()}
+        trials[LOOP] = partial(_loop_backlog, bare, BareProducer(servers, bare.topic, 5), events)
         return figures + bench.alternate(trials, 3)
 
 
@@ -136,15 +132,8 @@ def _backlog(pipeline: Pipeline, relay: Popen[str], events: int) -> Measured:
     return _drained(pipeline, events, began, position)
 
 
-def _bare_backlog(producer: BareProducer, events: Sequence[tuple[str, str]]) -> Measured:
-    began = time.perf_counter()
-    for start in range(0, len(events), BATCH):
-        producer.publish(events[start : start + BATCH])
-    return {BACKLOG: len(events) / (time.perf_counter() - began)}
-
-
 def _loop_backlog(pipeline: Pipeline, producer: BareProducer, events: int) -> Measured:
-    """Add the database's part: read and delete the rows. This loop would not survive a crash."""
+    """Read, delete and publish the rows. This loop would not survive a crash."""
     _refill(pipeline, events)
     conn = pipeline.conn
     last = value(conn, "SELECT min(position) - 1 FROM outbox")

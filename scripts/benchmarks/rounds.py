@@ -31,8 +31,7 @@ class Bench:
     warm_up_seconds: float  # after these, no further round of warm-up begins
 
     def events(self, usual: int) -> int:
-        """Scale a number of events, in whole hundreds."""
-        return max(round(usual * self.scale / 100), 1) * 100
+        return scaled_events(usual, self.scale)
 
     def alternate(
         self, trials: Mapping[str, Trial], rounds: int, before: Callable[[], object] = lambda: None
@@ -73,6 +72,11 @@ class Bench:
             values = (f"{name} {number(found[name][work])}" for name in trials if work in found[name])
             self.log(f"{work.name}, {work.unit}: {', '.join(values)}")
         return found
+
+
+def scaled_events(usual: int, scale: float) -> int:
+    """Scale a number of events, in whole hundreds."""
+    return max(round(usual * scale / 100), 1) * 100
 
 
 def is_warm(speeds: Sequence[float], compiling: float) -> bool:

@@ -1,33 +1,68 @@
-"""The default parts of the benchmark run to their end, at a size at which the figures mean nothing."""
+"""The parts of the benchmark run to their end, at a size at which the figures mean nothing.
+
+They run on the stack of the tests, since starting servers would take longer than all of them.
+"""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
-from benchmarks import page
+from benchmarks import page, summary
 from benchmarks.figures import Run
+from benchmarks.main import DEFAULT
+from benchmarks.product import WORKING_TREE
+from benchmarks.rounds import Bench
+from benchmarks.servers import Servers
+from fixtures.stack import Stack
+from local_stack.instance import load
+from local_stack.layout import Layout
 from support.pages import ROOT
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.postgres,
-    pytest.mark.kafka,
-    pytest.mark.connect,
-    pytest.mark.timeout(1800),  # beside the storms of the slow tier, it has taken over 900 s
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+WITH_CONNECT = ("connector", "effect", "writer", "audit")
+BY_COMMAND = "jobs"
 
 
-def test_a_small_run_measures_every_goal_and_fills_the_page(tmp_path: Path) -> None:
-    file = tmp_path / "run.json"
-    options = ["--scale=0.03", "--rounds=1", "--warm-up=0", "--name=test-bench", f"--json={file}"]
-    done = subprocess.run([sys.executable, ROOT / "scripts/bench", *options], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    run = Run.of(json.loads(file.read_text()))
+def check_figures(run: Run) -> None:
+    """Every goal has its ratio, and the first table finds its rows."""
     assert [outcome.goal for outcome in run.outcomes()] == list(run.goals)
+    measured = {(figure.work, figure.variant) for figure in run.figures}
+    works = {work for work, _ in measured}
+    rows = [row for row in summary.ROWS if row.work in works]
+    assert {(row.work, name) for row in rows for name in (row.variant, *row.references)} <= measured
+
+
+def measure(stack: Stack, part: str) -> None:
+    servers = Servers(stack.name, load(Layout(), stack.name), stack.environ)
+    module = import_module(f"benchmarks.{part}")
+    figures = module.measure(Bench(servers, [WORKING_TREE], print, scale=0.02, rounds=1, warm_up_seconds=0))
+    check_figures(Run("", "", "", 1, 0.02, tuple(figures), module.GOALS))
+
+
+@pytest.mark.parametrize("part", WITH_CONNECT)
+def test_a_part_with_connect(stack: Stack, part: str) -> None:
+    measure(stack, part)
+
+
+@pytest.mark.parametrize("part", [part for part in DEFAULT if part not in (*WITH_CONNECT, BY_COMMAND)])
+def test_a_part_without_connect(broker: Stack, part: str) -> None:
+    measure(broker, part)
+
+
+@pytest.mark.postgres
+def test_the_command_measures_on_a_stack_of_its_own(tmp_path: Path) -> None:
+    file, before = tmp_path / "run.json", page.PAGE.read_bytes()
+    options = ["--scale=0.02", "--rounds=1", "--warm-up=0", "--name=test-bench", f"--json={file}"]
+    command = [sys.executable, str(ROOT / "scripts/bench"), f"--only={BY_COMMAND}", *options]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
     assert "undecided" in done.stdout
-    assert "| 50,000 |" in page.generated(f"[{file.read_text()}]")[page.PAGE]
+    check_figures(Run.of(json.loads(file.read_text())))
+    assert page.PAGE.read_bytes() == before

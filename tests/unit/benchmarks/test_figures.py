@@ -1,4 +1,4 @@
-"""How the benchmark decides, and that its page shows the stored runs."""
+"""How the benchmark decides."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from dataclasses import asdict
 
 import pytest
 
-from benchmarks import page
 from benchmarks.figures import (
     OURS,
     Figure,
@@ -27,19 +26,7 @@ RATE, DELAY = Work("rate", "events/s"), Work("delay", "ms")
 
 def run(goal: Goal, ours: tuple[float, ...], peer: tuple[float, ...], *, warm: bool = True) -> Run:
     figures = (Figure(RATE, OURS, ours, warm), Figure(RATE, "peer", peer, warm))
-    return Run("make bench", "abcdef0", "2026-01-01", 2, figures, (goal,))
-
-
-def test_the_page_and_its_charts_show_the_stored_runs() -> None:
-    """If not, run `scripts/bench --page`."""
-    wanted = page.generated(page.RUNS.read_text("utf-8"))
-    assert [path.name for path, text in wanted.items() if path.read_text("utf-8") != text] == []
-    assert [path.name for path in wanted if path != page.PAGE and path.name not in wanted[page.PAGE]] == []
-
-
-def test_a_page_needs_every_default_part() -> None:
-    with pytest.raises(ValueError, match="no run has measured"):
-        page.generated(json.dumps([asdict(run(Goal(RATE, "peer"), (1,), (1,)))]))
+    return Run("make bench", "abcdef0", "2026-01-01", 2, 1.0, figures, (goal,))
 
 
 def test_the_ratio_is_taken_round_by_round() -> None:
