@@ -21,6 +21,7 @@ from outbox_connectors.errors import Failed, Refused
 from outbox_consumers import sql
 from outbox_consumers.application.topics import ConsumerTopics, event_reader, group_of, type_text
 from outbox_consumers.consumer import Consumer
+from outbox_consumers.errors import MissingTopic
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox import retention
@@ -75,8 +76,11 @@ def plan_rewind(
 ) -> RewindPlan:
     """Plan a rewind to the first records with the timestamp `moment` or a later one. Changes nothing.
 
-    Raises Refused while the group has members, and Failed if it has never read or a decoder fails.
+    Raises Refused while the group has members, and Failed if it has never read, if it has no topics or if
+    a decoder fails.
     """
+    if not topics.offsets:
+        raise MissingTopic(f"no topic matches {', '.join(consumer.topics)}", where=topics.listing.where)
     _refuse_members(consumer, topics)
     current = _current_offsets(consumer, topics, conn)
     later = topics.offsets_from(moment)

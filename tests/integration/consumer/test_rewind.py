@@ -149,4 +149,5 @@ def test_mistakes_get_one_line(bench: Bench, on_app: ApplicationCommands) -> Non
     app = handling(bench, "Placed")
     assert "is in the future" in on_app(app, to(-HOUR), 2)
     assert "did you mean Placed?" in on_app(app, f"{to(HOUR)} --forget Plaecd", 2)
+    assert "no topic matches" in on_app(handling(bench, "Placed", topics=["^absent"]), to(HOUR), 1)
     assert "outboxctl inbox init" in on_app(handling(bench, "Placed", table="absent"), to(HOUR), 1)
