@@ -10,7 +10,7 @@ import click
 from outbox_connectors.checks.finding_kinds import mentioned
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli import Invocation, output, pass_invocation, status
 from outbox_pipeline.cli.options import all_findings_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.cli.provision import set_up_relay, systems
@@ -19,6 +19,7 @@ from outbox_pipeline.operations import failover_check as failover
 from outbox_pipeline.provision import doctor as examination
 from outbox_pipeline.provision.doctor import Report
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
+from outbox_pipeline.servers.state import publisher
 
 _COLOURS = {Severity.WARNING: "yellow", Severity.CRITICAL: "red", Severity.OK: "green"}
 
@@ -29,24 +30,28 @@ _COLOURS = {Severity.WARNING: "yellow", Severity.CRITICAL: "red", Severity.OK: "
 def doctor(invocation: Invocation, everything: bool) -> CommandResult:
     """Check server, privileges, connector and versions for known problems.
 
-    Prints the cause and the next step of each finding. Exits 0 when there is none, 4 for a warning, 5 for a
-    critical finding, 6 when an object could not be read.
+    Also runs status once, and lists what that finds. Prints the cause and the next step of each finding.
+    Exits 0 when there is none, 4 for a warning, 5 for a critical finding, 6 when an object could not be read.
     """
     definition = invocation.definition()
-    if definition.ownership.has_outbox:
-        with systems(definition) as pipeline:
-            if definition.has_kafka:
-                report = examination.examine(pipeline)
-            else:
-                report = examination.examine_relayed(pipeline, set_up_relay(pipeline, dry_run=True))
-    else:
-        report = examination.examine_without_outbox(definition)
+    of_setup = _examine_setup(definition)
+    answer = status.assess(definition)
+    report = examination.with_status(of_setup, answer.verdict.all_findings, answer.facts.destination.notes)
     shown = mentioned(report.findings, everything=everything)
     lines = [
         *_lines(shown),
         *(output.warning_line(f"not checked: {unreachable}") for unreachable in report.unreachable),
     ]
     return CommandResult(report.document(), lines or ["no known problem found"], report.exit_code)
+
+
+def _examine_setup(definition: Definition) -> Report:
+    if not definition.ownership.has_outbox:
+        return examination.examine_without_outbox(definition)
+    with systems(definition) as pipeline:
+        if publisher.read_current(pipeline.conn, definition) is publisher.Publisher.RELAY:
+            return examination.examine_relayed(pipeline, set_up_relay(pipeline, dry_run=True))
+        return examination.examine(pipeline)
 
 
 def _lines(findings: Iterable[Finding]) -> Lines:

@@ -40,6 +40,8 @@ from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
 from outbox_pipeline.watch.verdict import SecondsLeft, UnreachableSource
 
+INTERVAL_SECONDS = 2.0
+WAIT_SECONDS = 10.0
 COLOURS = {Severity.OK: "green", Severity.WARNING: "yellow", Severity.CRITICAL: "red"}
 NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRITICAL: (2, "CRITICAL")}
 
@@ -55,14 +57,14 @@ class _Options:
 @click.option(
     "--interval",
     type=FiniteRange(0.2, 60),
-    default=2.0,
+    default=INTERVAL_SECONDS,
     show_default=True,
     help="Seconds between the two samples used to compute rates.",
 )
 @click.option(
     "--wait",
     type=FiniteRange(0, 3600),
-    default=10.0,
+    default=WAIT_SECONDS,
     show_default=True,
     help="Seconds to go on comparing the outbox with Kafka while events are neither found nor missing.",
 )
@@ -96,6 +98,11 @@ def status(
         return _nagios(answer)
     found = document.status(answer.facts, answer.verdict) | ({"sample": _rows(answer)} if evidence else {})
     return CommandResult(found, _lines(answer, evidence), _exit_code(answer))
+
+
+def assess(definition: Definition) -> Assessment:
+    """Do what `outboxctl status` does without options, and return its result."""
+    return _look(definition, _Options(INTERVAL_SECONDS, WAIT_SECONDS, no_history=False))
 
 
 def _look(definition: Definition, options: _Options, turns: Turns | None = None) -> Assessment:

@@ -1,12 +1,12 @@
-"""Check a live pipeline for known problems: server, privileges, versions, connector, slot and offsets.
+"""Check the set-up of a pipeline for known problems: server, privileges, versions, table and connector.
 
-Unlike `plan`, `doctor` also reports risks in a pipeline that matches its definition.
+Unlike `plan`, `doctor` also reports risks in a pipeline that matches its definition. What the pipeline is
+doing right now is judged only by the rules of `status`; `with_status` adds their findings.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -17,13 +17,12 @@ from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
-from outbox_pipeline.connect import heartbeats, offsets, registration
-from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED, ConnectClient, ConnectorStatus
+from outbox_pipeline.connect import heartbeats, offsets
+from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED, ConnectClient
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
-    auxiliary,
     captured_table,
     debezium_connector,
     external_connector,
@@ -32,6 +31,7 @@ from outbox_pipeline.provision import (
     publications,
     role_reach,
     server,
+    tables,
 )
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
@@ -39,11 +39,20 @@ from outbox_pipeline.servers.postgres import captured_tables, catalog, server_ma
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state import publisher, shard_layout
-from outbox_pipeline.servers.state.gap_table import EVENTS_MISSING
 
 # Kinds of objects for which any difference can lose rows or stop the pipeline.
 _VITAL = frozenset({server.KIND, publications.KIND, slots.KIND, debezium_connector.KIND})
 _PLAN_SOURCE = "outboxctl plan"
+_STATUS_SOURCE = "outboxctl status"
+# Kinds of objects whose absence `status` reports. It knows whether events were lost with them.
+_ABSENCE_IS_A_VERDICT = frozenset({publications.KIND, slots.KIND, tables.KIND})
+# A difference of the plan, and the verdicts that describe the same fault with a better step.
+_EXPLAINED_BY = {
+    "shards_blocked": {shard_layout.SHARDS_DIFFER},
+    "slot_blocked": {PositionCode.SLOT_FOREIGN, PositionCode.SLOT_LOST, PositionCode.SLOT_TAKEN},
+    "publication_different": {"table_not_published"},
+    "connector_different": {"configuration_drift", "connector_stopped"},
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +90,32 @@ class Report:
         }
 
 
-def examine(pipeline: Pipeline) -> Report:
-    """Run all checks of `outboxctl doctor` and return the report.
+def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence[str] = ()) -> Report:
+    """Add the faults among the findings of one `status`, and drop the findings that they replace. Pure.
 
-    The checks leave the pipeline's objects unchanged and take no locks that block writers. If they discover a
-    gap, they record it.
+    `not_checked` is what that `status` could not check. On a copy of the database only its verdict remains,
+    because the steps of the other findings could do harm there.
+    """
+    faults = [
+        replace(finding, source=finding.source or _STATUS_SOURCE)
+        for finding in status
+        if finding.severity is not Severity.OK
+    ]
+    codes = {fault.code for fault in faults}
+    if "other_database" in codes:
+        return Report(tuple(faults), ())
+    of_setup = [
+        finding
+        for finding in report.findings
+        if finding.code not in codes and codes.isdisjoint(_EXPLAINED_BY.get(finding.code, ()))
+    ]
+    return Report(_worst_first([*faults, *of_setup]), (*report.unseen, *not_checked))
+
+
+def examine(pipeline: Pipeline) -> Report:
+    """Check the set-up of an outbox that a connector publishes.
+
+    The checks change nothing and take no locks that block writers.
 
     Raises Unreachable if PostgreSQL does not answer. If Kafka or Kafka Connect does not answer, no
     error is raised. Instead, the report's `unreachable` field lists the objects that could not be checked.
@@ -97,24 +127,17 @@ def examine(pipeline: Pipeline) -> Report:
     if plan.objects[0].kind == shard_layout.KIND:  # the live shards do not match the definition
         return Report(tuple(found), ())
     found += server.findings(server.read(conn))
-    declared = checks.retention(definition)
-    found += declared
     found += message_rights.findings(message_rights.read(conn))
     found += role_reach.findings(role_reach.read(conn, definition), definition)
     for shard in pipeline.shards:
         found += _slot_findings(conn, shard.definition)
-    if cause := auxiliary.missing_events(pipeline):
-        source = "tables OUTBOX_checkpoint and OUTBOX_gap"
-        found.append(Finding(EVENTS_MISSING, Severity.CRITICAL, cause, RECOVERY, source))
     found += _transport_findings(conn, definition)
-    unreachable = [
-        f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
-    ]
-    if not any(planned.unreachable for planned in plan.objects if planned.kind == event_topics.KIND):
+    unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
+    kafka_answers = not any(planned.unseen for planned in plan.objects if planned.kind == event_topics.KIND)
+    found += checks.retention(definition)
+    if kafka_answers:
         try:
-            found += event_topics.replica_findings(event_topics.read_cluster(definition))
-            if not declared:  # a topic may have the broker's default
-                found += checks.retention(definition, event_topics.read_retentions(definition))
+            found += _topic_findings(definition)
         except OutboxError as error:
             unreachable.append(str(error))
     connect_answers = not any(
@@ -137,24 +160,20 @@ def examine(pipeline: Pipeline) -> Report:
 
 
 def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
-    """Check a pipeline that has no connector. `plan` is that of the relay's objects. Writes nothing."""
+    """Check the set-up of an outbox that the relay publishes. `plan` is that of the relay's objects."""
     conn, definition = pipeline.conn, pipeline.definition
-    destination = destination_of(definition)
     found = [finding for planned in plan.objects for finding in _plan_findings(planned)]
-    found += (*_transport_findings(conn, definition), *destination.risks())
+    found += _transport_findings(conn, definition)
+    found += destination_of(definition).risks()
     if slot := slots.find_any(conn, definition):
         cause = f"slot {slot.name} exists: a connector publishes this outbox, so the relay does not start"
         step = NextStep(publisher.with_kafka(definition, "run outboxctl switch --to relay"))
-        found.append(Finding("two_publishers", Severity.CRITICAL, cause, step))
-    unreachable = [
-        f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
-    ]
-    if not unreachable and (source := destination.source()):
+        found.append(Finding("slot_blocks_relay", Severity.CRITICAL, cause, step))
+    unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
+    if definition.has_kafka and not unseen:
+        found += checks.retention(definition)
         try:
-            with closing(source):
-                sample = source.look()
-            found += sample.faults
-            unreachable += sample.notes
+            found += _topic_findings(definition)
         except OutboxError as error:
             unreachable.append(str(error))
     return _report(definition, found, unreachable)
@@ -182,7 +201,6 @@ def _of_tables(definition: Definition) -> Iterator[Finding]:
         of_config = checks.check(config, debezium=client.debezium_version(), own_format=True)
         yield from (one for one in of_config if one.code != "heartbeat_query_unused")  # see captured_table
         yield from debezium_connector.version_findings(client, definition)
-        yield from _status_findings(client.status(name))
         with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
             yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
             yield from captured_table.findings(captured_tables.read(conn, config))
@@ -190,28 +208,36 @@ def _of_tables(definition: Definition) -> Iterator[Finding]:
     yield from _position_findings(positions)
 
 
+def _topic_findings(definition: Definition) -> Iterator[Finding]:
+    yield from event_topics.replica_findings(event_topics.read_cluster(definition))
+    if not checks.retention(definition):  # a topic may have the broker's default
+        yield from checks.retention(definition, event_topics.read_retentions(definition))
+
+
 def _position_findings(positions: offsets.Positions) -> Iterator[Finding]:
-    yield from (one for one in offsets.verdicts(positions) if one.severity is not Severity.OK)
+    """Yield what `status` does not look at: a snapshot at the next start, and the time in the offset."""
+    for finding in offsets.verdicts(positions):
+        proven_diverged = finding.code == PositionCode.HISTORY_DIVERGED and positions.diverged
+        if proven_diverged or finding.code == PositionCode.SNAPSHOT_AHEAD:
+            yield finding
     if not positions.offset_known:
         yield Finding("offset_not_checked", Severity.OK, OFFSET_NOT_OFFERED)
 
 
 def _of_slot(definition: Definition) -> Iterator[Finding]:
-    name = definition.postgres.slot
     with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
         yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
-        if (slot := catalog.read_slot(conn, name)) is None or slot.lost:
-            code = PositionCode.SLOT_LOST if slot else PositionCode.SLOT_MISSING
-            yield Finding(code, Severity.CRITICAL, f"slot {name} is missing or lost", RECOVERY)
 
 
 def _report(definition: Definition, found: list[Finding], unreachable: list[str]) -> Report:
     target = CommandTarget.of(definition)
-    unique = dict.fromkeys(
-        replace(one, next_step=target.address(one.next_step)) for one in _with_position_next_step(found)
-    )
+    addressed = [replace(finding, next_step=target.address(finding.next_step)) for finding in found]
+    return Report(_worst_first(list(dict.fromkeys(addressed))), tuple(unseen))
+
+
+def _worst_first(findings: Sequence[Finding]) -> tuple[Finding, ...]:
     order = list(Severity)
-    return Report(tuple(sorted(unique, key=lambda f: -order.index(f.severity))), tuple(unreachable))
+    return tuple(sorted(findings, key=lambda finding: -order.index(finding.severity)))
 
 
 def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
@@ -219,6 +245,8 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
     for warning in planned.warnings:
         yield Finding(f"{planned.kind}_warning", Severity.WARNING, warning, NextStep(), _PLAN_SOURCE)
     if planned.state is State.PRESENT or planned.unreachable:
+        return
+    if planned.state is State.MISSING and planned.kind in _ABSENCE_IS_A_VERDICT:
         return
     fields = ", ".join(f"{change.field} is {change.have}" for change in planned.changes[:3])
     vital = planned.kind in _VITAL or planned.state is State.BLOCKED
@@ -231,48 +259,11 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
     )
 
 
-def _with_position_next_step(found: list[Finding]) -> list[Finding]:
-    """Return the findings, with improved advice for a missing or unusable slot.
-
-    The check from `outboxctl plan` looks only at the slot. The position check also looks at the connector's
-    stored offset, so it gives better advice. If both report the problem, both findings get the `next_step` of
-    the position check.
-    """
-    codes = tuple(code for code in PositionCode if code.startswith("slot_"))
-    step = next((one.next_step for one in found if one.code in codes and one.source != _PLAN_SOURCE), None)
-    ours = (f"{slots.KIND}_{State.MISSING}", f"{slots.KIND}_{State.BLOCKED}")
-    return [
-        replace(one, next_step=step)
-        if step is not None and one.code in ours and one.source == _PLAN_SOURCE
-        else one
-        for one in found
-    ]
-
-
 def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding]:
     live = catalog.read_slot(conn, definition.postgres.slot)
     if live is None or live.lost:
-        return  # the plan reports it
-    name, source = definition.postgres.slot, "PostgreSQL docs, pg_replication_slots"
-    if live.unreserved:
-        cause = f"slot {name} is about to be lost: the next checkpoint may remove WAL it needs"
-        yield Finding(
-            "slot_unreserved", Severity.CRITICAL, cause, NextStep("start the connector now"), source
-        )
-    elif live.wal_status == "extended":
-        cause = f"slot {name} keeps more WAL than max_wal_size"
-        yield Finding(
-            "slot_extended", Severity.WARNING, cause, NextStep("find out why the connector lags"), source
-        )
-    if live.unread:
-        cause = f"no client reads slot {name}, and the server keeps WAL for it"
-        yield Finding(
-            "connector_down",
-            Severity.WARNING,
-            cause,
-            NextStep(commands=("outboxctl connectors status",)),
-            source,
-        )
+        return  # status reports it
+    name = definition.postgres.slot
     skips = server_major(conn) >= 18 and definition.ownership.has_outbox
     if skips and slots.publication_newer_than_slot(conn, definition.postgres.publication, name):
         yield Finding(
@@ -284,7 +275,6 @@ def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding
             "measured on PostgreSQL 18",
         )
     yield from patroni.findings(conn, live)
-    yield from _transaction_findings(conn)
 
 
 def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Finding]:
@@ -293,16 +283,6 @@ def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Fi
     )
     yield from value_rules.sslmode_findings(conn.info.host, mode.decode(), prefix="postgres.admin's ")
     yield from value_rules.plain_http_findings(definition.connect)
-
-
-def _transaction_findings(conn: Connection) -> Iterator[Finding]:
-    old = [writer for writer in catalog.read_writers(conn) if (writer.seconds or 0) > catalog.PINNED_SECONDS]
-    if old:
-        cause = f"{old[0]} has an open write transaction: the slot keeps all WAL since it began"
-        remedy = "have its application, or its transaction manager, commit it or roll it back"
-        yield Finding(
-            "pinned_by_transaction", Severity.WARNING, cause, NextStep(remedy), "PostgreSQL docs, restart_lsn"
-        )
 
 
 def _heartbeat_findings(
@@ -325,7 +305,7 @@ def _heartbeat_findings(
             else "see outboxctl plan, and docs/explanation/slots.md on connectors that apply did not create"
         )
     yield Finding(
-        "heartbeat_missing", Severity.WARNING, cause, NextStep(remedy), "measured on PostgreSQL 15 and 18"
+        "no_heartbeat_sender", Severity.WARNING, cause, NextStep(remedy), "measured on PostgreSQL 15 and 18"
     )
 
 
@@ -347,15 +327,3 @@ def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
     )
     for verdict in _position_findings(shard.positions(config)):
         yield replace(verdict, cause=definition.about(verdict.cause), source="offset against slot")
-    yield from _status_findings(client.status(name))
-
-
-def _status_findings(status: ConnectorStatus | None) -> Iterator[Finding]:
-    explanation = "" if status is None else registration.explain(status)
-    if status is not None and explanation:
-        cause = f"connector {status.name}: {explanation}"
-        step = NextStep("see the cause and its repair", ("outboxctl status",))
-        halted = "connector_stopped" if status.state in debezium_connector.HALTED else "connector_down"
-        yield Finding(
-            "task_failed" if status.failed else halted, Severity.CRITICAL, cause, step, "Kafka Connect"
-        )

@@ -21,7 +21,7 @@ from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import ObjectPlan, Removal, State
 from outbox_pipeline.servers.postgres import catalog
-from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERY, PositionCode
+from outbox_pipeline.servers.postgres.positions import RECOVER
 from outbox_pipeline.servers.state import gap_table
 
 KIND: Final = "connector"
@@ -87,9 +87,6 @@ def findings(shard: Pipeline) -> Iterator[Finding]:
         table=captured_table.read(shard.conn, wanted),
         own_format=not definition.ownership.all_ours,
     )
-    if has_lost_slot(shard):
-        cause = f"slot {shard.slot} no longer exists: events written since then are only in the table"
-        yield Finding(PositionCode.SLOT_MISSING, Severity.CRITICAL, cause, RECOVERY)
     yield Finding(
         "connector_external",
         Severity.OK,

@@ -127,13 +127,6 @@ def findings(live: LiveServer) -> Iterator[Finding]:
 
     Performs no I/O.
     """
-    if live.number("max_slot_wal_keep_size") == -1:
-        yield _warning(
-            "wal_unbounded",
-            "max_slot_wal_keep_size is unlimited: while a connector makes no progress, WAL can fill the "
-            "disk, which stops the server",
-            _set(live, "max_slot_wal_keep_size", "", "to a size that the disk can hold"),
-        )
     timeout = live.number("wal_sender_timeout")
     if timeout == 0:
         yield _warning(
@@ -161,33 +154,14 @@ def findings(live: LiveServer) -> Iterator[Finding]:
             "idle_replication_slot_timeout is on: a connector that is down for that long loses its slot",
             _set(live, "idle_replication_slot_timeout", "0"),
         )
-    yield from _standbys(live)
-    yield from _nearly_full_limits(live)
-
-
-def _standbys(live: LiveServer) -> Iterator[Finding]:
-    named = [name.strip(' "') for name in (live.text("synchronized_standby_slots") or "").split(",")]
-    missing = catalog.absent_standbys(named, live.slots)
-    if missing:
-        yield Finding(
-            "failover_not_ready",
-            Severity.CRITICAL,
-            f"synchronized_standby_slots lists {', '.join(missing)}, which is not an active physical slot: "
-            "failover slots wait for it forever, and the connector gets nothing",
-            NextStep("set it to the standby's physical slot, start the standby, or empty the setting"),
-            "PostgreSQL docs, synchronized_standby_slots",
+    senders = live.number("max_wal_senders")
+    if senders is not None and catalog.nearly_full(live.senders, senders):
+        yield _warning(
+            "no_spare_senders",
+            f"max_wal_senders is {senders}, with {live.senders} in use: new replication clients might be "
+            "refused",
+            _set(live, "max_wal_senders", str(senders + 4), then="restart"),
         )
-
-
-def _nearly_full_limits(live: LiveServer) -> Iterator[Finding]:
-    for setting, used in (("max_replication_slots", len(live.slots)), ("max_wal_senders", live.senders)):
-        limit = live.number(setting)
-        if limit is not None and catalog.nearly_full(used, limit):
-            yield _warning(
-                "slots_nearly_full" if "slots" in setting else "no_spare_senders",
-                f"{setting} is {limit}, with {used} in use: new replication clients might be refused",
-                _set(live, setting, str(limit + 4), then="restart"),
-            )
 
 
 def _warning(code: str, cause: str, remedy: str) -> Finding:

@@ -29,7 +29,7 @@ SELECT
         WHERE name IN (
             'wal_level', 'output_plugin_libraries', 'max_replication_slots', 'max_wal_senders',
             'max_slot_wal_keep_size', 'wal_sender_timeout', 'idle_in_transaction_session_timeout',
-            'idle_replication_slot_timeout', 'synchronized_standby_slots', 'wal_keep_size',
+            'idle_replication_slot_timeout', 'wal_keep_size',
             'sync_replication_slots'
         )
     ) AS settings,

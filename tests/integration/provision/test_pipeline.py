@@ -334,9 +334,9 @@ def test_a_worker_that_does_not_answer_is_asked_once(untouched: Pipeline) -> Non
         silent.settimeout(0)
         with pytest.raises(BlockingIOError):
             silent.accept()
-    assert report.exit_code == 5
-    [unreachable] = report.unreachable
-    assert "no answer to GET /connector-plugins within 0.2 s" in unreachable
+    assert report.exit_code == 6
+    [unseen] = report.unseen
+    assert "no answer to GET /connector-plugins within 0.2 s" in unseen
 
 
 @pytest.mark.parametrize(
@@ -411,7 +411,7 @@ def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) ->
     exposed = {"role_physical_replication", "role_other_databases", "role_other_plugins"}  # server defaults
     exposed |= {"messages_public", "short_retention"}  # the broker keeps records as long as outbox.retention
     assert exposed <= codes
-    assert codes - exposed <= {"heartbeat_missing", "wal_unbounded", "wal_sender_timeout"}
+    assert codes - exposed <= {"no_heartbeat_sender", "wal_unbounded", "wal_sender_timeout"}
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN payload SET DEFAULT '{{}}'")
     pipeline.sql("DROP PUBLICATION {publication}")
     pipeline.sql("DROP TRIGGER keep_copy_rows_apart ON outbox")
@@ -422,3 +422,8 @@ def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) ->
     for found in sick.document()["findings"]:
         assert found["cause"]
         assert found["source"]
+    status = pipeline.run("--json", "status").document()
+    of_status = {status["verdict"]: status} | {found["code"]: found for found in status["findings"]}
+    of_doctor = {found["code"]: found for found in sick.document()["findings"]}
+    for field in ("severity", "cause", "next_step"):
+        assert of_doctor["publication_missing"][field] == of_status["publication_missing"][field]

@@ -85,17 +85,19 @@ def test_doctor_names_what_keeps_events_from_their_queues(unapplied: ToRabbitMQ)
 
     def examined(**relay: object) -> tuple[int, set[str]]:
         answer = site.run("--json", "doctor", relay=relay)
-        return answer.code, {one["code"].replace("-", "_") for one in answer.document()["findings"]}
+        codes = {finding["code"].replace("-", "_") for finding in answer.document()["findings"]}
+        assert "relay_not_running" in codes or "table_missing" in codes
+        return answer.code, codes - {"relay_not_running"}
 
     assert examined()[1] >= {"table_missing", "exchange_missing"}
     assert site.run("apply").code == 0
     site.bind("order")
-    assert site.run("doctor").out == "no known problem found\n"
+    assert examined() == (4, set())
     with site.channel() as channel:
         channel.exchange_declare("fanout", "fanout", durable=True)
     assert examined(exchange="fanout") == (5, {"exchange_blocked"})
     assert examined(queues=["gone"]) == (4, {"exchange_unwritable"})
-    assert examined(url="amqp://outbox@127.0.0.1:1") == (6, set())
+    assert examined(url="amqp://outbox@127.0.0.1:1") == (6, {"rabbitmq_unreachable"})
     assert examined(queues=[QUEUE]) == (6, set())  # only the management API shows that it is bound
     with site.channel() as channel:
         channel.queue_declare("unbound", durable=True)
@@ -174,7 +176,7 @@ def test_destroy_leaves_an_outbox_that_a_connector_reads(to_rabbitmq: ToRabbitMQ
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", [slot])
         try:
             assert site.run("destroy", "--data", "--yes").code == ExitCode.REFUSED
-            assert "two_publishers" in site.run("doctor").out
+            assert "slot_blocks_relay" in site.run("doctor").out
         finally:
             conn.execute("SELECT pg_drop_replication_slot(%s)", [slot])
     assert site.run("plan").code == 0

@@ -23,7 +23,6 @@ from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, Plan, State, blocked, text_of
 from outbox_pipeline.servers.postgres import slots
 from outbox_pipeline.servers.postgres.catalog import Publication, Rights, Slot
-from outbox_pipeline.watch.rules import declared
 from support.watch_samples import PUBLICATION, SENDER, SLOT
 
 NOW = datetime(2026, 11, 29, 12, tzinfo=UTC)
@@ -112,15 +111,6 @@ def test_a_server_that_cannot_decode_is_blocked(live: LiveServer, field: str) ->
     assert found.remedy
 
 
-def test_doctor_names_a_fault_of_the_server_as_the_watch_does() -> None:
-    live = live_server(
-        max_slot_wal_keep_size="-1", max_replication_slots="2", synchronized_standby_slots="gone"
-    )
-    codes = {found.code for found in server.findings(live)}
-    assert codes == {"wal_unbounded", "slots_nearly_full", "failover_not_ready"}
-    assert codes <= set(declared())
-
-
 def test_no_room_is_needed_for_what_is_there_already() -> None:
     live = live_server(max_replication_slots="1", max_wal_senders="1")
     assert server.plan(live, new_slots=0, new_senders=0).state is State.PRESENT
@@ -136,22 +126,15 @@ def test_a_setting_we_may_not_see_is_no_difference() -> None:
 @pytest.mark.parametrize(
     ("settings", "code", "severity"),
     [
-        ({"max_slot_wal_keep_size": "-1"}, "wal_unbounded", Severity.WARNING),
         ({"wal_sender_timeout": "0"}, "wal_sender_timeout", Severity.WARNING),
         ({"wal_sender_timeout": "5000"}, "wal_sender_timeout", Severity.WARNING),
         ({"idle_in_transaction_session_timeout": "0"}, "idle_transactions", Severity.WARNING),
         ({"idle_replication_slot_timeout": "3600"}, "idle_slot_timeout", Severity.WARNING),
-        ({"max_replication_slots": "2"}, "slots_nearly_full", Severity.WARNING),
         ({"max_wal_senders": "2"}, "no_spare_senders", Severity.WARNING),
-        ({"synchronized_standby_slots": "gone"}, "failover_not_ready", Severity.CRITICAL),
     ],
 )
 def test_findings_on_a_server(settings: dict[str, str], code: str, severity: Severity) -> None:
     assert [(f.code, f.severity) for f in server.findings(live_server(**settings))] == [(code, severity)]
-
-
-def test_a_standby_slot_that_is_active_is_fine() -> None:
-    assert list(server.findings(live_server(synchronized_standby_slots="standby"))) == []
 
 
 # -- slot and publication ----------------------------------------------------------------------------

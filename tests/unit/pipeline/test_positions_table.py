@@ -186,10 +186,11 @@ def test_plan_and_doctor_give_the_same_step(slot: str, offset: str, mode: str) -
     assert (planned.state is State.MISSING) is (found.code == "slot_missing")
     if found.code in ("slot_foreign", "slot_lost"):
         assert planned.remedy == str(found.next_step)
-    judged = Finding(found.code, found.severity, found.cause, found.next_step, "")
-    both = doctor._with_position_next_step([*doctor._plan_findings(planned), judged])
     if planned.state is not State.PRESENT:
-        assert {finding.next_step for finding in both} == {found.next_step}
+        of_plan = doctor.Report(tuple(doctor._plan_findings(planned)), ())
+        assert [finding.next_step for finding in doctor.with_status(of_plan, [found]).findings] == (
+            [] if found.severity is Severity.OK else [found.next_step]
+        )
 
 
 def plan(slot: str) -> ObjectPlan:

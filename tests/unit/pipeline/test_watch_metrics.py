@@ -17,6 +17,7 @@ from outbox_consumers.durable.job_application import MonitoredWorker
 from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
+from outbox_consumers.webhooks.delivery_worker import DeliveryCounts, MonitoredDeliveries
 from outbox_pipeline.relay.health import MonitoredRelay
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
@@ -71,11 +72,13 @@ def names(answer: Assessment | None) -> set[str]:
 
 
 def names_of_processes() -> set[str]:
-    """Series that consumers, durable inboxes and relays serve themselves."""
+    """Series that consumers, durable inboxes, relays and webhook workers serve themselves."""
+    endpoint = {"name": "acme", "state": "active", "waiting": 0, "dead": 0, "oldest_waiting_seconds": 0.0}
     shown = (
         MonitoredConsumer("billing", ConsumerCounters(), ProcessState(), 1.0),
         MonitoredWorker("billing", WorkCounters(), lambda: None),
         MonitoredRelay("shop", 1, lambda: ()),
+        MonitoredDeliveries("webhooks", DeliveryCounts(WorkCounters()), lambda: None, lambda: [endpoint]),
     )
     # The lag has a series for each partition.
     found = {sample.name for one in shown for metric in one.collect() for sample in metric.samples}
