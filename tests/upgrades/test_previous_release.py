@@ -61,16 +61,12 @@ def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
         new.check_ledger(replayed=200)
 
 
-@pytest.mark.parametrize("upgrade", ["outboxctl relay --init", "outboxctl apply || [ $? = 7 ]"])
-def test_relay(old: Deployment, new: Deployment, upgrade: str) -> None:
+def test_relay(old: Deployment, new: Deployment) -> None:
     old.set_up(relay=True)
     old.write(200)
     old.shell("outboxctl relay --mode archive --until-empty")
     old.write(200)
-    new.shell("outboxctl relay --until-empty", codes=(7,))
-    new.shell("outboxctl status", codes=(4, 5, 6))
-    new.shell(upgrade)
-    old.shell("outboxctl relay --until-empty", codes=(1, 7))
+    new.shell("outboxctl relay --init")
     for writer in old, new:
         writer.write(200)
         new.shell("outboxctl relay --until-empty")

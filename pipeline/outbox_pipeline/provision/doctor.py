@@ -218,7 +218,8 @@ def _position_findings(positions: offsets.Positions) -> Iterator[Finding]:
     """Yield what `status` does not look at: a snapshot at the next start, and the time in the offset."""
     for finding in offsets.verdicts(positions):
         proven_diverged = finding.code == PositionCode.HISTORY_DIVERGED and positions.diverged
-        if proven_diverged or finding.code == PositionCode.SNAPSHOT_AHEAD:
+        sends_all_rows = finding.code == PositionCode.SNAPSHOT_AHEAD and finding.severity is not Severity.OK
+        if proven_diverged or sends_all_rows:
             yield finding
     if not positions.offset_known:
         yield Finding("offset_not_checked", Severity.OK, OFFSET_NOT_OFFERED)
