@@ -1,7 +1,8 @@
-"""What users rely on: names in their code, scripts, alerts and dashboards. Lists only ever grow.
+"""What users rely on: names in their code, scripts, alerts and dashboards.
 
-Each list is written out here on purpose. A test that fails means that a user's program, alert or dashboard
-would stop working: restore the name. Add to a list when something new is published.
+Each list is written out here on purpose. Exit codes, Python names, tables and topics are stable: if their
+test fails, restore the name. The others are provisional, so a change needs only a line in the changelog.
+See docs/project/compatibility.md.
 """
 
 from __future__ import annotations

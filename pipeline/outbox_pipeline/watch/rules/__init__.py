@@ -73,7 +73,7 @@ Rule: TypeAlias = Callable[[Facts], Finding | None]
 class VerdictKind:
     """Declares a verdict, and decorates the rule that finds it in `setups`.
 
-    The key never changes, because alerts and scripts use it. Among findings of equal severity the lower
+    Alerts and scripts use the key, so a change is one for the changelog. Among equal severities the lower
     `precedence` wins, so a cause has a lower one than its effects.
     """
 
