@@ -109,7 +109,7 @@ def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence
         for finding in report.findings
         if finding.code not in codes and codes.isdisjoint(_EXPLAINED_BY.get(finding.code, ()))
     ]
-    return Report(_worst_first([*faults, *of_setup]), (*report.unseen, *not_checked))
+    return Report(_worst_first([*faults, *of_setup]), (*report.unreachable, *not_checked))
 
 
 def examine(pipeline: Pipeline) -> Report:
@@ -132,8 +132,12 @@ def examine(pipeline: Pipeline) -> Report:
     for shard in pipeline.shards:
         found += _slot_findings(conn, shard.definition)
     found += _transport_findings(conn, definition)
-    unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
-    kafka_answers = not any(planned.unseen for planned in plan.objects if planned.kind == event_topics.KIND)
+    unreachable = [
+        f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
+    ]
+    kafka_answers = not any(
+        planned.unreachable for planned in plan.objects if planned.kind == event_topics.KIND
+    )
     found += checks.retention(definition)
     if kafka_answers:
         try:
@@ -169,8 +173,10 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
         cause = f"slot {slot.name} exists: a connector publishes this outbox, so the relay does not start"
         step = NextStep(publisher.with_kafka(definition, "run outboxctl switch --to relay"))
         found.append(Finding("slot_blocks_relay", Severity.CRITICAL, cause, step))
-    unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
-    if definition.has_kafka and not unseen:
+    unreachable = [
+        f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
+    ]
+    if definition.has_kafka and not unreachable:
         found += checks.retention(definition)
         try:
             found += _topic_findings(definition)
@@ -233,7 +239,7 @@ def _of_slot(definition: Definition) -> Iterator[Finding]:
 def _report(definition: Definition, found: list[Finding], unreachable: list[str]) -> Report:
     target = CommandTarget.of(definition)
     addressed = [replace(finding, next_step=target.address(finding.next_step)) for finding in found]
-    return Report(_worst_first(list(dict.fromkeys(addressed))), tuple(unseen))
+    return Report(_worst_first(list(dict.fromkeys(addressed))), tuple(unreachable))
 
 
 def _worst_first(findings: Sequence[Finding]) -> tuple[Finding, ...]:

@@ -335,8 +335,8 @@ def test_a_worker_that_does_not_answer_is_asked_once(untouched: Pipeline) -> Non
         with pytest.raises(BlockingIOError):
             silent.accept()
     assert report.exit_code == 6
-    [unseen] = report.unseen
-    assert "no answer to GET /connector-plugins within 0.2 s" in unseen
+    [unreachable] = report.unreachable
+    assert "no answer to GET /connector-plugins within 0.2 s" in unreachable
 
 
 @pytest.mark.parametrize(
