@@ -373,7 +373,7 @@ class Consumer:
             offsets = Offsets(
                 self._offset_rules, database, bookkeeping, self.counters, self._id_rules.topic_ids
             )
-            source = GroupMember(self._settings, self.topics, self.counters, offsets, self._commit_timeout)
+            member = GroupMember(self._settings, self.topics, self.counters, offsets, self._commit_timeout)
             size = min(self._pool_size, self._concurrency)
             pool = stack.enter_context(closing(Pool(partial(connect, database, "outbox consumer"), size)))
             executor = stack.enter_context(closing(host.executor(self._concurrency)))
@@ -381,13 +381,13 @@ class Consumer:
                 transactions = stack.enter_context(
                     handler_transactions(self._orm, bookkeeping, pool, executor)
                 )
-                loop = self._loop(source, bookkeeping, crashes, executor, transactions)
+                loop = self._loop(member, bookkeeping, crashes, executor, transactions)
                 if host.waiting is not None:
-                    source.check_settings()
+                    member.check_settings()
                     TopicListing(self._settings, OPEN_SECONDS).wait_for_broker(host.stopping, host.waiting)
                 if topic := self._dead_letter_topic:
                     TopicListing(self._settings, OPEN_SECONDS).require_dead_letter_topic(topic)
-                source.open()
+                member.open()
             except BaseException:
                 with suppress(psycopg.Error):
                     crashes.leave(bookkeeping.connection())
@@ -400,7 +400,7 @@ class Consumer:
 
     def _loop(
         self,
-        source: GroupMember,
+        member: GroupMember,
         bookkeeping: BookkeepingConnection,
         crashes: ProcessCrashes,
         executor: Executor,
@@ -425,7 +425,7 @@ class Consumer:
             tables, executor, attempts, crashes, self._routes, self._retry, self._batch_size
         )
         budget = poll_budget(self._settings)
-        return Loop(source, reader, dispatcher, self._state, batch_size=self._batch_size, budget=budget)
+        return Loop(member, reader, dispatcher, self._state, batch_size=self._batch_size, poll_budget=budget)
 
     def test(self, events: Iterable[Event | OutboxEvent], conn: object = None) -> Result:
         """Run events through the handlers in a test's transaction, without Kafka, commits or retries.

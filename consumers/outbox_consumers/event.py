@@ -69,11 +69,12 @@ class Event(Generic[Data]):
     """
 
     __slots__ = (
+        "_arrival",
         "_attempt",
         "_data",
         "_id_text",
+        "_index",
         "_packed_id",
-        "_place",
         "_previous",
         "_raw_type",
         "_route",
@@ -84,7 +85,8 @@ class Event(Generic[Data]):
     _packed_id: bytes
     _id_text: bytes  # the text of an id that is not a UUID; not set for other events
     _attempt: int
-    _place: int  # index of its record in the RecordBatch; once scheduled, in the order of arrival
+    _index: int  # of its record in the RecordBatch
+    _arrival: int  # once scheduled: how many records the consumer had received before
     _previous: Message | None  # once scheduled: the record before its own in its partition
     _raw_type: bytes | None  # not set for a record of our outbox's layout
     _data: Any

@@ -65,8 +65,8 @@ from outbox_consumers.loop.embedded import Host
 log = logging.getLogger("outbox_consumers")
 
 UNKNOWN_SECONDS: Final = 30.0  # until a job without a handler becomes ready again
-AHEAD_SECONDS: Final = 0.25  # of work that is taken in advance; more would be missed by idle workers
-MAX_AHEAD: Final = 200  # jobs
+PREFETCH_SECONDS: Final = 0.25  # of work that is taken in advance; more would be missed by idle workers
+MAX_PREFETCH: Final = 200  # jobs
 GROUP_SECONDS: Final = 0.02  # for so long, jobs without writes wait to be marked as done together
 
 
@@ -88,11 +88,11 @@ class JobWorker(RegisteredWorker):
         self._pool = self._new_pool()
         self._unsubmitted: deque[LeasedJob] = deque()
         self._submitted: dict[Call, JobAttempt] = {}
-        self._ahead = 0  # jobs to hold beyond those that run
+        self._prefetched = 0  # jobs to hold beyond those that run
         self._job_seconds = math.inf  # the estimate for the handler that ended last
         self._more_ready = False  # the last take got all that it asked for
-        self._take_at = 0.0
-        self._flush_at = math.inf
+        self._next_take = 0.0
+        self._next_flush = math.inf
         self._unknown_types: set[str] = set()
 
     @contextmanager
@@ -127,8 +127,8 @@ class JobWorker(RegisteredWorker):
             self._finish()  # registering anew would give the running jobs to other workers
         try:
             self._ensure_registered()
-            if wanted := self._wanted():
-                self._take(wanted)
+            if count := self._jobs_to_take():
+                self._take(count)
         except DATABASE_ERRORS as error:
             self._back_off_or_raise(error)
             return
@@ -136,11 +136,12 @@ class JobWorker(RegisteredWorker):
         self._submit()
         if self._submitted:
             self._collect(GROUP_SECONDS)
-        if self._now() >= self._flush_at or not (self._submitted or self._unsubmitted):
+        if self._now() >= self._next_flush or self._held == 0:
             self._flush_handled()
-        idle = not (self._submitted or self._unsubmitted or self._wanted())
-        if self.renewal.wait(CHECK_SECONDS if idle else 0):
-            self._take_at = 0.0
+        idle = self._held == 0 and self._jobs_to_take() == 0
+        notified = self.renewal.wait(CHECK_SECONDS if idle else 0)
+        if notified:
+            self._next_take = 0.0
 
     def _finish(self) -> None:
         """Release the jobs that have not begun, and wait for the others or for their cancellation."""
@@ -155,19 +156,27 @@ class JobWorker(RegisteredWorker):
 
     # -- Taking
 
-    def _wanted(self) -> int:
+    @property
+    def _held(self) -> int:
+        """The number of leased jobs whose attempts have not been collected."""
+        return len(self._submitted) + len(self._unsubmitted)
+
+    def _jobs_to_take(self) -> int:
         """Return how many jobs to take now."""
-        concurrency, held = self._settings.concurrency, len(self._submitted) + len(self._unsubmitted)
-        reserve = self._ahead // 2 if self._more_ready else 0
-        if held >= concurrency + reserve or time.monotonic() < self._take_at:
+        concurrency = self._settings.concurrency
+        refill_below = concurrency
+        if self._more_ready:
+            refill_below += self._prefetched // 2
+        if self._held >= refill_below or time.monotonic() < self._next_take:
             return 0
         if self._suspect_runs() or any(job.suspect for job in self._unsubmitted):
             return 0
-        affordable = concurrency * AHEAD_SECONDS / max(self._job_seconds, 1e-6)
-        return max(0, concurrency + int(min(affordable, 2 * self._ahead + 1, MAX_AHEAD)) - held)
+        # The prefetch doubles with each take, as far as the handlers get through it in PREFETCH_SECONDS.
+        handled_in_time = concurrency * PREFETCH_SECONDS / max(self._job_seconds, 1e-6)
+        prefetch = int(min(handled_in_time, 2 * self._prefetched + 1, MAX_PREFETCH))
+        return max(0, concurrency + prefetch - self._held)
 
     def _take(self, limit: int) -> list[LeasedJob]:
-        held = len(self._submitted) + len(self._unsubmitted)
         conn = self._bookkeeping.connection()
         self._queue.sort_new(conn)
         self._queue.activate_due(conn)
@@ -177,8 +186,8 @@ class JobWorker(RegisteredWorker):
         self._jobs.add(jobs, self._now())
         self._unsubmitted.extend(jobs)
         self._more_ready = len(jobs) == limit
-        self._ahead = max(0, held + len(jobs) - self._settings.concurrency)
-        self._take_at = 0.0 if self._more_ready else time.monotonic() + POLL_SECONDS
+        self._prefetched = max(0, self._held - self._settings.concurrency)
+        self._next_take = 0.0 if self._more_ready else time.monotonic() + POLL_SECONDS
         return jobs
 
     # -- Attempts
@@ -194,6 +203,7 @@ class JobWorker(RegisteredWorker):
             self._start(self._unsubmitted.popleft())
 
     def _suspect_runs(self) -> bool:
+        """Return whether a job runs alone because a worker died holding it."""
         return len(self._submitted) == 1 and any(attempt.job.suspect for attempt in self._submitted.values())
 
     def _start(self, job: LeasedJob) -> None:
@@ -210,7 +220,7 @@ class JobWorker(RegisteredWorker):
             # A worker died holding this job. It runs alone, so that another crash can be attributed to it.
             self._release_waiting(but=job)
         if job.suspect or (self._settings.concurrency == 1 and route.seconds > GROUP_SECONDS):
-            self._flush_handled()
+            self._flush_handled()  # or the handled jobs would wait for this one
         attempt = JobAttempt(job, route, self._worker_id)
 
         def new_transaction(asynchronous: bool) -> HandlerTransaction:
@@ -243,8 +253,9 @@ class JobWorker(RegisteredWorker):
         """Record the outcomes of the attempts that have ended. Raises what must end the worker."""
         fatal: BaseException | None = None
         for call in self._executor.collect(timeout):
-            attempt, error = self._submitted.pop(call), call.error
-            self._take_at = 0.0  # the next job of its key is ready
+            attempt = self._submitted.pop(call)
+            error = call.error
+            self._next_take = 0.0  # the next job of its key is ready
             if attempt.began_at is None:
                 continue
             attempt.route.note_duration(attempt.seconds)
@@ -255,7 +266,8 @@ class JobWorker(RegisteredWorker):
                 self._record_failure(attempt, error)
             else:
                 self._give_back([attempt.job])
-                fatal = fatal if isinstance(error, HandlerCancelled) else error
+                if not isinstance(error, HandlerCancelled):
+                    fatal = error
         if fatal is not None:
             raise fatal
 
@@ -266,19 +278,19 @@ class JobWorker(RegisteredWorker):
             self._counters.done += 1
         else:
             self._jobs.add_handled(attempt.job)
-            self._flush_at = min(self._flush_at, self._now() + GROUP_SECONDS)
+            self._next_flush = min(self._next_flush, self._now() + GROUP_SECONDS)
 
     def _flush_handled(self) -> None:
         """Mark finished jobs as done if their handlers wrote nothing to the database, then commit."""
         jobs = self._jobs.take_handled()
-        self._flush_at = math.inf
+        self._next_flush = math.inf
         if not jobs:
             return
         done = self._write(lambda conn: self._queue.finish(OwnStatements(conn), self._worker_id, jobs))
         if done is not None:
             self._counters.done += done
             self._count_fenced(len(jobs) - done)
-            self._take_at = 0.0
+            self._next_take = 0.0
 
     def _record_failure(self, attempt: JobAttempt, error: Exception) -> None:
         """Schedule a retry of a failed job, or mark it as dead.
@@ -290,13 +302,14 @@ class JobWorker(RegisteredWorker):
         if is_lost_job(error):
             self._count_fenced(1)
             return
-        # What would stop a consumer is a failure of this job alone.
-        kind = (
-            FailureKind.EVENT if isinstance(error, InboxUnusable | Stopped) else classify_attempt(error).kind
-        )
+        if isinstance(error, InboxUnusable | Stopped):  # would stop a consumer, but fails this job alone
+            kind = FailureKind.EVENT
+        else:
+            kind = classify_attempt(error).kind
         policy = FailurePolicy("dead_letter", attempt.route.max_attempts, self._settings.retry)
         decision = decide(kind, FailureHistory(job.attempts), policy, datetime.now(UTC), random.random())
-        attempts, delay = decision.history.attempts, decision.delay
+        attempts = decision.history.attempts
+        delay = decision.delay
         if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
             self._counters.transient += 1
             log.warning(
@@ -314,7 +327,8 @@ class JobWorker(RegisteredWorker):
             exc_info=exc_info(error), extra=log_fields(job.event, attempts),
         )  # fmt: skip
         text = stored_error(error)
-        if self._write(lambda conn: self._queue.fail(conn, self._worker_id, job, attempts, text, delay)) == 0:
+        held = self._write(lambda conn: self._queue.fail(conn, self._worker_id, job, attempts, text, delay))
+        if held == 0:
             self._count_fenced(1)
 
     def _mark_dead(self, job: LeasedJob, attempts: int, error: Exception) -> None:
@@ -324,8 +338,10 @@ class JobWorker(RegisteredWorker):
         )  # fmt: skip
         text = stored_error(error)
         dead = self._write(lambda conn: self._queue.mark_dead(conn, self._worker_id, job, attempts, text))
-        self._counters.dead += dead or 0
-        self._count_fenced(dead == 0)
+        if dead == 0:
+            self._count_fenced(1)
+        elif dead is not None:
+            self._counters.dead += dead
 
     def _write(self, statement: Callable[[psycopg.Connection[Any]], int]) -> int | None:
         """Call `statement`, commit, and return its result: the number of jobs that this worker still held.
@@ -353,7 +369,7 @@ class JobWorker(RegisteredWorker):
 
     def _release_waiting(self, but: LeasedJob | None = None) -> None:
         self._unsubmitted.clear()
-        self._ahead = 0
+        self._prefetched = 0
         self._give_back(self._jobs.take_waiting(but))
 
     def _give_back(self, jobs: Sequence[LeasedJob], delay: float = 0) -> None:

@@ -1,10 +1,10 @@
 """Handling of failed events: retries, parking and dead letters.
 
 When a handler fails, the module `classification` determines the kind of error: specific to the event,
-transient, a database outage, or fatal. Its `disposition` then chooses one of four outcomes, from that
-kind, the handler's `on_failure` setting and the number of attempts so far:
+transient, a database outage, or fatal. Its function `decide` then chooses one of four outcomes, from
+that kind, the handler's `on_failure` setting and the number of attempts so far:
 
-- Retry: the event stays in memory and its partition waits. See `loop.loop.Backlog`.
+- Retry: the event stays in memory and its partition waits. See `loop.schedule`.
 - Park: the event moves to a table, and only events with its key wait. See `parked`.
 - Dead letter: the event moves to a table and is not retried. See `dead_letter`, and `dead_letter_topic` for
   the optional copy in Kafka.

@@ -6,7 +6,8 @@
                                                    retry, park, dead letter or stop
 
 Each event has its own attempt. Only a batch handler has one for several; if that fails, each is tried alone.
-All methods but `_handle` run on the loop's thread.
+A call is what the executor runs: one attempt, or those of consecutive events of a queue. All methods but
+`_make_attempts` and `_claim` run on the loop's thread.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from itertools import takewhile
-from typing import Final, TypeAlias
+from typing import Final
 
 import psycopg
 
@@ -51,13 +52,20 @@ from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
 
-LOOKUP_SECONDS: Final = 1.0  # for so long, what the inbox said of an event is believed
+LOOKUP_SECONDS: Final = 1.0  # after that, an event is looked up in the inbox again
 UNPARK_SECONDS: Final = 1.0  # between two looks for parked events
-# One call makes the attempts of consecutive events, so that none waits for the loop's thread: for so long,
-CALL_SECONDS: Final = 0.05
-CALL_EVENTS: Final = 100  # and for so many events at most.
+# One call makes the attempts of consecutive events, so that they do not wait for the loop's thread.
+MAX_CALL_SECONDS: Final = 0.05
+MAX_CALL_EVENTS: Final = 100
+AT_ONCE: Final = 0.0  # as a time at which a queue is due
 
-Retry: TypeAlias = tuple[float, FailureHistory]  # when to try an event again (monotonic clock), and its past
+
+@dataclass(frozen=True, slots=True)
+class Retry:
+    """When to try an event again, on the monotonic clock, and its failures so far."""
+
+    due: float
+    history: FailureHistory
 
 
 class Outage:
@@ -68,11 +76,16 @@ class Outage:
         self._attempts = 0
         self.retry_at = 0.0  # monotonic
 
-    def __bool__(self) -> bool:
+    @property
+    def active(self) -> bool:
         return self._attempts > 0
 
     def waiting(self) -> bool:
+        """Return whether it is too early for the next attempt."""
         return time.monotonic() < self.retry_at
+
+    def seconds_until_retry(self) -> float:
+        return max(0.0, self.retry_at - time.monotonic())
 
     def note_failure(self, error: Exception) -> None:
         """Count a failure and set the time of the next attempt. Attempts that fail together count once."""
@@ -92,10 +105,10 @@ class Outage:
 class _Work:
     """What a call is to do: consecutive events of one queue, or one batch from the heads of several."""
 
-    parts: list[tuple[EventQueue, list[Event]]]
-    attempts: list[list[Event]]
-    committed: int = 0  # attempts
-    counted: bool = False  # its attempt is counted in the database, since a process has crashed
+    events_by_queue: dict[EventQueue, list[Event]]
+    attempts: list[list[Event]]  # the same events, by the transaction that handles them
+    committed_attempts: int = 0
+    has_crash_count: bool = False  # its attempt is counted in the database, since a process has crashed
 
 
 class Dispatcher:
@@ -112,6 +125,8 @@ class Dispatcher:
         batch_size: int,
     ) -> None:
         self.concurrency = executor.concurrency
+        # More calls than can run are submitted, so that one begins as soon as another ends.
+        self._max_calls = 2 * self.concurrency - 1
         self.counters = tables.counters
         self.schedule = Schedule(by_key=self.concurrency > 1)
         self.outage = Outage(tables.counters)
@@ -126,10 +141,10 @@ class Dispatcher:
         self._stopping: Callable[[], bool]  # set by `open`
         self._work: dict[Call, _Work] = {}
         self._unparking: dict[Call, TakenEvent] = {}
-        self._ended: list[Call] = []  # collected, and not yet settled
-        self._alone: Call | None = None  # a suspect of a crash, beside which nothing may run
-        self._lookups_from = 0.0  # earlier lookups are void
-        self._unpark_at = 0.0
+        self._ended: list[Call] = []  # collected, and not yet concluded
+        self._isolated_call: Call | None = None  # may have crashed a process, so nothing runs beside it
+        self._lookups_valid_from = 0.0  # a failed attempt makes earlier lookups outdated
+        self._next_unpark = 0.0
 
     def open(self, stopping: Callable[[], bool]) -> None:
         """Check whether a process of this consumer has crashed. Waits for the database until `stopping()`."""
@@ -139,14 +154,14 @@ class Dispatcher:
                 self._crashes.find_crashed(self._bookkeeping.connection())
                 return
             except Exception as error:
-                self._wait_after(error)
-                time.sleep(max(0.0, self.outage.retry_at - time.monotonic()))
+                self._back_off_or_raise(error)
+                time.sleep(self.outage.seconds_until_retry())
 
     def close(self) -> None:
         """Record that this process has not crashed."""
         if self._bookkeeping.usable():
             for work in self._work.values():
-                self._clear_count(work)
+                self._clear_crash_count(work)
             self._crashes.leave(self._bookkeeping.connection())
 
     @property
@@ -154,13 +169,16 @@ class Dispatcher:
         return bool(self._executor.calls)
 
     @property
-    def hungry(self) -> bool:
-        """Whether more events could be started than there are."""
-        wanted = 2 * self.concurrency - 1
-        return self.schedule.ready + len(self._executor.calls) < wanted and not self.outage.waiting()
+    def wants_events(self) -> bool:
+        """Whether more calls could be submitted than there are queues ready."""
+        if self.outage.waiting():
+            return False
+        return self.schedule.ready + len(self._executor.calls) < self._max_calls
 
     def seconds_until_due(self, now: float, longest: float) -> float:
-        return self.schedule.seconds_until_due(now, max(0.0, min(longest, self._unpark_at - now)))
+        """Return the time until the next retry or look for parked events, or `longest` if that is less."""
+        until_unpark = max(0.0, self._next_unpark - now)
+        return self.schedule.seconds_until_due(now, min(longest, until_unpark))
 
     def drop(self, partitions: Collection[Partition]) -> None:
         """Forget the events of partitions that were revoked, and cancel their handlers."""
@@ -170,58 +188,65 @@ class Dispatcher:
 
     # -- Starting
 
-    def start(self) -> None:
+    def start_calls(self) -> None:
         """Submit as many calls as there is room for."""
-        if self.outage.waiting() or self._stopping() or self._alone in self._executor.calls:
+        if self.outage.waiting() or self._stopping() or self._isolated_call_runs():
             return
         try:
-            if self._start_parked():
-                return
-            while self._room() > 0 and (queue := self._take()) and self._start_queue(queue):
-                if self._alone in self._executor.calls:
-                    return
+            parked_event_waits = self._start_parked()
+            if not parked_event_waits:
+                self._start_scheduled()
         except Exception as error:
-            self._wait_after(error)
+            self._back_off_or_raise(error)
 
-    def _room(self) -> int:
-        """Calls queue up in the executor, so that one begins as soon as another ends. A suspect must not."""
-        most = self.concurrency if self._crashes.suspects else 2 * self.concurrency - 1
-        return most - len(self._executor.calls)
+    def _isolated_call_runs(self) -> bool:
+        return self._isolated_call in self._executor.calls
 
     def _start_parked(self) -> bool:
-        """Start parked events that are due. Returns True if other events have to wait for that.
+        """Start parked events that are due. Returns True if the next free handler is reserved for one.
 
-        They get up to half of the handlers, and while others are ready, every other second.
+        They get up to half of the handlers, and while other events are ready, only in even seconds.
         """
         now = time.monotonic()
-        if self.schedule.ready and int(now) % 2:
+        if self.schedule.ready and int(now) % 2 == 1:
             return False
-        while now >= self._unpark_at and len(self._unparking) < max(1, self.concurrency // 2):
+        max_unparking = max(1, self.concurrency // 2)
+        while now >= self._next_unpark and len(self._unparking) < max_unparking:
             if len(self._executor.calls) >= self.concurrency:  # once taken, it must not wait for its turn
                 return True
             taken = self._unparker.take()
             self.outage.end()
             if taken is None:
-                self._unpark_at = now + UNPARK_SECONDS
+                self._next_unpark = now + UNPARK_SECONDS
             else:
                 handle = partial(self._unparker.handle, taken)
-                self._unparking[self._executor.submit(handle, asynchronous=taken.route.asynchronous)] = taken
+                call = self._executor.submit(handle, asynchronous=taken.route.asynchronous)
+                self._unparking[call] = taken
         return False
 
-    def _take(self) -> EventQueue | None:
-        """Take the next queue that has a new event, after finishing its duplicates and waiting events."""
+    def _start_scheduled(self) -> None:
+        while self._has_room():
+            queue = self._take_queue()
+            if queue is None:
+                return
+            queue.events[0]._attempt = queue.history.attempts + 1
+            if not self._crashes.suspects:
+                self._submit(self._next_work(queue))
+            elif not self._start_after_crash(queue) or self._isolated_call_runs():
+                return
+
+    def _has_room(self) -> bool:
+        # After a crash no call waits in the executor: it would be counted as running at the next crash.
+        max_calls = self.concurrency if self._crashes.suspects else self._max_calls
+        return len(self._executor.calls) < max_calls
+
+    def _take_queue(self) -> EventQueue | None:
+        """Take the next queue that has an event for a handler."""
         while queue := self.schedule.take(time.monotonic()):
             try:
-                lookup = self._lookup_of(queue)
-                if lookup.duplicates:
-                    duplicates = [event for event in queue.events if event._packed_id in lookup.duplicates]
-                    self.schedule.finish(queue, duplicates)
-                    self.counters.duplicates += len(duplicates)
-                if lookup.waiting and (
-                    waiting := [e for e in queue.events if e._packed_id in lookup.waiting]
-                ):
-                    self._tables.park_behind(waiting)
-                    self.schedule.finish(queue, waiting)
+                lookup = self._recent_lookup(queue)
+                self._skip_duplicates(queue, lookup)
+                self._park_waiting(queue, lookup)
             except BaseException:
                 self.schedule.put_back(queue)
                 raise
@@ -230,66 +255,86 @@ class Dispatcher:
             self.schedule.put_back(queue)
         return None
 
-    def _lookup_of(self, queue: EventQueue) -> Lookup:
-        oldest = max(self._lookups_from, time.monotonic() - LOOKUP_SECONDS)
-        if queue.lookup is not None and queue.lookup.at > oldest:
+    def _recent_lookup(self, queue: EventQueue) -> Lookup:
+        """Return what the inbox knows of a queue's events. One query also serves the next ready queues."""
+        valid_from = max(self._lookups_valid_from, time.monotonic() - LOOKUP_SECONDS)
+        if queue.lookup is not None and queue.lookup.at > valid_from:
             return queue.lookup
-        queues, events = [queue], list(queue.events)
+        queues = [queue]
+        events = list(queue.events)
         for other in self.schedule.ready_queues():
             if len(events) >= self._batch_size:
                 break
-            if other.lookup is None or other.lookup.at <= oldest:
+            if other.lookup is None or other.lookup.at <= valid_from:
                 queues.append(other)
                 events += other.events
         lookup = self._tables.look_up(events)
-        for other in queues:
-            other.lookup = lookup
+        for looked_up in queues:
+            looked_up.lookup = lookup
         return lookup
 
-    def _start_queue(self, queue: EventQueue) -> bool:
-        """Submit the first events of a queue. Returns False if they have to wait."""
+    def _skip_duplicates(self, queue: EventQueue, lookup: Lookup) -> None:
+        if not lookup.duplicates:
+            return
+        duplicates = [event for event in queue.events if event._packed_id in lookup.duplicates]
+        self.schedule.finish(queue, duplicates)
+        self.counters.duplicates += len(duplicates)
+
+    def _park_waiting(self, queue: EventQueue, lookup: Lookup) -> None:
+        """Park the events whose key has a parked event, which they must not overtake."""
+        if not lookup.waiting:
+            return
+        waiting = [event for event in queue.events if event._packed_id in lookup.waiting]
+        if waiting:
+            self._tables.park_behind(waiting)
+            self.schedule.finish(queue, waiting)
+
+    def _next_work(self, queue: EventQueue) -> _Work:
+        """Choose the events for a call that begins with the first event of this queue."""
         first = queue.events[0]
         route: Route = first._route
-        first._attempt = queue.history.attempts + 1
-        if self._crashes.suspects:
-            return self._start_suspect(queue)
-        if route.batch_of and not _goes_alone(queue):
-            self._submit(self._batch(queue, route))
-        elif route.batch_of:
+        if not route.batch_of:
+            events = list(takewhile(partial(_can_follow, route), queue.events[:MAX_CALL_EVENTS]))
+            return _Work({queue: events}, attempts=[[event] for event in events])
+        if _needs_isolation(queue):
             self.counters.isolated_events += 1
-            self._submit(_Work([(queue, [first])], [[first]]))
-        else:
-            events = list(takewhile(partial(_can_follow, route), queue.events[:CALL_EVENTS]))
-            self._submit(_Work([(queue, events)], [[event] for event in events]))
-        return True
+            return _Work({queue: [first]}, attempts=[[first]])
+        return self._gather_batch(queue, route)
 
-    def _batch(self, first: EventQueue, route: Route) -> _Work:
+    def _gather_batch(self, first: EventQueue, route: Route) -> _Work:
         """Gather events for one call of a batch handler, from the next queues that begin with such."""
-        work, limit = _Work([], [[]]), min(route.batch_of, self._batch_size)
-        batch = work.attempts[0]
+        limit = min(route.batch_of, self._batch_size)
+        events_by_queue: dict[EventQueue, list[Event]] = {}
+        batch: list[Event] = []
         queue: EventQueue | None = first
         while queue is not None:
-            if _goes_alone(queue) or queue.events[0]._route is not route:
+            if _needs_isolation(queue) or queue.events[0]._route is not route:
                 self.schedule.put_back(queue)
                 break
             events = list(takewhile(lambda event: event._route is route, queue.events[: limit - len(batch)]))
-            work.parts.append((queue, events))
+            events_by_queue[queue] = events
             batch += events
+            if len(batch) >= limit:
+                break
             try:
-                queue = self._take() if len(batch) < limit else None
+                queue = self._take_queue()
             except BaseException:
-                for taken, _ in work.parts:
+                for taken in events_by_queue:
                     self.schedule.put_back(taken)
                 raise
-        return work
+        return _Work(events_by_queue, attempts=[batch])
 
-    def _start_suspect(self, queue: EventQueue) -> bool:
-        """Count an attempt and begin it. An event that was running at a crash before runs alone."""
-        event, submitted = queue.events[0], False
+    def _start_after_crash(self, queue: EventQueue) -> bool:
+        """Count an attempt in the database and begin it, to find the event that crashes the process.
+
+        An event that was running at an earlier crash runs alone. Returns False if it has to wait for that.
+        """
+        event = queue.events[0]
+        submitted = False
         try:
             conn = self._bookkeeping.connection()
-            alone = self._crashes.was_counted(conn, event)
-            if alone and self._executor.calls:
+            ran_at_a_crash = self._crashes.was_counted(conn, event)
+            if ran_at_a_crash and self._executor.calls:
                 return False
             crashes = self._crashes.count_attempt(conn, event) - 1
             if problem := crashed_too_often(crashes):
@@ -299,8 +344,8 @@ class Dispatcher:
                 return True
             self.counters.isolated_events += 1
             submitted = True
-            call = self._submit(_Work([(queue, [event])], [[event]], counted=True))
-            self._alone = call if alone else None
+            call = self._submit(_Work({queue: [event]}, attempts=[[event]], has_crash_count=True))
+            self._isolated_call = call if ran_at_a_crash else None
             return True
         finally:
             if not submitted:
@@ -308,16 +353,16 @@ class Dispatcher:
 
     def _submit(self, work: _Work) -> Call:
         route: Route = work.attempts[0][0]._route
-        call = self._executor.submit(partial(self._handle, work), asynchronous=route.asynchronous)
+        call = self._executor.submit(partial(self._make_attempts, work), asynchronous=route.asynchronous)
         self._work[call] = work
         return call
 
-    async def _handle(self, work: _Work, call: Call) -> None:
+    async def _make_attempts(self, work: _Work, call: Call) -> None:
         """Make the attempts one after another, until one fails or the time is over. Runs in the executor."""
-        end = time.monotonic() + CALL_SECONDS
+        end = time.monotonic() + MAX_CALL_SECONDS
         for events in work.attempts:
             await self._attempts.make(call, events[0]._route, events, partial(self._claim, events))
-            work.committed += 1
+            work.committed_attempts += 1
             self._tables.count_handled(events)
             if call.withdrawn or call.cancelled or time.monotonic() > end or self._stopping():
                 return
@@ -330,14 +375,14 @@ class Dispatcher:
 
     # -- Ending
 
-    def collect(self, timeout: float) -> None:
+    def collect_calls(self, timeout: float) -> None:
         """Act on the calls that end within `timeout` seconds. Raises if the consumer has to stop."""
         if self._executor.calls:
             self._ended += self._executor.collect(0.0 if self._ended else timeout)
         elif self.outage.waiting():
-            time.sleep(max(0.0, min(CHECK_SECONDS, self.outage.retry_at - time.monotonic())))
+            time.sleep(min(CHECK_SECONDS, self.outage.seconds_until_retry()))
         while self._ended:
-            self._settle(self._ended.pop(0))
+            self._conclude(self._ended.pop(0))
 
     def finish(self, partitions: Collection[Partition] | None, seconds: float) -> None:
         """Give the running handlers of these partitions, or all, `seconds` to end, and then cancel them.
@@ -355,96 +400,105 @@ class Dispatcher:
         for call in calls.intersection(self._ended):
             self._ended.remove(call)
             if call in self._work:
-                call.error = None
+                call.error = None  # so that only its committed attempts count
             with suppress(Exception):
-                self._settle(call)
+                self._conclude(call)
 
     def _calls_of(self, partitions: Collection[Partition]) -> set[Call]:
-        return {
-            call for call, work in self._work.items() if any(q.partition in partitions for q, _ in work.parts)
-        }
+        calls = set()
+        for call, work in self._work.items():
+            if any(queue.partition in partitions for queue in work.events_by_queue):
+                calls.add(call)
+        return calls
 
     def _wait_for(self, calls: set[Call], seconds: float) -> int:
         """Wait for the withdrawn calls that have begun; the others never will. Returns how many still run."""
         end = time.monotonic() + seconds
-        while running := sum(call.begun or call in self._unparking for call in calls & self._executor.calls):
-            if time.monotonic() >= end:
-                break
+        while True:
+            running = [call for call in calls & self._executor.calls if call.begun or call in self._unparking]
+            if not running or time.monotonic() >= end:
+                return len(running)
             self._ended += self._executor.collect(min(CHECK_SECONDS, end - time.monotonic()))
-        return running
 
-    def _settle(self, call: Call) -> None:
+    def _conclude(self, call: Call) -> None:
+        """Act on the outcome of a call. Raises its error if that is a KeyboardInterrupt or the like."""
         error = call.error
         if (taken := self._unparking.pop(call, None)) is not None:
-            self._unpark_at = 0.0  # the next event of its key may be due
+            self._next_unpark = 0.0  # the next event of its key may be due
             try:
-                self._unparker.settle(taken, error)
+                self._unparker.conclude(taken, error)
             except Exception as problem:
-                self._wait_after(problem)
+                self._back_off_or_raise(problem)
         else:
-            self._settle_work(self._work.pop(call), error if isinstance(error, Exception) else None)
+            self._conclude_work(self._work.pop(call), error if isinstance(error, Exception) else None)
         if error is not None and not isinstance(error, Exception | HandlerCancelled):
             raise error
 
-    def _settle_work(self, work: _Work, error: Exception | None) -> None:
-        done, due = sum(map(len, work.attempts[: work.committed])), 0.0
-        if done:
+    def _conclude_work(self, work: _Work, error: Exception | None) -> None:
+        """Finish the committed events, deal with the failed attempt if any, and offer the queues again."""
+        committed = sum(len(events) for events in work.attempts[: work.committed_attempts])
+        if committed:
             self.outage.end()
-        for queue, events in work.parts:
-            self.schedule.finish(queue, events[:done])
-            done = max(0, done - len(events))
+        for queue, events in work.events_by_queue.items():
+            self.schedule.finish(queue, events[:committed])
+            committed = max(0, committed - len(events))
         with suppress(psycopg.Error):
-            self._clear_count(work)
+            self._clear_crash_count(work)
+        due = AT_ONCE
         try:
-            if error is not None and any(queue in self.schedule for queue, _ in work.parts):
+            if error is not None and any(queue in self.schedule for queue in work.events_by_queue):
                 due = self._after_failure(work, classify_attempt(error))
         finally:
-            for queue, _ in work.parts:
+            for queue in work.events_by_queue:
                 self.schedule.put_back(queue, due)
 
-    def _clear_count(self, work: _Work) -> None:
+    def _clear_crash_count(self, work: _Work) -> None:
         """Delete the count of an attempt that has not crashed. After an outage, `join` does it."""
-        if work.counted and self._bookkeeping.usable():
+        if work.has_crash_count and self._bookkeeping.usable():
             self._crashes.clear_attempts(self._bookkeeping.connection(), work.attempts[0])
 
     def _after_failure(self, work: _Work, failure: Failure) -> float:
-        """Act on a failed attempt, and return when its queues may go on; 0 for at once."""
-        events = work.attempts[work.committed]
-        self._lookups_from = time.monotonic()
-        try:
-            # The claim has lost against another process, or the commit has happened after all.
-            if failure.kind is not FailureKind.OUTAGE and self._tables.has_any(events):
-                return 0.0
-        except Exception as error:
-            self._wait_after(error)
-            return 0.0
+        """Act on a failed attempt, and return the time at which its queues may go on."""
+        events = work.attempts[work.committed_attempts]
+        self._lookups_valid_from = time.monotonic()
         if failure.kind is FailureKind.OUTAGE:
             self.outage.note_failure(failure.error)
+        else:
+            try:
+                # The claim has lost against another process, or the commit has happened after all.
+                if self._tables.is_any_claimed(events):
+                    return AT_ONCE
+            except Exception as error:
+                self._back_off_or_raise(error)
+                return AT_ONCE
         if len(events) > 1:
-            for queue, part in work.parts:
-                queue.to_isolate = len(part)
+            for queue, its_events in work.events_by_queue.items():
+                queue.to_isolate = len(its_events)
             log.info("a batch failed, trying its %d events alone: %s", len(events), describe(failure.error))
-            return 0.0
-        if failure.kind is FailureKind.OUTAGE:
-            return 0.0
-        queue = work.parts[0][0]
-        if (retry := self._resolve(events[0], failure, queue.history)) is None:
+            return AT_ONCE
+        if failure.kind is FailureKind.OUTAGE:  # not the event's fault; all events wait for the database
+            return AT_ONCE
+        (queue,) = work.events_by_queue
+        retry = self._apply_policy(events[0], failure, queue.history)
+        if retry is None:
             self.schedule.finish(queue, events)
-            return 0.0
-        due, queue.history = retry
-        return due
+            return AT_ONCE
+        queue.history = retry.history
+        return retry.due
 
     def retry_of_undecoded(self, event: Event, error: Exception, history: FailureHistory) -> Retry:
         """Count and log the failure of a record that cannot be decoded yet. Its partition is blocked."""
-        retry = self._resolve(event, Failure(FailureKind.EVENT, error), history)
+        retry = self._apply_policy(event, Failure(FailureKind.EVENT, error), history)
         assert retry is not None
         return retry
 
-    def _resolve(self, event: Event, failure: Failure, history: FailureHistory) -> Retry | None:
+    def _apply_policy(self, event: Event, failure: Failure, history: FailureHistory) -> Retry | None:
         """Apply the failure policy. Returns None if the event was parked or became a dead letter."""
         policy = FailurePolicy.of_event(event._route.on_failure, self._retry)
         decision = decide(failure.kind, history, policy, datetime.now(UTC), random.random())
-        error, history, delay = failure.error, decision.history, decision.delay
+        error = failure.error
+        history = decision.history
+        delay = decision.delay
         self._tables.count_failure(failure)
         if decision.disposition is Disposition.STOP:
             raise Stopped(
@@ -461,7 +515,8 @@ class Dispatcher:
         except Exception as problem:  # which is no further attempt of the event
             failure = classify(problem, connected=self._bookkeeping.usable())
             self._tables.count_failure(failure)
-            error, delay = problem, min(delay, TRANSIENT.max_wait)
+            error = problem
+            delay = min(delay, TRANSIENT.max_wait)
         attempt = history.attempts + history.transient_failures
         blocked = "later events with its key wait" if self.concurrency > 1 else "its partition is blocked"
         log.error(
@@ -469,13 +524,13 @@ class Dispatcher:
             event, attempt, delay, blocked, _describe(error, event),
             exc_info=exc_info(error), extra=log_fields(event, attempt),
         )  # fmt: skip
-        return time.monotonic() + delay, history
+        return Retry(time.monotonic() + delay, history)
 
-    def _wait_after(self, error: Exception) -> None:
+    def _back_off_or_raise(self, error: Exception) -> None:
         """Wait after an error that is no event's fault. Raises it if waiting cannot help."""
         kind = classify(error, connected=self._bookkeeping.usable()).kind
         if isinstance(error, NotDelivered):
-            self._unpark_at = time.monotonic() + UNPARK_SECONDS
+            self._next_unpark = time.monotonic() + UNPARK_SECONDS
             log.warning("a dead letter is delayed: %s", error)
         elif kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
             self.outage.note_failure(error)
@@ -483,11 +538,13 @@ class Dispatcher:
             raise error
 
 
-def _goes_alone(queue: EventQueue) -> bool:
-    return bool(queue.to_isolate or queue.history.attempts or queue.history.transient_failures)
+def _needs_isolation(queue: EventQueue) -> bool:
+    """Return whether the first event of a queue has failed before, alone or in a batch."""
+    return queue.to_isolate > 0 or queue.history.attempts > 0 or queue.history.transient_failures > 0
 
 
 def _can_follow(first: Route, event: Event) -> bool:
+    """Return whether an event can be handled in the call that begins with an event of the route `first`."""
     route: Route = event._route
     return route is first or (not route.batch_of and route.asynchronous == first.asynchronous)
 

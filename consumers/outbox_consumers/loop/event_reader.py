@@ -42,7 +42,7 @@ class RecordBatch:
     """A batch of Kafka records in delivery order, and the events read from them.
 
     A record without a handler produces no event, so `events` can be shorter than `records`. To link
-    the two, `event._place` holds the index of the event's record in `records`. `untyped` holds the indexes
+    the two, `event._index` holds the index of the event's record in `records`. `untyped` holds the indexes
     of the records that were skipped because they have no type, and `unhandled` the indexes and types of
     those that have no handler.
     """
@@ -52,10 +52,12 @@ class RecordBatch:
     untyped: list[int]
     unhandled: list[tuple[int, bytes]] = field(default_factory=list)
 
-    def before(self, place: int) -> RecordBatch:
-        events = [event for event in self.events if event._place < place]
-        unhandled = [(at, kind) for at, kind in self.unhandled if at < place]
-        return RecordBatch(self.records[:place], events, [at for at in self.untyped if at < place], unhandled)
+    def before(self, index: int) -> RecordBatch:
+        """Return the part of the batch that precedes the record at `index`."""
+        events = [event for event in self.events if event._index < index]
+        unhandled = [(at, raw_type) for at, raw_type in self.unhandled if at < index]
+        untyped = [at for at in self.untyped if at < index]
+        return RecordBatch(self.records[:index], events, untyped, unhandled)
 
 
 class EventReader:
@@ -78,10 +80,12 @@ class EventReader:
         self._counters = counters
         self._layout = layout
         self._failure: Exception | None = None  # of a decoder in this batch, for a reason outside the record
-        self._id_location, self._type_location = f"header {ID_HEADER}", f"header {TYPE_HEADER}"
+        self._id_location = f"header {ID_HEADER}"
+        self._type_location = f"header {TYPE_HEADER}"
         if layout is not None:
-            self._id_location, self._type_location = layout.where("id"), layout.where("type")
-            if [str(place) for place in layout.locations["type"][1:][-1:]] == ["topic"]:
+            self._id_location = layout.where("id")
+            self._type_location = layout.where("type")
+            if _falls_back_to_topic(layout):
                 self._type_location += (
                     " (the topic name counts as a type only if a handler is registered for it)"
                 )
@@ -94,12 +98,14 @@ class EventReader:
 
         Raises UntypedRecords if this reader has never seen a record with an event type.
         """
-        handlers, new = self._routes.by_type, Event.__new__
+        handlers = self._routes.by_type
+        new = Event.__new__
         usual_type = TYPE_HEADER if self._layout is None else None
         events: list[Event] = []
-        batch, self._failure = RecordBatch(messages, events, []), None
+        batch = RecordBatch(messages, events, [])
+        self._failure = None
         next_headers = map(Message.headers, messages).__next__  # see `ask_headers`; this costs less
-        for place, message in enumerate(messages):
+        for index, message in enumerate(messages):
             try:
                 headers: Any = next_headers()
             except HEADER_ERRORS:
@@ -107,28 +113,30 @@ class EventReader:
                 headers = None
             # Fast path for native outbox records. It is inlined because it runs for every event.
             if headers.__class__ is list and len(headers) > 1:
-                (first, text), (second, kind) = headers[0], headers[1]
-                route = handlers.get(kind) if second == usual_type and first == ID_HEADER else None
+                (first, text), (second, raw_type) = headers[0], headers[1]
+                route = handlers.get(raw_type) if second == usual_type and first == ID_HEADER else None
                 if route is not None and text.__class__ is bytes and len(text) == 36:
                     event = new(Event)
                     event.message = message
-                    event._place = place
+                    event._index = index
                     event._packed_id = packed = packed_uuid(text)
                     event._route = route
                     if packed > NIL:
                         events.append(event)
                         continue
-                elif route is None and second == usual_type and self._is_unhandled(kind):
-                    batch.unhandled.append((place, kind))
+                elif route is None and second == usual_type and self._is_unhandled(raw_type):
+                    batch.unhandled.append((index, raw_type))
                     continue
-            self._read_other(batch, place)
+            self._read_other(batch, index)
         if not self._typed:
             self._require_types(batch)
         return batch
 
     def first_undecoded(self, batch: RecordBatch) -> tuple[Event, Exception] | None:
         """Return the first event that could not be decoded for a reason outside its record, and why."""
-        for event in batch.events if self._layout is not None else ():
+        if self._layout is None:
+            return None
+        for event in batch.events:
             error = getattr(event, "error", None)
             if error is not None and not isinstance(error, Reject):
                 return event, error
@@ -144,8 +152,8 @@ class EventReader:
     def count_skipped(self, batch: RecordBatch) -> None:
         self._counters.untyped += len(batch.untyped)
         self._counters.skipped += len(batch.records) - len(batch.events) - len(batch.untyped)
-        for place, kind in batch.unhandled:
-            self._counters.skipped_types.note(batch.records[place], kind, self._routes.ignored)
+        for index, raw_type in batch.unhandled:
+            self._counters.skipped_types.note(batch.records[index], raw_type, self._routes.ignored)
 
     def accepts_stale(self, event: Event) -> bool:
         """Apply the `stale` policy to an event that the inbox may have forgotten; return whether to keep it.
@@ -161,13 +169,13 @@ class EventReader:
         event._route = self._routes.stale
         return True
 
-    def _is_unhandled(self, kind: bytes | None) -> bool:
-        return self._typed and unless_blank(kind) is not None and self._routes.find(kind) is None
+    def _is_unhandled(self, raw_type: bytes | None) -> bool:
+        return self._typed and unless_blank(raw_type) is not None and self._routes.find(raw_type) is None
 
-    def _read_other(self, batch: RecordBatch, place: int) -> None:
-        if self._layout is not None and self._layout.holds_no_event(batch.records[place].value()):
+    def _read_other(self, batch: RecordBatch, index: int) -> None:
+        if self._layout is not None and self._layout.holds_no_event(batch.records[index].value()):
             return
-        event = self._identified(batch.records[place])
+        event = self._identified(batch.records[index])
         route: Route | None
         if getattr(event, "error", None) is not None:
             route = _RAISE_ERROR
@@ -175,15 +183,16 @@ class EventReader:
             self._typed = True
             route = self._routes.find(event.raw_type)
             if route is None:
-                batch.unhandled.append((place, event.raw_type or b""))
+                batch.unhandled.append((index, event.raw_type or b""))
         elif read_headers(event.message) is None:
             route = REJECT_UNREADABLE
         else:
             self._note_untyped(event.message, event.record_headers)
             if (route := self._routes.untyped) is None:
-                batch.untyped.append(place)
+                batch.untyped.append(index)
         if route is not None:
-            event._place, event._route = place, route
+            event._index = index
+            event._route = route
             batch.events.append(event)
             if route is not _RAISE_ERROR:
                 self._note_id(event)
@@ -200,7 +209,8 @@ class EventReader:
         event = MappedEvent(message, self._layout)
         if self._failure is None:
             event.identify(self._id_rules)
-            self._failure = None if isinstance(event.error, Reject) else event.error
+            if not isinstance(event.error, Reject):
+                self._failure = event.error
         else:
             event.fail(self._failure, self._id_rules)
         return event
@@ -213,22 +223,24 @@ class EventReader:
         A consumer can be configured to fall back to the topic name when a record has no type. That would
         hide a wrong header. The fallback therefore counts as a type only if a handler is registered for it.
         """
-        kind = event.raw_type
-        if kind is None or self._layout is None or kind in self._routes.by_type:
-            return kind is not None
-        return len(self._layout.locations["type"]) == 1 or kind != event.position[0].encode()
+        raw_type = event.raw_type
+        if raw_type is None:
+            return False
+        if self._layout is None or raw_type in self._routes.by_type:
+            return True
+        return len(self._layout.locations["type"]) == 1 or raw_type != event.position[0].encode()
 
     def _require_types(self, batch: RecordBatch) -> None:
         self._typed = any(event.raw_type is not None for event in batch.events)
-        records = (batch.records[place] for place in batch.untyped)
-        untyped = next((one for one in records if not _is_internal(one, read_headers(one) or [])), None)
+        records = (batch.records[index] for index in batch.untyped)
+        untyped = next((record for record in records if not _is_internal(record)), None)
         if untyped is None or self._typed or not self._routes.stops_untyped:
             return
         names = [name for name, _ in read_headers(untyped) or []]
         likely = [name for name in dict.fromkeys(names) if _may_be_type(name)]
         location = repr(f"header:{likely[0]}") if len(likely) == 1 else "..."
         raise UntypedRecords(
-            f"no record so far has an event type: {_place(untyped)} has no "
+            f"no record so far has an event type: {_name_of(untyped)} has no "
             f"{self._type_location}; {_listed(names)}",
             remedy=f"set the location of the type with record=RecordLayout(type={location}), "
             'or set Policies(untyped="skip") or "dead_letter" if these records are meant for others',
@@ -240,7 +252,7 @@ class EventReader:
             return
         self._untyped_topics.add(topic)
         names = _listed([name for name, _ in headers])
-        log.warning("%s has no event type (%s); %s", _place(message), self._type_location, names)
+        log.warning("%s has no event type (%s); %s", _name_of(message), self._type_location, names)
 
     def _note_missing_id(self, event: Event) -> None:
         if not self._counters.without_id:
@@ -257,25 +269,30 @@ class EventReader:
         if not text.isdigit() or len(text) > _LONGEST_NUMBER:
             return
         topic, partition, offset = event.position
-        place, number = (topic, partition), int(text)
-        before, highest = self._highest.get(place, (-1, -1))
-        if offset <= before:
+        number = int(text)
+        last_offset, highest = self._highest.get((topic, partition), (-1, -1))
+        if offset <= last_offset:
             return  # delivered again
-        self._highest[place] = (offset, max(number, highest))
+        self._highest[topic, partition] = (offset, max(number, highest))
         if number >= highest:
             return
         self._counters.falling_ids += 1
-        if place not in self._falling:
-            self._falling.add(place)
+        if (topic, partition) not in self._falling:
+            self._falling.add((topic, partition))
             log.warning(
                 "%s has the id %d after %d: either two transactions committed out of id order, or the ids "
                 "were reset (RESTART IDENTITY, a restore). If the ids were reset, new events are "
                 "mistaken for duplicates until id_scope gives the topic a new scope",
-                _place(event.message), number, highest, extra=log_fields(event),
+                _name_of(event.message), number, highest, extra=log_fields(event),
             )  # fmt: skip
 
 
-def _is_internal(message: Message, headers: Headers) -> bool:
+def _falls_back_to_topic(layout: RecordLayout) -> bool:
+    locations = layout.locations["type"]
+    return len(locations) > 1 and str(locations[-1]) == "topic"
+
+
+def _is_internal(message: Message) -> bool:
     """Return whether a record without a type is a housekeeping record rather than an event.
 
     There are three kinds:
@@ -285,6 +302,7 @@ def _is_internal(message: Message, headers: Headers) -> bool:
     - tombstones without headers, which only delete a key from a compacted topic.
     """
     topic = message.topic() or ""
+    headers = read_headers(message)
     housekeeping = topic.endswith((".message", "_heartbeat"))
     return topic.startswith("__") or (not headers and (message.value() is None or housekeeping))
 
@@ -294,7 +312,7 @@ def _may_be_type(name: str) -> bool:
     return flat.endswith("type") and not flat.endswith("contenttype")
 
 
-def _place(message: Message) -> str:
+def _name_of(message: Message) -> str:
     return f"record {message.topic()}/{message.partition()}/{message.offset()}"
 
 

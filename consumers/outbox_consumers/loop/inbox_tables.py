@@ -48,28 +48,31 @@ class InboxTables:
         The inbox is read first. After a rebalance the former owner may still be parking an event; if that is
         seen as a duplicate, its key is then seen as parked.
         """
-        now, statements = time.monotonic(), OwnStatements(self.bookkeeping.connection())
+        now = time.monotonic()
+        statements = OwnStatements(self.bookkeeping.connection())
         duplicates = self.inbox.handled(statements, events)
         self.inbox.renew(statements, duplicates)
-        new = [event for event in events if event._packed_id not in duplicates] if duplicates else events
+        new = events
+        if duplicates:
+            new = [event for event in events if event._packed_id not in duplicates]
         for event in self.inbox.stale(statements, new):
             if not self.accepts_stale(event):
                 duplicates.add(event._packed_id)
         waiting = {event._packed_id for event in self.parked.waiting(statements, new)}
         return Lookup(now, duplicates, waiting - duplicates)
 
-    def has_any(self, events: Sequence[Event]) -> bool:
+    def is_any_claimed(self, events: Sequence[Event]) -> bool:
         """Return whether one of the events is in the inbox."""
         return bool(self.inbox.handled(OwnStatements(self.bookkeeping.connection()), events))
 
     def park_behind(self, events: Sequence[Event]) -> None:
         """Claim and park events whose keys have parked events."""
         with self.bookkeeping.transaction() as transaction:
-            fresh = self.inbox.claim(transaction, events)
-            for event in fresh:
+            claimed = self.inbox.claim(transaction, events)
+            for event in claimed:
                 self.parked.park(transaction, event)
-        self.counters.parked += len(fresh)
-        self.counters.duplicates += len(events) - len(fresh)
+        self.counters.parked += len(claimed)
+        self.counters.duplicates += len(events) - len(claimed)
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
         """Claim and park a failed event, to be retried in `delay` seconds. Does nothing for a duplicate."""

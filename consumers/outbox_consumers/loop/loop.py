@@ -20,10 +20,10 @@ from confluent_kafka import Message
 
 from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory
 from outbox_consumers.handlers.executor import CHECK_SECONDS
-from outbox_consumers.loop.backlog import Backlog
 from outbox_consumers.loop.dispatcher import Dispatcher
 from outbox_consumers.loop.event_reader import EventReader, RecordBatch
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, Partition
+from outbox_consumers.loop.undecoded import UndecodedRecords
 from outbox_consumers.processes.health import ProcessState
 
 FINISH_SECONDS: Final = 20.0  # for running handlers, at a stop and when their partition is revoked
@@ -34,37 +34,38 @@ LAG_SECONDS: Final = 1.0  # between two updates of the lag
 class Loop:
     """One run of a consumer, from joining the group to leaving it.
 
-    `batch_size` limits the records of a fetch, and `budget` the seconds that it may wait between two polls.
+    `batch_size` limits the records of a fetch, and `poll_budget` the seconds between two polls.
     """
 
     def __init__(
         self,
-        source: GroupMember,
+        member: GroupMember,
         reader: EventReader,
         dispatcher: Dispatcher,
         state: ProcessState,
         *,
         batch_size: int,
-        budget: float,
+        poll_budget: float,
     ) -> None:
-        self._source = source
+        self._member = member
         self._reader = reader
         self._dispatcher = dispatcher
         self._schedule = dispatcher.schedule
         self._state = state
         self._batch_size = batch_size
-        self._budget = budget
-        self._window = max(batch_size, dispatcher.concurrency)
-        self._backlog = Backlog()
-        self._full: set[Partition] = set()
-        self._lag_at = 0.0
+        self._poll_budget = poll_budget
+        self._resume_at_size = max(batch_size, dispatcher.concurrency)  # unfinished events of a partition
+        self._pause_above_size = 2 * self._resume_at_size
+        self._undecoded = UndecodedRecords()
+        self._paused: set[Partition] = set()
+        self._next_lag_update = 0.0
 
     def run(self, stopping: Callable[[], bool]) -> None:
         """Handle records until `stopping` returns true.
 
         Running handlers are finished first. Events that wait are dropped, and Kafka delivers them again.
         """
-        self._source.before_revoking = self._finish
+        self._member.before_revoking = self._finish
         try:
             self._dispatcher.open(stopping)
             while not stopping():
@@ -74,78 +75,95 @@ class Loop:
             try:
                 self._finish()
             finally:
-                self._source.before_revoking = None
+                self._member.before_revoking = None
                 with suppress(psycopg.Error):
                     self._dispatcher.close()
-                self._source.close()
+                self._member.close()
 
     def _run_once(self) -> None:
-        dispatcher, now = self._dispatcher, time.monotonic()
-        hungry = dispatcher.hungry
-        if hungry and not dispatcher.busy:
-            wait = self._backlog.seconds_until_due(now, dispatcher.seconds_until_due(now, POLL_SECONDS))
-            self._poll(self._batch_size, wait)
-        elif now >= self._state.polled_at + (BUSY_POLL_SECONDS if hungry else POLL_SECONDS):
-            self._poll(self._batch_size if hungry else 1, 0.0)  # one record, only to stay in the group
-        dispatcher.start()
-        dispatcher.collect(BUSY_POLL_SECONDS if dispatcher.hungry else CHECK_SECONDS)
-        self._state.database = not dispatcher.outage
+        self._poll_if_due()
+        self._dispatcher.start_calls()
+        self._dispatcher.collect_calls(BUSY_POLL_SECONDS if self._dispatcher.wants_events else CHECK_SECONDS)
+        self._state.database = not self._dispatcher.outage.active
 
-    def _poll(self, limit: int, wait: float) -> None:
-        self._store()
-        messages = self._source.fetch(limit, wait)
-        now = self._state.polled_at = time.monotonic()
-        self._state.kafka = self._source.reachable
-        if changed := self._source.changed_partitions():
-            self._backlog.drop(changed)
+    def _poll_if_due(self) -> None:
+        now = time.monotonic()
+        since_last_poll = now - self._state.polled_at
+        if not self._dispatcher.wants_events:
+            if since_last_poll >= POLL_SECONDS:
+                self._poll(limit=1, wait=0.0)  # only to stay in the group
+        elif self._dispatcher.busy:
+            if since_last_poll >= BUSY_POLL_SECONDS:
+                self._poll(limit=self._batch_size, wait=0.0)
+        else:  # idle, so wait for records until a retry is due
+            wait = self._dispatcher.seconds_until_due(now, POLL_SECONDS)
+            wait = self._undecoded.seconds_until_due(now, wait)
+            self._poll(limit=self._batch_size, wait=wait)
+
+    def _poll(self, *, limit: int, wait: float) -> None:
+        self._store_offsets()
+        messages = self._member.fetch(limit, wait)
+        now = time.monotonic()
+        self._state.polled_at = now
+        self._state.kafka = self._member.reachable
+        if changed := self._member.changed_partitions():
+            self._undecoded.drop(changed)
             self._dispatcher.drop(changed)
         self._read(messages)
-        for held in self._backlog.take_due(now):
-            self._read(held.messages[:1], held.history)
+        for held in self._undecoded.take_due(now):
+            self._read(held.messages[:1], held.history)  # the failures are those of the first record
             self._read(held.messages[1:])
-        self._pause()
-        if now >= self._lag_at:
-            self._lag_at = now + LAG_SECONDS
-            self._state.lag = self._source.lag()
+        self._pause_full_partitions()
+        if now >= self._next_lag_update:
+            self._next_lag_update = now + LAG_SECONDS
+            self._state.lag = self._member.lag()
 
     def _read(self, messages: list[Message], history: FailureHistory = NO_FAILURES) -> None:
-        """Add records to the schedule. One that cannot be decoded yet goes into the backlog."""
-        while messages := self._backlog.hold_or_return(messages):
+        """Add records to the schedule. One that cannot be decoded yet is held, with those behind it."""
+        while messages := self._undecoded.hold_or_return(messages):
             batch = self._reader.read(messages)
             if undecoded := self._reader.first_undecoded(batch):
                 event, error = undecoded
-                batch = batch.before(event._place)
-                self._backlog.hold(event.message, *self._dispatcher.retry_of_undecoded(event, error, history))
+                batch = batch.before(event._index)
+                retry = self._dispatcher.retry_of_undecoded(event, error, history)
+                self._undecoded.hold(event.message, retry.due, retry.history)
             self._reader.count_skipped(batch)
-            self._add(batch)
-            messages = messages[len(batch.records) + 1 :]
+            self._add_to_schedule(batch)
+            messages = messages[len(batch.records) + 1 :]  # those after the undecoded record, if any
 
-    def _add(self, batch: RecordBatch) -> None:
-        records, places = batch.records, [event._place for event in batch.events]
+    def _add_to_schedule(self, batch: RecordBatch) -> None:
+        """Add each run of consecutive records of one partition, with its events."""
+        records = batch.records
+        indexes = [event._index for event in batch.events]
         partitions: Any = zip(map(Message.topic, records), map(Message.partition, records), strict=True)
-        first = 0
+        start = 0
         for partition, run in groupby(partitions):
-            end = first + len(list(run))
-            events = batch.events[bisect_left(places, first) : bisect_left(places, end)]
-            self._dispatcher.counters.duplicates += self._schedule.add(
-                partition, records[first:end], events, first
-            )
-            first = end
+            end = start + len(list(run))
+            events = batch.events[bisect_left(indexes, start) : bisect_left(indexes, end)]
+            duplicates = self._schedule.add(partition, records[start:end], events, start)
+            self._dispatcher.counters.duplicates += duplicates
+            start = end
 
-    def _pause(self) -> None:
-        """Pause a partition at two windows of unfinished events, and resume it at one."""
-        sizes, undecoded = self._schedule.sizes(), self._backlog.sizes()
+    def _pause_full_partitions(self) -> None:
+        """Stop fetching from partitions with many unfinished events, until half as many are left."""
+        unfinished = self._schedule.sizes()
+        undecoded = self._undecoded.sizes()
         for partition, size in undecoded.items():
-            sizes[partition] = sizes.get(partition, 0) + size
-        self._full = {p for p, size in sizes.items() if size > self._window * (1 if p in self._full else 2)}
-        self._source.pause(self._full)
+            unfinished[partition] = unfinished.get(partition, 0) + size
+        full = set()
+        for partition, size in unfinished.items():
+            limit = self._resume_at_size if partition in self._paused else self._pause_above_size
+            if size > limit:
+                full.add(partition)
+        self._paused = full
+        self._member.pause(full)
         self._state.held = self._schedule.held() + sum(undecoded.values())
 
-    def _store(self) -> None:
+    def _store_offsets(self) -> None:
         if finished := self._schedule.advance():
-            self._source.store(finished)
+            self._member.store(finished)
 
     def _finish(self, partitions: Collection[Partition] | None = None) -> None:
         """Let the running handlers of these partitions, or all, end, and store the offsets."""
-        self._dispatcher.finish(partitions, min(FINISH_SECONDS, self._budget))
-        self._store()
+        self._dispatcher.finish(partitions, min(FINISH_SECONDS, self._poll_budget))
+        self._store_offsets()

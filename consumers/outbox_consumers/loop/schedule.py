@@ -29,14 +29,16 @@ class EventQueue:
     key: Hashable
     events: list[Event]
     history: FailureHistory = NO_FAILURES  # of the first event
-    to_isolate: int = 0  # so many of the first events were in a batch that failed
+    to_isolate: int = 0  # so many of the first events were in a batch that failed, and are tried alone
     lookup: Lookup | None = None  # what the inbox said about all its events
 
 
 @dataclass(slots=True)
 class _Progress:
-    last: Message | None = None
-    stored: Message | None = None
+    """The state of one partition."""
+
+    last: Message | None = None  # the newest record received
+    stored: Message | None = None  # the record whose offset was last stored
     queues: dict[Hashable, EventQueue] = field(default_factory=dict)
     size: int = 0  # unfinished events
 
@@ -47,10 +49,10 @@ class Schedule:
     def __init__(self, *, by_key: bool) -> None:
         self._by_key = by_key
         self._partitions: dict[Partition, _Progress] = {}
-        self._ids: set[bytes] = set()
-        self._arrived = 0
-        self._ready: list[tuple[int, EventQueue]] = []  # a heap
-        self._later: list[tuple[float, int, EventQueue]] = []  # a heap
+        self._ids: set[bytes] = set()  # of the unfinished events
+        self._arrived = 0  # records so far
+        self._ready: list[tuple[int, EventQueue]] = []  # a heap, by the arrival of the first event
+        self._later: list[tuple[float, int, EventQueue]] = []  # a heap, by the time of the retry
 
     def __contains__(self, queue: EventQueue) -> bool:
         progress = self._partitions.get(queue.partition)
@@ -73,32 +75,31 @@ class Schedule:
         return sum(len(queue.events) for *_, queue in self._later)
 
     def add(
-        self, partition: Partition, records: Sequence[Message], events: Sequence[Event], first: int = 0
+        self, partition: Partition, records: Sequence[Message], events: Sequence[Event], first_index: int = 0
     ) -> int:
         """Add the next records of a partition, and the events that were read from them.
 
-        An event's `_place` is that of its record, where `records[0]` has the place `first`. It becomes its
-        place in the order of arrival. Returns how many events were left out because an unfinished one has the
-        same id.
+        An event's `_index` is that of its record in a batch, in which `records[0]` has `first_index`.
+        Returns how many events were left out because an unfinished one has the same id.
         """
         progress = self._partitions.setdefault(partition, _Progress())
-        fresh = []
+        new_events = []
         for event in events:
             if event._packed_id not in self._ids:
                 self._ids.add(event._packed_id)
-                place = event._place - first
-                event._previous = records[place - 1] if place else progress.last
-                event._place = self._arrived + place
-                fresh.append(event)
+                index = event._index - first_index
+                event._previous = records[index - 1] if index else progress.last
+                event._arrival = self._arrived + index
+                new_events.append(event)
         self._arrived += len(records)
         progress.last = records[-1]
-        progress.size += len(fresh)
+        progress.size += len(new_events)
         if self._by_key:
-            for event in fresh:
-                self._append(partition, event.raw_key or event._place, [event])
-        elif fresh:
-            self._append(partition, None, fresh)
-        return len(events) - len(fresh)
+            for event in new_events:
+                self._append(partition, event.raw_key or event._arrival, [event])  # without a key, alone
+        elif new_events:
+            self._append(partition, None, new_events)
+        return len(events) - len(new_events)
 
     def _append(self, partition: Partition, key: Hashable, events: list[Event]) -> None:
         queues = self._partitions[partition].queues
@@ -110,9 +111,18 @@ class Schedule:
             queue.lookup = None
 
     def take(self, now: float) -> EventQueue | None:
-        while self._later and self._later[0][0] <= now:
-            heapq.heappush(self._ready, heapq.heappop(self._later)[1:])
-        return heapq.heappop(self._ready)[1] if self._ready else None
+        """Return the ready queue whose first event is the oldest. It is out until `put_back`."""
+        while self._later and self._next_due() <= now:
+            _, arrival, queue = heapq.heappop(self._later)
+            heapq.heappush(self._ready, (arrival, queue))
+        if not self._ready:
+            return None
+        _, queue = heapq.heappop(self._ready)
+        return queue
+
+    def _next_due(self) -> float:
+        due, _, _ = self._later[0]
+        return due
 
     def finish(self, queue: EventQueue, events: Sequence[Event]) -> None:
         """Remove some events from a queue that was taken."""
@@ -120,7 +130,7 @@ class Schedule:
             return
         if queue.events[0] is events[0]:
             queue.history = NO_FAILURES
-        if queue.events[len(events) - 1] is events[-1]:
+        if queue.events[len(events) - 1] is events[-1]:  # they are the first ones, as usual
             del queue.events[: len(events)]
         else:
             finished = set(events)
@@ -136,9 +146,9 @@ class Schedule:
         if not queue.events:
             del self._partitions[queue.partition].queues[queue.key]
         elif due:
-            heapq.heappush(self._later, (due, queue.events[0]._place, queue))
+            heapq.heappush(self._later, (due, queue.events[0]._arrival, queue))
         else:
-            heapq.heappush(self._ready, (queue.events[0]._place, queue))
+            heapq.heappush(self._ready, (queue.events[0]._arrival, queue))
 
     def drop(self, partitions: Collection[Partition]) -> None:
         """Forget all about these partitions. Queues of theirs that were taken are ignored from now on."""
@@ -152,9 +162,12 @@ class Schedule:
         """Return the record up to which a partition is finished, for those that moved since the last call."""
         moved = []
         for progress in self._partitions.values():
-            record = progress.last
-            if firsts := [queue.events[0] for queue in progress.queues.values() if queue.events]:
-                record = min(firsts, key=lambda event: event._place)._previous
+            heads = [queue.events[0] for queue in progress.queues.values() if queue.events]
+            if heads:
+                oldest_unfinished = min(heads, key=lambda event: event._arrival)
+                record = oldest_unfinished._previous
+            else:
+                record = progress.last
             if record is not None and record is not progress.stored:
                 progress.stored = record
                 moved.append(record)
@@ -163,4 +176,6 @@ class Schedule:
     def seconds_until_due(self, now: float, longest: float) -> float:
         if self._ready:
             return 0.0
-        return max(0.0, min(longest, self._later[0][0] - now)) if self._later else longest
+        if not self._later:
+            return longest
+        return max(0.0, min(longest, self._next_due() - now))

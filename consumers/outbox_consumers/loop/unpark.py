@@ -41,6 +41,11 @@ class TakenEvent:
     event: Event
     route: Route
 
+    @property
+    def has_new_id(self) -> bool:
+        """Whether its id could be read only now, so that the inbox has no claim for that id yet."""
+        return self.event._packed_id != self.parked.event._packed_id
+
 
 class Unparker:
     """Retries parked events. An event is locked while it is handled, so that only one process handles it."""
@@ -55,7 +60,7 @@ class Unparker:
         self._unfinished: list[ParkedEvent] = []  # attempts without a result that must not count as crashes
 
     def take(self) -> TakenEvent | None:
-        """Return the next parked event that is due, if any. Pass it to `handle`, and then to `settle`."""
+        """Return the next parked event that is due, if any. Pass it to `handle`, and then to `conclude`."""
         self._give_back()
         while True:
             with self._bookkeeping.transaction() as transaction:
@@ -67,7 +72,7 @@ class Unparker:
                 self._add_dead_letter(parked, replace(parked.history, attempts=attempts), problem)
                 continue
             taken = self._with_route(parked)
-            if taken.event._packed_id == parked.event._packed_id or not self._tables.has_any([taken.event]):
+            if not taken.has_new_id or not self._tables.is_any_claimed([taken.event]):
                 return taken
             with self._bookkeeping.transaction() as transaction:  # decoded again, it is a duplicate
                 run(transaction, self._parked.removing(parked))
@@ -80,24 +85,24 @@ class Unparker:
         async def remove(transaction: HandlerTransaction) -> None:
             if not await run_async(transaction, self._parked.removing(taken.parked)):
                 raise Superseded
-            if taken.event._packed_id != taken.parked.event._packed_id:
+            if taken.has_new_id:
                 transaction.send_with_commit(self._tables.inbox.claim_one(taken.event))
 
         try:
-            await self._attempts.make(call, taken.route, [taken.event], None, before=remove)
+            await self._attempts.make(call, taken.route, [taken.event], record=None, before=remove)
         except psycopg.errors.ActiveSqlTransaction:  # to set an isolation level, the handler has to be first
-            await self._attempts.make(call, taken.route, [taken.event], remove)
+            await self._attempts.make(call, taken.route, [taken.event], record=remove)
         self._tables.counters.unparked += 1
         self._tables.count_handled([taken.event])
 
-    def settle(self, taken: TakenEvent, error: BaseException | None) -> None:
+    def conclude(self, taken: TakenEvent, error: BaseException | None) -> None:
         """Postpone an event whose attempt has failed, or make it a dead letter. Raises any other error."""
         if error is None:
             return
         self._unfinished.append(taken.parked)
         try:
             if isinstance(error, Exception) and not isinstance(error, Superseded):
-                self._resolve(taken, error)
+                self._apply_policy(taken, error)
                 self._unfinished.remove(taken.parked)
         finally:
             self._give_back()
@@ -113,8 +118,9 @@ class Unparker:
             return TakenEvent(parked, parked.event, _raising(error))
         return TakenEvent(parked, event, route)
 
-    def _resolve(self, taken: TakenEvent, error: Exception) -> None:
-        failure, parked = classify_attempt(error), taken.parked
+    def _apply_policy(self, taken: TakenEvent, error: Exception) -> None:
+        parked = taken.parked
+        failure = classify_attempt(error)
         if failure.kind is FailureKind.OUTAGE:
             raise error
         policy = FailurePolicy.of_parked_event(taken.route.on_failure, self._retry)

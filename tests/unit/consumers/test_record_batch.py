@@ -45,8 +45,8 @@ def test_events_know_the_places_of_their_records() -> None:
         record(4, b"Placed"),
     ]
     batch = reader(counters).read(records)
-    assert [event._place for event in batch.events] == [1, 2, 4]
-    assert all(batch.records[event._place] is event.message for event in batch.events)
+    assert [event._index for event in batch.events] == [1, 2, 4]
+    assert all(batch.records[event._index] is event.message for event in batch.events)
 
 
 def test_a_batch_is_cut_in_front_of_a_place() -> None:
@@ -55,7 +55,7 @@ def test_a_batch_is_cut_in_front_of_a_place() -> None:
     batch = events.read(
         [record(0, b"Other"), record(1, b"Placed"), record(2, b"Other"), record(3, b"Placed")]
     )
-    done = batch.before(batch.events[1]._place)
+    done = batch.before(batch.events[1]._index)
     assert (len(done.records), offsets(list(done.events))) == (3, [1])
     events.count_skipped(done)
     assert counters.skipped == 2

@@ -53,7 +53,7 @@ class ScheduleModel(RuleBasedStateMachine):
             event = Event(
                 "Placed", id=event_id, key=key, topic="orders", partition=partition[1], offset=number
             )
-            event._place = place
+            event._index = place
             queue = (partition, key or number) if self.by_key else partition
             self.records.append(Record(event, partition, queue, finished=key == "skip" or bool(original)))
             events += [] if key == "skip" else [event]

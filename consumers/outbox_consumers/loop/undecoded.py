@@ -20,7 +20,7 @@ class HeldRecords:
     history: FailureHistory  # of the first record
 
 
-class Backlog:
+class UndecodedRecords:
     """Records held in memory until they are read again. Their keys are unknown, so their partitions wait."""
 
     def __init__(self) -> None:
@@ -40,7 +40,10 @@ class Backlog:
         free: list[Message] = []
         for message in messages:
             held = self._held.get(partition_of(message))
-            (free if held is None else held.messages).append(message)
+            if held is None:
+                free.append(message)
+            else:
+                held.messages.append(message)
         return free
 
     def drop(self, partitions: Iterable[Partition]) -> None:

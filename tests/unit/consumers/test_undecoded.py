@@ -5,7 +5,7 @@ from __future__ import annotations
 from confluent_kafka import Message
 
 from outbox_consumers.failures.dead_letter import FailureHistory
-from outbox_consumers.loop.backlog import Backlog
+from outbox_consumers.loop.undecoded import UndecodedRecords
 
 
 def record(partition: int, offset: int) -> Message:
@@ -17,18 +17,18 @@ def offsets(messages: list[Message]) -> list[tuple[int | None, int | None]]:
 
 
 def test_records_of_a_held_partition_are_held_behind_the_failing_one_until_it_is_due() -> None:
-    backlog = Backlog()
-    backlog.hold(record(0, 5), due=10, history=FailureHistory(1))
-    assert offsets(backlog.hold_or_return([record(0, 6), record(1, 1), record(0, 7)])) == [(1, 1)]
-    assert (backlog.sizes(), backlog.take_due(9)) == ({("t", 0): 3}, [])
-    assert [backlog.seconds_until_due(now, longest=1) for now in (5, 9.5, 11)] == [1, 0.5, 0]
-    (held,) = backlog.take_due(10)
+    undecoded = UndecodedRecords()
+    undecoded.hold(record(0, 5), due=10, history=FailureHistory(1))
+    assert offsets(undecoded.hold_or_return([record(0, 6), record(1, 1), record(0, 7)])) == [(1, 1)]
+    assert (undecoded.sizes(), undecoded.take_due(9)) == ({("t", 0): 3}, [])
+    assert [undecoded.seconds_until_due(now, longest=1) for now in (5, 9.5, 11)] == [1, 0.5, 0]
+    (held,) = undecoded.take_due(10)
     assert (offsets(held.messages), held.history.attempts) == ([(0, 5), (0, 6), (0, 7)], 1)
-    assert backlog.sizes() == {}
+    assert undecoded.sizes() == {}
 
 
 def test_the_records_of_a_revoked_partition_are_discarded() -> None:
-    backlog = Backlog()
-    backlog.hold(record(0, 5), due=0, history=FailureHistory(1))
-    backlog.drop([("t", 0), ("t", 7)])
-    assert backlog.take_due(100) == []
+    undecoded = UndecodedRecords()
+    undecoded.hold(record(0, 5), due=0, history=FailureHistory(1))
+    undecoded.drop([("t", 0), ("t", 7)])
+    assert undecoded.take_due(100) == []
