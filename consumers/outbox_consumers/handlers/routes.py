@@ -111,7 +111,7 @@ class Routes:
         self.trusts_stale = policies.stale == "process"
         self.stale = REJECT_STALE if policies.stale == "dead_letter" else None
 
-    def ignore(self, event_types: Iterable[str | type]) -> None:
+    def ignore(self, event_types: Iterable[object]) -> None:
         """Skip these types. Raises UsageError for one that has a handler."""
         for declared in event_types:
             if isinstance(declared, list | tuple | set):

@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 from fixtures.consumer import Bench, running
-from outbox_consumers import Event, Reject
+from outbox_consumers import DeadLetterLimit, Event, Reject
 from outbox_consumers.failures.dead_letter import (
-    DeadLetterLimit,
     DeadLetterLimiter,
     DeadLetters,
     FailureHistory,

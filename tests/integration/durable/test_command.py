@@ -19,10 +19,9 @@ import pytest
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench
-from outbox_consumers import DurableInbox, Event, Job, Reject
+from outbox_consumers import DeadLetterLimit, DurableInbox, Event, Job, Reject
 from outbox_consumers.durable import steps
 from outbox_consumers.failures.dead_letter import (
-    DeadLetterLimit,
     DeadLetterLimiter,
     DeadLetters,
     FailureHistory,
