@@ -21,7 +21,8 @@ docs: install ## build the documentation site into build/docs; warnings and brok
 check: install ## lint, unit and architecture tests: no server, under a minute
 	@scripts/check
 
-test: lint ## lint and the quick tier: every part on real servers, with one recovery, one switch and one run under kills
+test: install ## lint and the quick tier: every part on real servers, with one recovery, one switch and one run under kills
+	@scripts/test prepare & scripts/lint; linted=$$?; wait $$! && exit $$linted
 	@scripts/test quick
 
 test-slow: install ## the slow tier: all other tests, and the wheel on the newest Python

@@ -87,6 +87,7 @@ def _comparable(record: Arrival, *, timed: bool) -> Arrival:
     )
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("name", FORMATS)
 def test_the_same_bytes(own_pipeline: Pipeline, name: str) -> None:
     key, payload, record = FORMATS[name]

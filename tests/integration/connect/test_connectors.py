@@ -231,6 +231,7 @@ def test_an_unreachable_connect_is_one_line_without_credentials(pipeline: Pipeli
     assert "hunter2" not in ran.text
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("content", "problem"),
     [

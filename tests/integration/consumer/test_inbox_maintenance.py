@@ -69,6 +69,7 @@ def days(bench: Bench) -> set[int]:
         return {(p.day - NOW.date()).days for p in retention.partitions(conn, "inbox") if p.day is not None}
 
 
+@pytest.mark.slow
 def test_several_processes_drop_the_expired_days_and_create_the_coming_ones(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:

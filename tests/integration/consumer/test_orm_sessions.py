@@ -70,6 +70,7 @@ def working(bench: Bench, durable: DurableInbox) -> Iterator[None]:
         worker.join(PATIENCE_SECONDS)
 
 
+@pytest.mark.sampled(every=3)
 def test_lost_connections_deadlocks_and_redrives_repeat_no_effect(bench: Bench, orm: Orm) -> None:
     """One attempt is all that an event has, so neither of the first two may count as one."""
     app = app_of(bench, orm.sessions)
@@ -120,6 +121,7 @@ def test_a_handler_that_idles_too_long_fails_instead_of_looking_like_an_outage(
     assert outcomes(bench) == []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("name", ["async asyncpg", "async psycopg"])
 def test_a_cancellation_at_any_step_leaves_the_pool_clean(bench: Bench, name: str) -> None:
     """A connection whose BEGIN was cancelled would turn the next event's commit into that of a savepoint."""
@@ -409,6 +411,7 @@ def refusal(bench: Bench, sessions: object, **settings: Any) -> str:
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_sessions_that_cannot_hold_a_claim_are_refused_at_the_start(
     bench: Bench, new_database: Callable[[Stack], Database]
 ) -> None:

@@ -63,6 +63,7 @@ def test_a_stop_ends_a_long_batch_between_two_handlers(bench: Bench) -> None:
     bench.applied_once()
 
 
+@pytest.mark.slow
 def test_a_stop_ends_the_work_on_parked_events(bench: Bench) -> None:
     app, mended = bench.app(), threading.Event()
 

@@ -180,6 +180,7 @@ def connected(database: Database, driver: str = "psycopg") -> Iterator[sqlalchem
         yield conn
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg", "offline"])
 def test_alembic_runs_the_scripts_on_every_driver(
     new_site: NewSite, postgres: Stack, new_database: Callable[[Stack], Database], tmp_path: Path, driver: str

@@ -92,6 +92,7 @@ def test_the_records_of_pruned_rows_are_not_unexpected(new_relayed: NewRelayed) 
     assert (books.delivered, books.pruned, books.unexpected) == (1, 3, 1)
 
 
+@pytest.mark.slow
 def test_an_outbox_of_many_days(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(archive=True, outbox={"partition": "daily"})
     relayed.write(500)

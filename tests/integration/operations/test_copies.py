@@ -215,6 +215,7 @@ def test_a_restore_under_another_name_and_address_takes_one_run(production: Pipe
         assert restored.run("destroy", "--yes").code == 0
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_relays_database_publishes_once_it_has_moved(own_pipeline: Pipeline) -> None:
     assert own_pipeline.run("relay", "--init", "--archive", "--stripes", "1").code == 0
     name = f"{own_pipeline.site.database.name}_copy"

@@ -71,6 +71,7 @@ def interrupted(
             yield err
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     ("arguments", "fine"),
     [

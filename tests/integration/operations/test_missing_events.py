@@ -169,6 +169,7 @@ def test_prune_beside_a_stopped_connector(connected: Relayed) -> None:
     assert ids_in(connected, "outbox") == connected.written.keys() - delivered
 
 
+@pytest.mark.slow
 def test_a_recreated_topic_beside_a_trimmed_one(new_relayed: NewRelayed) -> None:
     """What retention took from one topic is not published again, and excuses nothing in another."""
     relayed = new_relayed(archive=True, kafka={"aggregates": {"payment": {}}})

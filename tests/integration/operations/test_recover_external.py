@@ -45,6 +45,7 @@ def write(pipeline: Pipeline, aggregate_type: str = "order", key: str = "1", *, 
         outbox.add_many(conn, [event], keep=keep)
 
 
+@pytest.mark.slow
 def test_the_slot_is_held_while_rows_are_published(
     external: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:

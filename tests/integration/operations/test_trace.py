@@ -62,6 +62,7 @@ def test_an_event_from_its_row_to_its_group(new_relayed: NewRelayed, pipeline_na
     assert len(traced(relayed, event)[0]["records"]) == 2
 
 
+@pytest.mark.slow
 def test_events_without_rows_are_found_by_id_and_by_key(relayed: Relayed) -> None:
     relayed.write(30, keys=3)
     publish(relayed, Mode.DELETE)

@@ -15,6 +15,7 @@ from psycopg import sql
 
 from fixtures.provision import MAJORS
 from fixtures.stack import Stack
+from fixtures.tiers import on_each
 from outbox_connectors import record
 from outbox_connectors.definition import TableName
 from outbox_connectors.definition_file import loading
@@ -38,7 +39,7 @@ REQUIRED = ("id", "aggregate_type", "aggregate_id", "event_type", "event_version
 DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
 
 
-@pytest.fixture(scope="module", params=MAJORS, ids=lambda major: f"pg{major}")
+@pytest.fixture(scope="module", params=on_each(MAJORS), ids=lambda major: f"pg{major}")
 def session(
     request: pytest.FixtureRequest, postgres_server: Callable[[int], Stack]
 ) -> Iterator[psycopg.Connection]:

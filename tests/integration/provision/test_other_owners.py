@@ -39,6 +39,7 @@ def operator(
         thread.join()
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("pause_seconds", [0.02, 0.2, 0.5])
 def test_a_connector_that_an_operator_deletes_is_called_that_at_once(
     own_pipeline: Pipeline, pause_seconds: float
@@ -59,6 +60,7 @@ def test_a_connector_that_an_operator_deletes_is_called_that_at_once(
     assert time.monotonic() - started < TIMEOUT_SECONDS
 
 
+@pytest.mark.slow
 def test_a_configuration_that_an_operator_puts_back_is_no_success(own_pipeline: Pipeline) -> None:
     assert own_pipeline.run("apply", "--no-wait").code == 0
     name = own_pipeline.site.definition.connect.connector

@@ -75,6 +75,7 @@ def test_destroy_takes_what_apply_made_and_keeps_events(pipeline: Pipeline) -> N
     assert pipeline.run("apply", "--no-wait").code == 0, "and it can be made again"
 
 
+@pytest.mark.slow
 def test_an_owner_without_superuser_applies_and_destroys(
     pipeline: Pipeline, own_roles: Callable[[Stack, str], None]
 ) -> None:
@@ -184,6 +185,7 @@ def test_a_failed_task_is_named_and_started_again(pipeline: Pipeline) -> None:
     until(lambda: pipeline.plan() == {})
 
 
+@pytest.mark.slow
 def test_a_connector_that_was_stopped_stays_stopped(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     name = pipeline.site.definition.connect.connector
@@ -204,6 +206,7 @@ def test_a_connector_of_another_slot_is_not_taken_over(pipeline: Pipeline) -> No
     other.run("destroy", "--yes")
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize(
     ("config", "complaint"),
     [

@@ -15,6 +15,7 @@ from psycopg.pq import ExecStatus
 
 from fixtures.provision import PASSWORD, NewSite, Site, overlaid
 from fixtures.stack import Stack
+from fixtures.tiers import on_each
 from outbox_connectors.errors import Failed
 from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
@@ -95,6 +96,7 @@ def test_a_view_in_the_place_of_the_table(place: Site) -> None:
     assert "kind is view, expected table" in refusal(place).problem
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(
     ("change", "field", "remedy"),
     [
@@ -134,6 +136,7 @@ def test_another_limit_in_a_check_is_a_difference(place: Site) -> None:
     assert planned(place, "table").state is State.PRESENT, "the remedy mends it"
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize(
     "damage",
     [
@@ -301,6 +304,7 @@ def test_a_slot_in_use_is_not_waited_for_to_become_a_failover_slot(
 
 
 @pytest.mark.parametrize("major", [15, 17])
+@pytest.mark.slow
 def test_up_to_17_a_slot_older_than_its_publication_is_named(
     postgres_server: Callable[[int], Stack], new_site: NewSite, major: int
 ) -> None:
@@ -354,7 +358,7 @@ def limited(place: Site, own_roles: Callable[[Stack, str], None]) -> Callable[..
     return create
 
 
-@pytest.mark.parametrize("major", [16, 17, 18])
+@pytest.mark.parametrize("major", on_each([16, 17, 18]))
 def test_an_owner_with_createrole_and_replication_needs_no_superuser(
     limited: Callable[..., Site],
     new_site: NewSite,
@@ -392,6 +396,7 @@ def test_a_table_of_somebody_else(place: Site, limited: Callable[..., Site]) -> 
 
 
 @pytest.mark.parametrize("major", [14, 15])
+@pytest.mark.slow
 def test_before_16_only_a_superuser_makes_replication_roles(
     postgres_server: Callable[[int], Stack],
     new_site: NewSite,

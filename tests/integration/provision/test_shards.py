@@ -13,6 +13,7 @@ from psycopg.rows import TupleRow
 
 from fixtures.provision import MAJORS, NewSite, Site
 from fixtures.stack import Stack
+from fixtures.tiers import on_each
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused
 from outbox_pipeline import outbox, provision
@@ -28,7 +29,7 @@ from support.watch_samples import verdict
 Connection = psycopg.Connection[TupleRow]
 
 
-@pytest.fixture(params=[major for major in MAJORS if major >= 15], ids=lambda major: f"pg{major}")
+@pytest.fixture(params=on_each([major for major in MAJORS if major >= 15]), ids=lambda major: f"pg{major}")
 def filtering(request: pytest.FixtureRequest, postgres_server: Callable[[int], Stack]) -> Stack:
     """A PostgreSQL of each major that has row filters."""
     return postgres_server(request.param)

@@ -141,6 +141,7 @@ def test_a_squatted_name_beside_the_outbox_is_refused(attacked: Pipeline, kind: 
     refused(attacked, "belongs to role")
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("kind", ON_OURS)
 def test_code_of_another_role_on_our_table_is_refused(attacked: Pipeline, kind: str) -> None:
     provisioned(attacked)
@@ -149,6 +150,7 @@ def test_code_of_another_role_on_our_table_is_refused(attacked: Pipeline, kind: 
     refused(attacked, "attack")
 
 
+@pytest.mark.slow
 def test_functions_that_shadow_postgresqls_own_are_not_called(attacked: Pipeline) -> None:
     provisioned(attacked)
     squat(

@@ -107,6 +107,7 @@ def test_doctor_names_what_keeps_events_from_their_queues(unapplied: ToRabbitMQ)
     assert examined() == (4, {"exchange_unwritable"})
 
 
+@pytest.mark.slow
 def test_destroy_keeps_rows_and_whatever_others_use(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
 

@@ -29,6 +29,7 @@ def causes(site: ToRabbitMQ) -> list[str]:
         return [cause for (cause,) in conn.execute("SELECT cause FROM outbox_dead_letter ORDER BY position")]
 
 
+@pytest.mark.slow
 def test_returned_events_are_dead_letters_until_a_queue_is_bound(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     assert site.run("relay", "--init", "--archive").code == 0
@@ -134,6 +135,7 @@ def test_rows_wait_for_a_named_queue_and_an_unbound_one_is_reported(to_rabbitmq:
     assert site.ledger_of(site.take_ids("billing")).clean
 
 
+@pytest.mark.slow
 def test_rows_wait_for_a_permission_and_for_the_exchange(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     with site.relaying() as lines:

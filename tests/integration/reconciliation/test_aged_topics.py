@@ -106,6 +106,7 @@ def test_a_forged_checkpoint_deletes_nothing_and_is_corrected(
     assert by_hand.decided().missing_ids == tuple(lost)
 
 
+@pytest.mark.slow
 def test_a_malformed_checkpoint_is_named_and_rebuilt_with_its_write_offs(by_hand: HandPublished) -> None:
     write(by_hand, KEYS[0], "30 days")
     by_hand.decided()

@@ -95,6 +95,7 @@ def test_without_transactions_a_refused_row_goes_aside_too(new_relayed: NewRelay
     assert ledger.unexpected == 0
 
 
+@pytest.mark.slow
 def test_a_new_producer_continues_the_search(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(1, kafka={**SMALL, "client": {"compression.type": "lz4"}})
     relayed.write(7)
@@ -194,6 +195,7 @@ def test_a_discarded_dead_letter_lets_its_aggregate_go_on(new_relayed: NewRelaye
     assert relayed.ledger().clean
 
 
+@pytest.mark.slow
 def test_many_dead_letters_are_listed_in_pages_and_all_discarded(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute(

@@ -170,6 +170,7 @@ def test_a_program_that_workers_cannot_import(relayed: Relayed) -> None:
     assert "a worker process cannot start" in done.stderr.strip().splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_the_application_s_own_table_is_not_taken_for_the_history(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute("CREATE TABLE outbox_history (note text)")

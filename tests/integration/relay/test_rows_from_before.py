@@ -52,6 +52,7 @@ def polled(
     return database
 
 
+@pytest.mark.slow
 def test_the_relay_asks_which_rows_are_published(polled: Database, pipeline_name: str) -> None:
     adopt = (
         "adopt",

@@ -8,6 +8,7 @@ import psycopg
 import pytest
 
 from fixtures.stack import Database, Stack
+from fixtures.tiers import on_each
 from local_stack.programs import MAJORS
 
 
@@ -22,7 +23,7 @@ def test_two_databases_differ(postgres: Stack, new_database: Callable[[Stack], D
     assert new_database(postgres).name != new_database(postgres).name
 
 
-@pytest.mark.parametrize("major", MAJORS)
+@pytest.mark.parametrize("major", on_each(MAJORS))
 def test_every_major_is_there_with_logical_decoding(
     postgres_server: Callable[[int], Stack], new_database: Callable[[Stack], Database], major: int
 ) -> None:

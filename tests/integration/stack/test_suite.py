@@ -46,6 +46,13 @@ def test_slow(): ...
 @pytest.mark.slow
 @pytest.mark.core
 def test_core(): ...
+
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("case", range(3))
+def test_sampled(case): ...
+
+def test_skipped():
+    pytest.skip("nothing to try it with")
 """
 
 
@@ -64,6 +71,7 @@ def test_nothing_of_the_callers_shell_is_visible() -> None:
         psycopg.connect()
 
 
+@pytest.mark.slow
 def test_a_sample_of_the_suite_passes_in_a_hostile_shell(stack: Stack, tmp_path: Path) -> None:
     (tmp_path / ".pgpass").write_text("*:*:*:*:hostile\n")
     with socket.create_server(("127.0.0.1", 0)) as decoy:
@@ -100,5 +108,5 @@ def test_a_loss_at_the_first_attempt_is_final(tmp_path: Path) -> None:
     options = ("-c", "pyproject.toml", "-p", "fixtures.tiers", "--tier=quick", "--numprocesses=1")
     done = run_pytest(*options, str(tmp_path), environ={})
     assert done.returncode == 1
-    assert "2 failed, 1 passed" in done.stdout
-    assert "not run: 1 slow tests (make test-slow)" in done.stdout.splitlines()[-2]
+    assert "skipped: nothing to try it with (1)\nnot run: 2 slow tests (make test-slow)" in done.stdout
+    assert done.stdout.splitlines()[-1].startswith("2 failed, 3 passed, 1 skipped")

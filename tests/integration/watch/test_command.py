@@ -296,6 +296,7 @@ def test_a_port_that_is_taken_is_one_line(real: Bench) -> None:
     assert len(done.stderr.splitlines()) == 1
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -45,6 +45,7 @@ def started(file: Path, stack: Stack, *command: str | Path) -> Iterator[subproce
         process.wait()
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.usefixtures("heeded_hang_up")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_is_named(file: Path, stack: Stack, number: signal.Signals) -> None:

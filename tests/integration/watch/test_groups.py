@@ -83,6 +83,7 @@ def test_markers_and_aborted_records_are_not_lag(watched: Watched) -> None:
     source.close()
 
 
+@pytest.mark.slow
 def test_expired_records_are_critical_until_they_are_replayed(watched: Watched) -> None:
     watched.status(lag=0)
     watched.publish(20)
@@ -133,6 +134,7 @@ def test_what_an_earlier_version_has_counted_becomes_a_gap(watched: Watched) -> 
     assert "up to 7 records" in watched.status(lag=0)["records_expired"]["cause"]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("policy", "events"), [("delete", 3), ("compact", 4)])
 def test_until_never_sets_a_compacted_topic_back(
     new_relayed: NewRelayed, pipeline_name: str, policy: str, events: int

@@ -89,6 +89,7 @@ def test_a_frozen_server(pipeline: Pipeline, stack: Stack, service: str) -> None
     assert service in unreachable(found)
 
 
+@pytest.mark.slow
 def test_addresses_that_swallow_everything(pipeline: Pipeline, black_hole: int) -> None:
     status = measured(pipeline, *STATUS)
     text = pipeline.file.read_text()

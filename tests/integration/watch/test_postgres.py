@@ -14,6 +14,7 @@ import pytest
 from psycopg import sql as composed
 
 from fixtures.stack import Database, Stack
+from fixtures.tiers import on_each
 from outbox_connectors.definition import CaptureShard, TableName
 from outbox_connectors.errors import Unreachable
 from outbox_pipeline import sql
@@ -65,7 +66,7 @@ class Place:
         return {"user": role, "password": "secret"}
 
 
-@pytest.fixture(params=MAJORS)
+@pytest.fixture(params=on_each(MAJORS))
 def place(
     request: pytest.FixtureRequest,
     postgres_server: Callable[[int], Stack],
