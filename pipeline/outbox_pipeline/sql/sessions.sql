@@ -69,6 +69,10 @@ SELECT
     pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', false),
     pg_catalog.set_config('idle_session_timeout', '0', false)
 
+-- name: set_jit_off
+-- Turn off JIT, for the session or the transaction. The planner overrates queries on catalogs, and compiling one takes seconds.
+SELECT pg_catalog.set_config('jit', 'off', %(local)s)
+
 -- name: set_lock_timeout
 -- Limit how long this session waits for a lock, in milliseconds. While it waits, writers queue behind it.
 SELECT set_config('lock_timeout', %(milliseconds)s, false)

@@ -153,3 +153,17 @@ def test_a_late_answer_ends_the_session(database: Database) -> None:
         with pytest.raises(psycopg.OperationalError, match=r"no answer within 0\.3 s"):
             conn.execute("SELECT pg_sleep(5)")
         assert conn.closed
+
+
+@pytest.mark.parametrize("pooler", [False, True])
+def test_the_check_is_never_compiled(database: Database, pooler: bool) -> None:
+    """Its estimated cost is above every threshold of JIT, which most builds of PostgreSQL have."""
+    plans: list[str] = []
+    with postgres.connect(Secret(database.conninfo), application_name="test", pooler=pooler) as conn:
+        conn.add_notice_handler(lambda notice: plans.append(notice.message_primary or ""))
+        conn.execute("LOAD 'auto_explain'")
+        conn.execute("SET auto_explain.log_min_duration = 0; SET auto_explain.log_level = notice")
+        conn.execute("SET auto_explain.log_settings = on")
+        trust.find_untrusted(conn, ["pg_class"])
+    [plan] = [plan for plan in plans if "untrusted AS" in plan]
+    assert "jit = 'off'" in plan

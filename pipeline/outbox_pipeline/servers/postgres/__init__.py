@@ -121,6 +121,7 @@ def _opening(settings: Mapping[str, str], *, pooler: bool = False) -> Iterator[G
             conn.prepare_threshold = None
         else:
             _refuse_pooler(conn, settings)
+            conn.execute(statements.get("set_jit_off"), {"local": False})
         conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
         if not (conn.info.parameter_status("DateStyle") or "").startswith("ISO"):
             conn.execute(statements.get("set_iso_dates"))

@@ -11,7 +11,8 @@ call it yourself only to refuse early, or to do without a table.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
@@ -95,9 +96,20 @@ def check(
         "functions": list(functions),
         "named_by_operator": policy.named_by_operator,
     }
-    with conn.cursor(row_factory=tuple_row) as cursor:
+    with _without_jit(conn), conn.cursor(row_factory=tuple_row) as cursor:
         ((existing, untrusted),) = cursor.execute(statements.get("read_untrusted_objects"), wanted).fetchall()
     return CheckedTables(existing, [Untrusted(*row) for row in untrusted if row[1] != policy.owner])
+
+
+@contextmanager
+def _without_jit(conn: psycopg.Connection[Any]) -> Iterator[None]:
+    """Turn JIT off where `connect` could not: a session that may be pooled keeps no plan and no setting."""
+    if conn.prepare_threshold is not None:
+        yield
+        return
+    with conn.transaction():
+        conn.execute(statements.get("set_jit_off"), {"local": True})
+        yield
 
 
 def find_untrusted_of_outbox(
