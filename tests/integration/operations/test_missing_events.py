@@ -121,11 +121,11 @@ def test_a_key_that_is_written_during_a_recovery_is_not_taken_back(
     old, other = skip(connected, "k0", "other", aggregate_type="price")
     not_overtaken = missing_rows.not_overtaken
 
-    def write_first(*arguments: Any) -> Any:
+    def write_first(*arguments: Any, **options: Any) -> Any:
         connected.write(1, aggregate_type="price")
         newest = list(connected.written)[-1]
         until(lambda: newest in {arrival(one).header("id") for one in connected.read()}, "the newer record")
-        return not_overtaken(*arguments)
+        return not_overtaken(*arguments, **options)
 
     monkeypatch.setattr(missing_rows, "not_overtaken", write_first)
     done = run(connected, "recover", *LONG_WAIT)
