@@ -18,6 +18,7 @@ from fixtures.connector import Pipeline
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.watch.run.one_shot import LOOK_SECONDS
+from support.strangers_host import StrangersHost
 
 pytestmark = pytest.mark.stack
 
@@ -101,6 +102,18 @@ def test_addresses_that_swallow_everything(pipeline: Pipeline, black_hole: int) 
     found, _ = status.answers(pipeline)
     assert set(unreachable(found)) == {"kafka", "connect", "postgres"}
     assert "no answer within" in unreachable(found)["postgres"]
+
+
+@pytest.mark.slow
+def test_a_distant_server_is_not_unreachable(pipeline: Pipeline) -> None:
+    def delay(application: str, message: bytes) -> bool:
+        time.sleep(0.15)
+        return False
+
+    server = (pipeline.environ["PGHOST"], int(pipeline.environ["PGPORT"]))
+    with StrangersHost(server, silent_after=delay).listening() as distant:
+        _, document, _ = asked(pipeline, *STATUS, PGPORT=str(distant.port))
+    assert "postgres" not in unreachable(document)
 
 
 @pytest.mark.slow

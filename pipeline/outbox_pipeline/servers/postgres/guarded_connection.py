@@ -82,6 +82,7 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
 
     policy: trust.TrustPolicy = trust.NAMED_BY_OPERATOR
     answer_seconds: float | None = None
+    answered_at: float = -inf  # time.monotonic() of the last answer
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -110,13 +111,15 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
 
     def wait(self, gen: Generator[Any, Any, Result], *args: Any, **kwargs: Any) -> Result:
         """Wait for an answer. psycopg sends every operation through this method."""
-        if self.answer_seconds is None:
-            return super().wait(gen, *args, **kwargs)
+        if self.answer_seconds is not None:
+            gen = _until(time.monotonic() + self.answer_seconds, gen)
         try:
-            return super().wait(_until(time.monotonic() + self.answer_seconds, gen), *args, **kwargs)
+            answer = super().wait(gen, *args, **kwargs)
         except _NoAnswer:
             self.close()
             raise psycopg.OperationalError(f"no answer within {self.answer_seconds:g} s") from None
+        self.answered_at = time.monotonic()
+        return answer
 
 
 def _as_sent(name: str) -> str:

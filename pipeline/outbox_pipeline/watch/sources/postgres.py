@@ -20,6 +20,7 @@ from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers.postgres import captured_tables, catalog, outbox_shape, trust
 from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, publication_statement
+from outbox_pipeline.servers.postgres.guarded_connection import GuardedConnection
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.postgres.positions import publication_of
 from outbox_pipeline.servers.state import gap_table, origin, shard_layout
@@ -70,6 +71,12 @@ class _Session:
     """The connection of a source; None until its first look, and after a failure."""
 
     _conn: psycopg.Connection[Any] | None = None
+
+    @property
+    def answered_at(self) -> float:
+        """When the server last answered in this session, by time.monotonic(). Any thread may ask."""
+        conn = self._conn
+        return conn.answered_at if isinstance(conn, GuardedConnection) else -inf
 
     def close(self) -> None:
         if self._conn is not None:
@@ -139,7 +146,7 @@ class PostgresSource(_Session):
             raise kind(_unanswered(error)) from error
 
     def _open(self) -> psycopg.Connection[Any]:
-        conn = self._connect()
+        conn = self._conn = self._connect()
         try:
             conn.cursor().execute(sql.get("watch_session"), TIMEOUTS)
             self._has_events = self._read_shape(conn)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from typing import Protocol, Self, TypeVar
 
@@ -234,7 +234,7 @@ class Sampler:
     def take(
         self, canary_seconds: float | None = None, *, longest_seconds: float = LONGEST_SECONDS
     ) -> Sample:
-        """Sample all servers in parallel, waiting at most `longest_seconds`.
+        """Sample all servers in parallel, waiting `longest_seconds`, or longer while PostgreSQL answers.
 
         A server that takes longer is recorded as `UnreachableSource`. Its request continues in a daemon
         thread, which does not block process exit.
@@ -253,6 +253,7 @@ class Sampler:
             self._disk.begin()
         for name in self._sources:
             self._ask(name)
+        deadline = self._await_slow_postgres(deadline, longest_seconds)
         connect, seen = answer("connect", ConnectSample), answer("postgres", PostgresSample)
         if self._offset_seems_behind(connect, seen):
             self._ask("connect")
@@ -281,6 +282,23 @@ class Sampler:
             left = min(RECONCILIATION_SECONDS, deadline - time.monotonic())
             sample = replace(sample, standing=self.reconciliation.result(left))
         return sample
+
+    def _await_slow_postgres(self, deadline: float, silence_seconds: float) -> float:
+        """Wait for PostgreSQL as long as it keeps answering, at most LONGEST_SECONDS; return the deadline.
+
+        A first sample takes dozens of round trips, and a distant or busy server is not unreachable.
+        """
+        source = self._sources.get("postgres")
+        if not isinstance(source, PostgresSource | TablesSource):
+            return deadline
+        latest = time.monotonic() + LONGEST_SECONDS
+        sampling = self._running["postgres"]
+        while not wait([sampling], deadline - time.monotonic()).done:
+            extended = min(latest, source.answered_at + silence_seconds)
+            if extended <= deadline:
+                break
+            deadline = extended
+        return deadline
 
     def _look_at_disk(self, seen: PostgresSample | UnreachableSource | None, deadline: float) -> DiskSample:
         server = seen if isinstance(seen, PostgresSample) else None
