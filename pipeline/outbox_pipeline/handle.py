@@ -15,7 +15,7 @@ from outbox_connectors.errors import Failed, OutboxError
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.servers import Connection, Say, postgres, time_limits
+from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
 from outbox_pipeline.servers.state import gap_table
 
 LOCK_SECONDS = 120.0
@@ -39,7 +39,7 @@ class Pipeline:
 
     conn: Connection
     definition: Definition
-    say: Say = silent
+    on_progress: OnProgress = silent
     get_client: Callable[[], ConnectClient] = _no_client
 
     @property
@@ -98,7 +98,7 @@ class Pipeline:
                     remedy="wait for it, or end that session",
                 )
             if not announced:
-                self.say(f"waiting: {holder} is changing pipeline {name}")
+                self.on_progress(f"waiting: {holder} is changing pipeline {name}")
                 announced = True
             sleep(POLL_SECONDS)
         try:
@@ -113,7 +113,7 @@ class Pipeline:
 def open_pipeline(
     definition: Definition,
     application_name: str = "outboxctl",
-    say: Say = silent,
+    on_progress: OnProgress = silent,
     *,
     only_look: bool = False,
     impatient: bool = False,
@@ -130,4 +130,4 @@ def open_pipeline(
         return opened.enter_context(ConnectClient(definition.connect, timeout=timeout, patience=patience))
 
     with postgres.as_admin(definition, application_name, only_look=only_look) as conn, ExitStack() as opened:
-        yield Pipeline(conn, definition, say, get_client)
+        yield Pipeline(conn, definition, on_progress, get_client)

@@ -185,7 +185,9 @@ def locked(instance: Instance, progress: ProgressLog) -> Iterator[Instance]:
 
     Yields the stack with the state that it has now: the command that held the lock may have changed it.
     """
-    with instance.locked(lambda: progress.say("stack", f"waiting for another command on {instance.name}")):
+    with instance.locked(
+        lambda: progress.announce("stack", f"waiting for another command on {instance.name}")
+    ):
         yield load(instance.layout, instance.name, damaged=True)
 
 
@@ -247,7 +249,7 @@ def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -
     if instance.secured:
         credentials.create_missing(instance)
     if "postgres" in alive and (instance.major, instance.settings) != before:
-        progress.say("postgres", "restarting with the new settings")
+        progress.announce("postgres", "restarting with the new settings")
         services.stop(instance, ["postgres"], progress)
     services.start(instance, wanted, progress)
 
@@ -291,7 +293,7 @@ def reset(instance: Instance, _options: argparse.Namespace, progress: ProgressLo
     with locked(instance, progress) as current:
         _stop_all(current, progress, kill=True)  # the data is deleted anyway
         remove(current)
-    progress.say("stack", f"{instance.name} deleted")
+    progress.announce("stack", f"{instance.name} deleted")
 
 
 def start(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -> None:

@@ -19,7 +19,7 @@ from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
 from local_stack.ports import HOST, bootstrap_servers
 from local_stack.processes import Launch, replace
-from local_stack.programs import Say, ensure_debezium, ensure_kafka
+from local_stack.programs import OnProgress, ensure_debezium, ensure_kafka
 from local_stack.releases import (
     DEBEZIUM_WITHOUT_MANIFESTS,
     KAFKA_THAT_NEEDS_A_DELAY,
@@ -31,9 +31,9 @@ PLUGIN = "io.debezium.connector.postgresql.PostgresConnector"
 LOGIN_MODULE = "org.apache.kafka.connect.rest.basic.auth.extension.PropertyFileLoginModule"
 
 
-def prepare(instance: Instance, say: Say, name: str = "connect") -> Launch:
-    libraries = ensure_kafka(instance, say)
-    plugins = ensure_debezium(instance, say)
+def prepare(instance: Instance, announce: OnProgress, name: str = "connect") -> Launch:
+    libraries = ensure_kafka(instance, announce)
+    plugins = ensure_debezium(instance, announce)
     passwords = instance.passwords()
     replace(instance.connector_secrets_file, f"cdc={passwords['cdc']}\n", mode=0o600)
     config = instance.render(

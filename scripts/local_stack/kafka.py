@@ -21,14 +21,14 @@ from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
 from local_stack.ports import HOST, bootstrap_servers, is_open
 from local_stack.processes import Launch, replace
-from local_stack.programs import Say, ensure_kafka, pinned_version
+from local_stack.programs import OnProgress, ensure_kafka, pinned_version
 from local_stack.releases import OLDER_KAFKA
 from local_stack.service import CHECK_SECONDS, Service
 
 
-def prepare(instance: Instance, say: Say, name: str = "kafka") -> Launch:
+def prepare(instance: Instance, announce: OnProgress, name: str = "kafka") -> Launch:
     java.find()
-    libraries = ensure_kafka(instance, say)
+    libraries = ensure_kafka(instance, announce)
     data = instance.data(name)
     config = instance.render(
         "kafka.properties",
@@ -39,7 +39,7 @@ def prepare(instance: Instance, say: Say, name: str = "kafka") -> Launch:
     )
     formatted = data.with_name(f"{name}.formatted")
     if not formatted.exists():
-        say("formatting Kafka's storage")
+        announce("formatting Kafka's storage")
         shutil.rmtree(data, ignore_errors=True)
         _format(instance, libraries, config)
         formatted.touch()

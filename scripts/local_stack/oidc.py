@@ -22,7 +22,7 @@ from local_stack.instance import Instance, load
 from local_stack.layout import Layout
 from local_stack.ports import HOST
 from local_stack.processes import Launch
-from local_stack.programs import Say
+from local_stack.programs import OnProgress
 from local_stack.service import CHECK_SECONDS, Service
 
 CLIENTS = "oidc-clients.json"  # client id -> secret; read for each request
@@ -104,7 +104,7 @@ class TokenRequest(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
 
-def prepare(instance: Instance, _say: Say) -> Launch:
+def prepare(instance: Instance, _on_progress: OnProgress) -> Launch:
     return Launch(
         argv=[sys.executable, "-m", "local_stack.oidc", instance.name],
         environ={"PATH": os.environ.get("PATH", os.defpath), "PYTHONPATH": str(Path(__file__).parents[1])},

@@ -21,7 +21,7 @@ from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance, file_lock
 from local_stack.ports import HOST
 from local_stack.processes import Launch, command_line, exists, replace, started
-from local_stack.programs import Say, ensure_postgres
+from local_stack.programs import OnProgress, ensure_postgres
 from local_stack.service import CHECK_SECONDS, Service
 
 SUPERUSER = "postgres"
@@ -37,7 +37,7 @@ PLUGINS = "output_plugin_libraries"  # only recent minor versions have it; tests
 INCLUDE = "include = 'stack.conf'\n"
 
 
-def prepare(instance: Instance, say: Say) -> Launch:
+def prepare(instance: Instance, announce: OnProgress) -> Launch:
     account = server_account()
     if instance.postgres_base is None or not instance.data("postgres").exists():
         with file_lock(instance.layout.outside_lock):
@@ -45,9 +45,9 @@ def prepare(instance: Instance, say: Say) -> Launch:
             instance.save()
     data = instance.data("postgres")
     check_major(instance)
-    programs = ensure_postgres(instance.layout, instance.postgres_base, instance.major, say)
+    programs = ensure_postgres(instance.layout, instance.postgres_base, instance.major, announce)
     if not data.exists():
-        say(f"creating a PostgreSQL {instance.major} cluster")
+        announce(f"creating a PostgreSQL {instance.major} cluster")
         _initialize(instance, programs, data, account)
     _configure(instance, data, account)
     _remove_stale_pid(data)

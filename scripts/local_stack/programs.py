@@ -27,7 +27,7 @@ PLATFORMS = {
     ("Darwin", "arm64"): "darwin-arm64v8",
 }
 ROOM = 500 * 2**20
-Say = Callable[[str], None]
+OnProgress = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,32 +52,32 @@ def kafka_folder(instance: Instance) -> Path:
     return instance.layout.lib / (f"kafka-{instance.kafka}" if instance.kafka in OLDER_KAFKA else "kafka")
 
 
-def ensure_kafka(instance: Instance, say: Say) -> Path:
+def ensure_kafka(instance: Instance, announce: OnProgress) -> Path:
     """Download the jars of the broker and of Connect if they are missing; return their folder."""
     target = kafka_folder(instance)
     download = _Download(instance.layout, "kafka", OLDER_KAFKA.get(instance.kafka))
-    with _installing(download, target, say) as draft:
+    with _installing(download, target, announce) as draft:
         if draft is not None:
             _copy(download, draft)
     return target
 
 
-def ensure_debezium(instance: Instance, say: Say) -> Path:
+def ensure_debezium(instance: Instance, announce: OnProgress) -> Path:
     """Download the Debezium plug-in if it is missing; return the plug-in path of Connect."""
     release = OLDER_DEBEZIUM.get(instance.debezium)
     plugins = instance.layout.lib / (f"connect-{instance.debezium}" if release else "connect")
     download = _Download(instance.layout, "debezium", release)
-    with _installing(download, plugins / "debezium-postgres", say) as draft:
+    with _installing(download, plugins / "debezium-postgres", announce) as draft:
         if draft is not None:
             _copy(download, draft)
     return plugins
 
 
-def ensure_postgres(layout: Layout, base: Path, major: int, say: Say) -> Path:
+def ensure_postgres(layout: Layout, base: Path, major: int, announce: OnProgress) -> Path:
     """Download a PostgreSQL major if it is missing; return the folder with its bin, lib and share."""
     target = base / "lib" / "postgres" / str(major)
     download = _Download(layout, f"postgres-{major}", OLDER_POSTGRES.get(major))
-    with _installing(download, target, say) as draft:
+    with _installing(download, target, announce) as draft:
         if draft is not None:
             _copy(download, draft, f"-Dpostgres.platform={this_platform()}")
             _unpack(draft)
@@ -102,7 +102,7 @@ def pinned_version(layout: Layout, name: str) -> str:
 
 
 @contextlib.contextmanager
-def _installing(download: _Download, target: Path, say: Say) -> Iterator[Path | None]:
+def _installing(download: _Download, target: Path, announce: OnProgress) -> Iterator[Path | None]:
     """Yield a folder to fill, which becomes `target` at the end; None when `target` is complete already.
 
     A stamp in the folder holds the digest of what it was made from, so a changed version is downloaded
@@ -114,13 +114,13 @@ def _installing(download: _Download, target: Path, say: Say) -> Iterator[Path | 
         yield None
         return
     lock = download.layout.lib / ".lock"
-    with file_lock(lock, lambda: say("waiting for another stack that downloads programs")):
+    with file_lock(lock, lambda: announce("waiting for another stack that downloads programs")):
         if _read(stamp) == want:
             yield None
             return
         target.parent.mkdir(parents=True, exist_ok=True)
         require_room(target.parent, ROOM)
-        say(f"downloading {download.profile} with Maven")
+        announce(f"downloading {download.profile} with Maven")
         draft = target.with_name(f".{target.name}.new")
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir()

@@ -12,7 +12,7 @@ from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
 from local_stack.ports import HOST, RABBITMQ_PORTS, is_open
 from local_stack.processes import Launch, replace
-from local_stack.programs import Say
+from local_stack.programs import OnProgress
 from local_stack.service import CHECK_SECONDS, Service
 
 USER = "outbox"
@@ -42,7 +42,7 @@ def require_usable(instance: Instance) -> str:
     return PROGRAM
 
 
-def prepare(instance: Instance, say: Say) -> Launch:
+def prepare(instance: Instance, announce: OnProgress) -> Launch:
     program, data = require_usable(instance), instance.data("rabbitmq")
     data.mkdir(mode=0o700, exist_ok=True)
     password, tls = instance.passwords()["app"], _tls(instance)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from local_stack.instance import Instance
 from local_stack.processes import Launch
-from local_stack.programs import Say
+from local_stack.programs import OnProgress
 
 # Long enough for a heavily loaded machine; a server that exits is noticed at once.
 START_SECONDS = 300.0
@@ -32,7 +32,7 @@ class Service:
     name: str
     ports: tuple[str, ...]
     needs: tuple[str, ...]
-    prepare: Callable[[Instance, Say], Launch]
+    prepare: Callable[[Instance, OnProgress], Launch]
     check: Callable[[Instance], str]
     failure: tuple[str, ...]
     stop_signal: signal.Signals

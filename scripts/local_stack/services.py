@@ -43,7 +43,7 @@ class ProgressLog:
     stream: TextIO
     began: float
 
-    def say(self, service: str, text: str) -> None:
+    def announce(self, service: str, text: str) -> None:
         print(f"{time.monotonic() - self.began:5.1f} s  {service:<9} {text}", file=self.stream, flush=True)
 
 
@@ -120,8 +120,8 @@ def start(instance: Instance, names: Sequence[str], progress: ProgressLog) -> No
 def _launch(instance: Instance, service: Service, progress: ProgressLog) -> Process:
     if (process := running(instance, service.name)) is not None:
         return process
-    plan = service.prepare(instance, lambda text: progress.say(service.name, text))
-    progress.say(service.name, "starting")
+    plan = service.prepare(instance, lambda text: progress.announce(service.name, text))
+    progress.announce(service.name, "starting")
     return launch(plan, instance.pid_file(service.name))
 
 
@@ -153,7 +153,7 @@ def _is_ready(
                 f"see {log}",
             ) from error
         return False
-    progress.say(service.name, f"ready: {proof} on {service.address(instance)}")
+    progress.announce(service.name, f"ready: {proof} on {service.address(instance)}")
     return True
 
 
@@ -179,15 +179,15 @@ def stop(instance: Instance, names: Collection[str], progress: ProgressLog) -> N
     for group in (WORKERS, (*BROKERS, "postgres", "oidc", "rabbitmq")):
         ending = [(name, process) for name in group if name in names and (process := running(instance, name))]
         for name, process in ending:
-            progress.say(name, "stopping")
+            progress.announce(name, "stopping")
             send(process, SERVICES[name].stop_signal)
         for name, process in ending:
             if not has_exited(process, STOP_SECONDS):
-                progress.say(name, f"did not exit in {STOP_SECONDS:.0f} s, killing it")
+                progress.announce(name, f"did not exit in {STOP_SECONDS:.0f} s, killing it")
                 kill_tree(process)
             else:
                 share_archive(instance, name)
-            progress.say(name, "stopped")
+            progress.announce(name, "stopped")
         for name in group:
             if name in names:
                 instance.pid_file(name).unlink(missing_ok=True)
@@ -201,7 +201,7 @@ def kill(instance: Instance, names: Collection[str], progress: ProgressLog) -> N
             raise StackError(f"{name} is not running", f"scripts/stack --name {instance.name} start {name}")
         kill_tree(process)
         instance.pid_file(name).unlink(missing_ok=True)
-        progress.say(name, "killed")
+        progress.announce(name, "killed")
 
 
 def states(instance: Instance) -> Iterator[State]:

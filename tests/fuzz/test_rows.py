@@ -92,7 +92,7 @@ def test_rows_of_a_table_without_checks(relayed: Relayed) -> None:
 
     with relayed.connect() as conn, ThreadPoolExecutor() as pool:
         drop_checks(conn)
-        worker = pool.submit(relay.run, relayed.definition, settings, say=lambda _: None, stop=stop)
+        worker = pool.submit(relay.run, relayed.definition, settings, on_progress=lambda _: None, stop=stop)
         try:
             fuzz(
                 st.lists(st.lists(COLUMNS, min_size=1, max_size=2), min_size=1, max_size=3),

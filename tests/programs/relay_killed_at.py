@@ -46,7 +46,7 @@ def main() -> None:
 
     arrange(point, die)
     mock.patch.object(worker_session, "IDLE_SESSION_MS", 4000).start()
-    relay.run(load(path, os.environ), relay.RelaySettings(batch=200), say=print, stop=Event())
+    relay.run(load(path, os.environ), relay.RelaySettings(batch=200), on_progress=print, stop=Event())
 
 
 def arrange(point: str, die: Callable[..., None]) -> None:

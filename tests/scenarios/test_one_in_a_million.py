@@ -20,7 +20,7 @@ import pytest
 from confluent_kafka import Producer
 
 from fixtures.stack import Stack
-from outbox_pipeline.reconciliation import Reconciler, Standing
+from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from support.operated_pipeline import Mode, OperatedPipeline
 from support.run_length import LONG, sized
 from support.waiting import PATIENCE_SECONDS, until
@@ -92,9 +92,9 @@ def _more_than(pipeline: OperatedPipeline, count: int) -> int:
     return len(pipeline.written) if len(pipeline.written) > count else 0
 
 
-def stored(pipeline: OperatedPipeline) -> Standing:
+def stored(pipeline: OperatedPipeline) -> ReconciliationStatus:
     with Reconciler(pipeline.definition, store=False) as reconciler:
-        return reconciler.standing()
+        return reconciler.status()
 
 
 @pytest.mark.slow

@@ -135,7 +135,7 @@ def writing(scene: Scene, ledger: EventLedger) -> Iterator[None]:
 def await_readers(answers: Answers, ledger: EventLedger) -> None:
     """Wait until the watch and the ledger have seen every event that is committed now."""
     now = time.time()
-    until(lambda: (answers.known.get("proven_at") or 0) > now, "a proof", pause_seconds=0.5)
+    until(lambda: (answers.known.get("compared_until") or 0) > now, "a proof", pause_seconds=0.5)
     until(lambda: not ledger.missing_at(now, 0.0, time.time() - now), "the ledger", pause_seconds=0.5)
 
 
@@ -199,7 +199,7 @@ def wrongly_healthy(answer: dict[str, Any], ledger: EventLedger) -> bool:
     """Tell whether an answer says that all is well, although an event that it covers was missing."""
     if answer["verdict"] not in ("healthy", "idle"):
         return False
-    uncovered = min(answer["at"] - answer["reconciliation"]["proven_at"], OVERDUE_SECONDS)
+    uncovered = min(answer["at"] - answer["reconciliation"]["compared_until"], OVERDUE_SECONDS)
     return bool(ledger.missing_at(answer["at"], uncovered, READING_SECONDS))
 
 

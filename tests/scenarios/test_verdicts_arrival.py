@@ -19,7 +19,7 @@ import pytest
 from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.findings import Severity
 from outbox_pipeline import outbox
-from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.watch.verdict import Verdict
 from support.run_length import sized
 from support.waiting import until
@@ -67,10 +67,10 @@ def commits_wait(scene: Scene, pool: ThreadPoolExecutor) -> bool:
         return bool(conn.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'").fetchall())
 
 
-def standing(scene: Scene) -> Standing:
+def reconciliation_of(scene: Scene) -> ReconciliationStatus:
     scene.look()
     assert scene.sample is not None
-    return scene.sample.standing or Standing()
+    return scene.sample.reconciliation or ReconciliationStatus()
 
 
 def nothing_missing(scene: Scene) -> bool:
@@ -94,7 +94,7 @@ def test_a_connector_changed_by_hand(scene: Scene, key: str, value: str) -> None
         assert key in verdict.cause
         assert scene.await_status("configuration_drift")["exit"] == 5
         if key != "table.include.list":  # which leaves out the heartbeats too, so that nothing is confirmed
-            until(lambda: standing(scene).missing, "missing events", pause_seconds=0.5)
+            until(lambda: reconciliation_of(scene).missing, "missing events", pause_seconds=0.5)
         follow(scene, verdict)
         scene.expect("healthy", steady=5)
     until(lambda: nothing_missing(scene), "an audit without missing events", pause_seconds=2)
@@ -155,7 +155,11 @@ def test_rows_that_reach_kafka_before_they_are_visible(scene: Scene) -> None:
             for _ in range(3):
                 scene.look()
         visible = time.time()
-        until(lambda: (standing(scene).proven_at or 0) > visible + 1, "a conclusion", pause_seconds=0.5)
+        until(
+            lambda: (reconciliation_of(scene).compared_until or 0) > visible + 1,
+            "a conclusion",
+            pause_seconds=0.5,
+        )
         assert scene.look().key == "healthy"
         assert not scene.critical
 

@@ -217,7 +217,7 @@ class AgingPipeline(OperatedPipeline):
         if watch["verdict"] == "connector_flapping":  # it would hide `healthy` for ten minutes
             self.stop_watch()
             self.start_watch()
-        if watch["verdict"] not in HEALTHY or watch["reconciliation"]["proven_at"] < since:
+        if watch["verdict"] not in HEALTHY or watch["reconciliation"]["compared_until"] < since:
             return False
         with self._lock:
             self.update_ledger()

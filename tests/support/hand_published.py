@@ -13,7 +13,7 @@ from fixtures.relay import Relayed
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import missing_rows
-from outbox_pipeline.reconciliation import Outcome, Reconciler, Standing, compare
+from outbox_pipeline.reconciliation import Outcome, Reconciler, ReconciliationStatus, compare
 from outbox_pipeline.servers.postgres import auxiliary_tables
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
@@ -73,12 +73,12 @@ class HandPublished:
                 "SELECT pg_replication_slot_advance(%s, pg_current_wal_flush_lsn())", shard.postgres.slot
             )
 
-    def decided(self, reconciler: Reconciler | None = None) -> Standing:
+    def decided(self, reconciler: Reconciler | None = None) -> ReconciliationStatus:
         """Step, as a new process unless one is given, until no row is in flight."""
         with Reconciler(self.definition) as new:
-            standing = (reconciler or new).step(PATIENCE_SECONDS, wait=True, send_heartbeat=self.confirm)
-        assert (standing.in_flight, standing.proven_at is not None) == (0, True), standing
-        return standing
+            status = (reconciler or new).step(PATIENCE_SECONDS, wait=True, send_heartbeat=self.confirm)
+        assert (status.in_flight, status.compared_until is not None) == (0, True), status
+        return status
 
     def ids(self, outcome: Outcome) -> list[str]:
         """List the rows that have this outcome in the stored checkpoint."""

@@ -107,7 +107,7 @@ class LifeLedger:
         for status in self.statuses:
             if status["verdict"] not in HEALTHY:
                 continue
-            at, compared_until = status["at"], status["reconciliation"]["proven_at"] or 0.0
+            at, compared_until = status["at"], status["reconciliation"]["compared_until"] or 0.0
             for event_id, absence, is_first in long_absences:
                 is_due = absence.start < at - NOTICE_SECONDS or (is_first and absence.start < compared_until)
                 # A sample takes a while, and is dated by its beginning.

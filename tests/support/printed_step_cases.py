@@ -489,7 +489,7 @@ def retention_passes_a_stopped_group(p: OperatedPipeline, follow: Follow) -> Non
     until(lambda: not p.missing(unread), "the events that the group does not read")
     # Young records that are deleted before they were compared would be missing, not expired.
     written_at = time.time()
-    until(lambda: (p.status()["reconciliation"]["proven_at"] or 0) > written_at, "their comparison")
+    until(lambda: (p.status()["reconciliation"]["compared_until"] or 0) > written_at, "their comparison")
     group_offsets.expire(kafka, p.topic)
     follow()
     (working := threading.Event()).set()

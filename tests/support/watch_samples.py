@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, Sender, Slot
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past.history import History, remember
@@ -150,8 +150,10 @@ CONNECT = ConnectSample(
 PARTITION = ("outbox.event.order", 0)
 GROUP = GroupSample(name="billing", state="STABLE", members=1, committed={PARTITION: 5000})
 KAFKA = KafkaSample(ends={PARTITION: 5000}, starts={PARTITION: 0}, groups=(GROUP,))
-STANDING = Standing(delivered=5000, position=5000, proven_at=NOW, at=NOW, stored=True)
-HEALTHY = Sample(at=NOW, names=NAMES, postgres=POSTGRES, connect=CONNECT, kafka=KAFKA, standing=STANDING)
+RECONCILED = ReconciliationStatus(delivered=5000, position=5000, compared_until=NOW, at=NOW, stored=True)
+HEALTHY = Sample(
+    at=NOW, names=NAMES, postgres=POSTGRES, connect=CONNECT, kafka=KAFKA, reconciliation=RECONCILED
+)
 WRITER = OpenTransaction(
     backend_type="client backend",
     pid=555,
@@ -212,10 +214,10 @@ def with_connect(sample: Sample, **changes: Any) -> Sample:
     return replace(sample, connect=replace(sample.connect, **changes))
 
 
-def with_standing(sample: Sample, **changes: Any) -> Sample:
+def with_reconciliation(sample: Sample, **changes: Any) -> Sample:
     """Change what the reconciliation says."""
-    assert sample.standing is not None
-    return replace(sample, standing=replace(sample.standing, **changes))
+    assert sample.reconciliation is not None
+    return replace(sample, reconciliation=replace(sample.reconciliation, **changes))
 
 
 def relayed(sample: Sample, **changes: Any) -> Sample:
@@ -235,8 +237,10 @@ def with_group(sample: Sample, end: int = 5000, **changes: Any) -> Sample:
 def later(sample: Sample, seconds: float, *, wal: int = 0, reply: bool = True) -> Sample:
     """The same some seconds later: clocks move on, WAL grows, the consumer answers."""
     sample = replace(sample, at=sample.at + seconds)
-    if (standing := sample.standing) is not None and standing.proven_at is not None:
-        sample = with_standing(sample, at=standing.at + seconds, proven_at=standing.proven_at + seconds)
+    if (status := sample.reconciliation) is not None and status.compared_until is not None:
+        sample = with_reconciliation(
+            sample, at=status.at + seconds, compared_until=status.compared_until + seconds
+        )
     if not isinstance(sample.postgres, PostgresSample):
         return sample
     server = sample.postgres.server

@@ -133,7 +133,7 @@ def existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) ->
 
 
 def build_indexes(
-    conn: psycopg.Connection[Any], table: str, todo: Sequence[Step], say: Callable[[str], None]
+    conn: psycopg.Connection[Any], table: str, todo: Sequence[Step], on_progress: Callable[[str], None]
 ) -> None:
     """Build the missing indexes of existing tables CONCURRENTLY, so that their writers do not wait.
 
@@ -150,7 +150,7 @@ def build_indexes(
             continue
         if valid:
             conn.execute(sql.compose("drop_invalid_index", table, index=index))
-        say(f"index {step.name}: building it, which may wait for open transactions")
+        on_progress(f"index {step.name}: building it, which may wait for open transactions")
         concurrent = step.statement.replace("INDEX IF NOT", "INDEX CONCURRENTLY IF NOT", 1)
         with suppress(errors.UndefinedTable):  # `apply` creates the table and its index together
             conn.execute(concurrent.encode())

@@ -199,7 +199,7 @@ def register(
         if dry_run or plan.action == "none":
             return CommandResult(document, ())
         had_failed = connector_update.store(
-            target, config, plan, before, backup_dir, force=force, say=output.progress
+            target, config, plan, before, backup_dir, force=force, on_progress=output.progress
         )
         connect.invocation.tell(f"{target.name}: {plan.action}d, watching its task for {wait_seconds:g} s")
         if had_failed:

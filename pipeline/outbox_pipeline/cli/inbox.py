@@ -95,7 +95,7 @@ def init(
         with _set_up_errors():
             if not dry_run:
                 schema.build_indexes(conn, table, todo, output.progress)
-            table_locks.run(conn, list(sql.tables(table).values()), set_up, say=output.progress)
+            table_locks.run(conn, list(sql.tables(table).values()), set_up, on_progress=output.progress)
     return _initialized(todo, existing, dry_run)
 
 

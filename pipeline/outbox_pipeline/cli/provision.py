@@ -47,7 +47,9 @@ def systems(definition: Definition, *, only_look: bool = False) -> Iterator[Pipe
     """Open the pipeline with the time limits of `plan`. A psycopg error becomes Unreachable or Failed."""
     database = definition.postgres.database
     try:
-        with open_pipeline(definition, say=output.progress, only_look=only_look, impatient=True) as pipeline:
+        with open_pipeline(
+            definition, on_progress=output.progress, only_look=only_look, impatient=True
+        ) as pipeline:
             yield pipeline
     except psycopg.OperationalError as error:
         problem = error.diag.message_primary or str(error)
@@ -186,7 +188,7 @@ def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
     options = relay_objects.current_options(conn, definition)
     if dry_run:
         return relay_objects.plan(conn, definition, options)
-    return relay_objects.init(conn, definition, options, say=output.progress)
+    return relay_objects.init(conn, definition, options, on_progress=output.progress)
 
 
 def _applied(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> CommandResult:

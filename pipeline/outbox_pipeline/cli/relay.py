@@ -126,7 +126,12 @@ def relay_(
 
     with Stopping(end) as stopping:
         done = relay.run(
-            invocation.definition(), settings, say=output.progress, stop=stop, waiter=waiter, listen=address
+            invocation.definition(),
+            settings,
+            on_progress=output.progress,
+            stop=stop,
+            waiter=waiter,
+            listen=address,
         )
     if not stopping.received:
         why, code = _left(invocation, settings, done, began)
@@ -175,7 +180,7 @@ def _init(
         if dry_run:
             found = relay_objects.plan(conn, definition, options)
         else:
-            found = relay_objects.init(conn, definition, options, say=output.progress)
+            found = relay_objects.init(conn, definition, options, on_progress=output.progress)
             if moved:
                 origin.record(conn, definition)
     return CommandResult(

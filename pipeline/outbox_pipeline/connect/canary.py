@@ -22,7 +22,7 @@ from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.connect.transport import NotOffered
-from outbox_pipeline.servers import Connection, Say, time_limits
+from outbox_pipeline.servers import Connection, OnProgress, time_limits
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from outbox_pipeline.servers.postgres import catalog, lsn
 from outbox_pipeline.servers.postgres.catalog import Slot
@@ -58,7 +58,7 @@ def send_and_wait(
     *,
     timeout_seconds: float,
     diverged: Collection[int] = (),
-    say: Say = lambda line: None,
+    on_progress: OnProgress = lambda line: None,
 ) -> CanaryArrival:
     """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.heartbeat_topic`.
 
@@ -78,7 +78,7 @@ def send_and_wait(
         found = reader.follow(pattern, from_end=True)
         began = time.monotonic()
         sent = _send(conn, definition)
-        for _ in time_limits.waiting(timeout_seconds, 0.0, f"a canary in topic {topic}", say):
+        for _ in time_limits.waiting(timeout_seconds, 0.0, f"a canary in topic {topic}", on_progress):
             if any(sent.is_in(arrived.value) for arrived in reader.read(READ_SECONDS)):
                 return CanaryArrival(time.monotonic() - began, lsn.text(sent.position))
             found = found or reader.follow(pattern)

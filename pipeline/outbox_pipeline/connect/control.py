@@ -14,7 +14,7 @@ from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect import identity, offsets, registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import OffsetChange, Positions
-from outbox_pipeline.servers import Say, postgres
+from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.state import gap_table
 from outbox_pipeline.servers.state.gap_table import OFFSET_MOVED, Gap
 
@@ -138,21 +138,23 @@ def _check_start(target: Target, action: str) -> None:
     offsets.refuse_unsafe_start(action, positions)
 
 
-def set_offset(target: Target, positions: Positions, wanted: int, change: OffsetChange, warn: Say) -> None:
+def set_offset(
+    target: Target, positions: Positions, wanted: int, change: OffsetChange, warn: OnProgress
+) -> None:
     """Set the stored offset, and record a gap unless the change is known to skip no row."""
     target.client.set_offset(target.name, wanted)
     if change.skipped != 0:
         _record_gap(target, positions, f"was set to {change.want}", warn)
 
 
-def reset_offset(target: Target, positions: Positions, warn: Say) -> None:
+def reset_offset(target: Target, positions: Positions, warn: OnProgress) -> None:
     """Delete the stored offset, and record a gap if the connector has no slot to resume from."""
     target.client.reset_offsets(target.name)
     if positions.slot is None or positions.slot.lost:
         _record_gap(target, positions, "was removed while there was no slot to resume from", warn)
 
 
-def _record_gap(target: Target, positions: Positions, change: str, warn: Say) -> None:
+def _record_gap(target: Target, positions: Positions, change: str, warn: OnProgress) -> None:
     definition = target.definition
     if definition is None or positions.slot_name != definition.postgres.slot:
         return

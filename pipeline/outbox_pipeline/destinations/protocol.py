@@ -16,7 +16,7 @@ from outbox_connectors.findings import Finding, NextStep
 from outbox_connectors.record import OutboxEvent, Row
 
 if TYPE_CHECKING:
-    from outbox_pipeline.servers import Connection, Say
+    from outbox_pipeline.servers import Connection, OnProgress
     from outbox_pipeline.servers.plan import ProvisioningStep, RemovalStep
     from outbox_pipeline.servers.postgres.row_format import RowFormat
 
@@ -218,7 +218,9 @@ class Destination(ABC):
         return None
 
     @abstractmethod
-    def producers(self, say: Say, *, transactions: bool) -> AbstractContextManager[NewProducer]:
+    def producers(
+        self, on_progress: OnProgress, *, transactions: bool
+    ) -> AbstractContextManager[NewProducer]:
         """Open what the stripes of a worker share, and give the function that creates a stripe's producer."""
 
     @abstractmethod

@@ -141,7 +141,7 @@ def audit(
         expected = ExpectedEvents(inbox.inbox_ids, *spools) if inbox else None
         records = _Records(pipeline, shape, expected, rowless_ids, pruned_ids)
         if not publisher.outbox_is_empty(conn, definition):
-            pipeline.say("comparing the rows with the topics")
+            pipeline.on_progress("comparing the rows with the topics")
         with compare(
             definition,
             since=since,
@@ -153,7 +153,7 @@ def audit(
             other_topics=records.topics,
             lock_holder=holder,
         ) as found:
-            report, unavailable = _report(found), found.standing.unavailable
+            report, unavailable = _report(found), found.status.unavailable
         with suppress(*_MAY_NOT_WRITE):
             _remember(pipeline, found, report, complete=since is None and after is None)
         records.count(report)
@@ -177,7 +177,7 @@ def audit(
 
 
 def _report(found: Comparison) -> AuditReport:
-    counts = found.standing
+    counts = found.status
     return AuditReport(
         written=found.written,
         delivered=counts.delivered,
@@ -205,8 +205,8 @@ def _remember(pipeline: Pipeline, found: Comparison, report: AuditReport, *, com
     if rowless:
         report.missing += rowless
         report.reasons += (f"{rowless:,} missing events have no row any more: see outboxctl write-off",)
-    if found.standing.missing and not remembered:
-        gap = Gap(EVENTS_MISSING, f"an audit found {found.standing.missing:,} events missing")
+    if found.status.missing and not remembered:
+        gap = Gap(EVENTS_MISSING, f"an audit found {found.status.missing:,} events missing")
         gap_table.record(conn, definition.shards[0], gap)
 
 

@@ -27,7 +27,7 @@ from outbox_pipeline.provision import captured_table, delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.worker_session import highest_position
-from outbox_pipeline.servers import Connection, Say, postgres, time_limits
+from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
 from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
 from outbox_pipeline.servers.postgres import catalog, open_writers, outbox_shape, row_format, slots
 from outbox_pipeline.servers.state.relay_names import relay_names
@@ -40,7 +40,9 @@ def await_writers(pipeline: Pipeline, *, new_slot: bool) -> None:
 
     A `new_slot` waits for the whole server. Raises TransactionStaysOpen.
     """
-    open_writers.wait(pipeline.conn, pipeline.definition.outbox.table, pipeline.say, whole_server=new_slot)
+    open_writers.wait(
+        pipeline.conn, pipeline.definition.outbox.table, pipeline.on_progress, whole_server=new_slot
+    )
 
 
 def establish(pipeline: Pipeline, *, check: Callable[[], None] | None = None) -> int:
@@ -143,11 +145,11 @@ def wait_for_canary(pipeline: Pipeline) -> None:
     if not has_heartbeat_table(pipeline.definition):
         delivery_check.check_delivery(pipeline)
         name = pipeline.connector
-        pipeline.say(f"connector {name} is running; it is not set up for canaries, so none was sent")
+        pipeline.on_progress(f"connector {name} is running; it is not set up for canaries, so none was sent")
         return
     for shard in pipeline.shards:
         seconds = delivery_check.send_canary(shard).seconds
-        pipeline.say(f"connector {shard.connector} works: a canary took {seconds * 1000:.0f} ms")
+        pipeline.on_progress(f"connector {shard.connector} works: a canary took {seconds * 1000:.0f} ms")
 
 
 def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str) -> None:
@@ -163,11 +165,11 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
     client, name = shard.client, shard.connector
     registered = client.config(name) is not None
     if registered:
-        shard.say(f"stopping connector {name}")
+        shard.on_progress(f"stopping connector {name}")
         client.stop(name)
     _await_release(shard, again)
     if registered:
-        _retry(partial(change_offset, name), f"the task of connector {name} to end", shard.say)
+        _retry(partial(change_offset, name), f"the task of connector {name} to end", shard.on_progress)
 
 
 def stop_for_failover(shard: Pipeline) -> None:
@@ -187,14 +189,14 @@ def stop_for_failover(shard: Pipeline) -> None:
         restart_guard.protect(shard.client, shard.connector, "restart", connect)
     except Refused:
         return
-    shard.say(f"stopping connector {shard.connector}, so that its slot can become a failover slot")
+    shard.on_progress(f"stopping connector {shard.connector}, so that its slot can become a failover slot")
     shard.client.stop(shard.connector)
     _await_release(shard, "recover")
 
 
 def _await_release(shard: Pipeline, again: str) -> None:
     awaited = f"slot {shard.slot} to be released"
-    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, shard.say):
+    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, shard.on_progress):
         slot = catalog.read_slot(shard.conn, shard.slot)
         if slot is None or not slot.active:
             return
@@ -206,8 +208,8 @@ def _await_release(shard: Pipeline, again: str) -> None:
     )
 
 
-def _retry(action: Callable[[], None], awaited: str, say: Say) -> None:
-    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, say):
+def _retry(action: Callable[[], None], awaited: str, on_progress: OnProgress) -> None:
+    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, on_progress):
         with suppress(Failed):
             action()
             return

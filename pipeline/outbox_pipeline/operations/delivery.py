@@ -14,9 +14,9 @@ import psycopg
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect import heartbeats
-from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, Standing
-from outbox_pipeline.reconciliation.standing import CATCHING_UP
-from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, ReconciliationStatus
+from outbox_pipeline.reconciliation.status import CATCHING_UP
+from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.postgres import catalog
 
 DELETABLE: Final = (Outcome.DELIVERED, Outcome.SUPERSEDED, Outcome.WRITTEN_OFF)
@@ -44,8 +44,11 @@ def heartbeat_sender(conn: Connection, definition: Definition) -> Callable[[], N
 
 
 def catch_up(
-    reconciler: Reconciler, seconds: float, say: Say, send_heartbeat: Callable[[], None] | None = None
-) -> Standing:
+    reconciler: Reconciler,
+    seconds: float,
+    on_progress: OnProgress,
+    send_heartbeat: Callable[[], None] | None = None,
+) -> ReconciliationStatus:
     """Move the checkpoint to the present, and say every few seconds what that waits for.
 
     Waits up to `seconds` for the publisher and for open transactions, and for the comparison itself as long
@@ -55,23 +58,23 @@ def catch_up(
     while True:
         left = deadline - time.monotonic()
         waits = left > 1
-        standing = reconciler.step(
+        status = reconciler.step(
             min(STEP_SECONDS, left) if waits else STEP_SECONDS, wait=waits, send_heartbeat=send_heartbeat
         )
-        began = began or standing.at
-        if standing.unavailable or not standing.waiting_for or (standing.proven_at or 0.0) >= began:
-            return standing
-        say(f"{standing.delivered:,} events found on Kafka; waiting for {standing.waiting_for}")
-        before, reached = reached, (standing.position, standing.delivered)
-        if deadline - time.monotonic() <= 1 and (standing.waiting_for != CATCHING_UP or reached == before):
-            return standing
+        began = began or status.at
+        if status.unavailable or not status.waiting_for or (status.compared_until or 0.0) >= began:
+            return status
+        on_progress(f"{status.delivered:,} events found on Kafka; waiting for {status.waiting_for}")
+        before, reached = reached, (status.position, status.delivered)
+        if deadline - time.monotonic() <= 1 and (status.waiting_for != CATCHING_UP or reached == before):
+            return status
 
 
-def reasons(standing: Standing) -> tuple[str, ...]:
+def reasons(status: ReconciliationStatus) -> tuple[str, ...]:
     """Return a line for each reason that is known for missing and unknown rows."""
     return tuple(
         f"{group.count:,} {group.outcome} in topic {group.topic}: {group.reason}"
-        for group in standing.groups
+        for group in status.groups
         if group.reason and group.outcome not in DELETABLE
     )
 

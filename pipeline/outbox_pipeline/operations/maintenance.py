@@ -13,7 +13,7 @@ from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.pipeline import execute_sql
-from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.plan import ChangeKind, State
 from outbox_pipeline.servers.postgres import catalog
 
@@ -34,7 +34,7 @@ class MaintenanceResult:
         return ", ".join([*parts, f"{self.rows:,} old rows removed"] if self.rows else parts)
 
 
-def maintain(definition: Definition, say: Say) -> MaintenanceResult:
+def maintain(definition: Definition, on_progress: OnProgress) -> MaintenanceResult:
     """Create upcoming daily partitions, then prune old rows as `outboxctl prune` does.
 
     Creating partitions comes first because it is more urgent: once a row lands in the default partition, the
@@ -45,7 +45,7 @@ def maintain(definition: Definition, say: Say) -> MaintenanceResult:
     psycopg.Error.
     """
     table = definition.outbox.table
-    with open_pipeline(definition, APPLICATION_NAME, say) as pipeline:
+    with open_pipeline(definition, APPLICATION_NAME, on_progress) as pipeline:
         conn = pipeline.conn
         try:
             preflight.table_rights(conn, table.schema, {table.name: ("SELECT", "DELETE")})

@@ -16,9 +16,9 @@ from outbox_pipeline.operations import delivery, replay, switch
 from outbox_pipeline.operations.audit import MAX_LISTED
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.reconciliation import Comparison, OutboxRow, Outcome, Reconciler, compaction, compare
-from outbox_pipeline.reconciliation.standing import UNRESOLVED
+from outbox_pipeline.reconciliation.status import UNRESOLVED
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import Say, time_limits
+from outbox_pipeline.servers import OnProgress, time_limits
 from outbox_pipeline.servers.kafka import administrator, topics
 from outbox_pipeline.servers.postgres import auxiliary_tables, outbox_shape
 from outbox_pipeline.servers.state import gap_table, publisher
@@ -64,7 +64,7 @@ def find(
 def publishable(pipeline: Pipeline, found: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
     """Return the rows of a comparison that a recovery publishes, in order."""
     missing = list(chain.from_iterable(found.rows(Outcome.MISSING)))
-    if not found.standing.unknown:
+    if not found.status.unknown:
         return missing
     rows = list(chain.from_iterable(found.rows(Outcome.MISSING, Outcome.UNKNOWN)))
     if not include_unknown:
@@ -100,7 +100,7 @@ def not_overtaken(
             where=f"connector {pipeline.connector}",
             remedy="stop or delete it in the service that runs it, then run outboxctl recover again",
         )
-    pipeline.say("pausing the publisher: rows of a compacted topic must not follow newer ones")
+    pipeline.on_progress("pausing the publisher: rows of a compacted topic must not follow newer ones")
     with ExitStack() as paused:
         if relayed:
             paused.enter_context(switch.workers_kept_out(pipeline.conn, relay_names(definition)))
@@ -118,7 +118,7 @@ def not_overtaken(
 def _pause(pipeline: Pipeline, name: str) -> None:
     pipeline.client.pause(name)
     awaited = f"the task of connector {name} to pause"
-    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, pipeline.say):
+    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, pipeline.on_progress):
         status = pipeline.client.status(name)
         if status is None or all(task.state != "RUNNING" for task in status.tasks):
             return
@@ -133,10 +133,10 @@ def publish(
     A row that can never be published is moved to the dead letters, and its id and the reason are added to
     `dead`. Without `dead`, it raises Failed.
     """
-    definition, say = pipeline.definition, pipeline.say
-    say(definition.about(f"{len(rows):,} rows are not in any topic"))
+    definition, on_progress = pipeline.definition, pipeline.on_progress
+    on_progress(definition.about(f"{len(rows):,} rows are not in any topic"))
     if rows and (held := {row.id for row in compaction.possibly_superseded(pipeline.conn, definition, rows)}):
-        say(
+        on_progress(
             f"warning: {len(held):,} of them are not published: their compacted topic has a record of the "
             "key that may be newer; decide with outboxctl replay or outboxctl write-off"
         )
@@ -144,11 +144,11 @@ def publish(
     if not rows:
         return 0
     if definition.ownership.our_connector:
-        _create_topics(definition, rows, say)
+        _create_topics(definition, rows, on_progress)
 
     def set_aside(event_id: str, why: str) -> None:
         dead_letters.add(pipeline.conn, definition, event_id, why)
-        say(f"dead letter {event_id}: {why}")
+        on_progress(f"dead letter {event_id}: {why}")
         if dead is not None:
             dead[event_id] = why
 
@@ -157,14 +157,14 @@ def publish(
     return replay.replay(pipeline, selection, reason, rate=rate, undeliverable=aside)
 
 
-def _create_topics(definition: Definition, rows: list[OutboxRow], say: Say) -> None:
+def _create_topics(definition: Definition, rows: list[OutboxRow], on_progress: OnProgress) -> None:
     kafka = definition.kafka
     names = topics.TopicNames(administrator(kafka))
     named = {one.name: one for one in kafka.aggregates.values()}
     possible = [name for name in dict.fromkeys(row.topic for row in rows) if not names.why_impossible(name)]
     absent = (name for name, state in topics.inspect(kafka, possible).items() if state is None)
     for name in topics.create(kafka, [named.get(one) or replace(kafka.defaults, name=one) for one in absent]):
-        say(f"topic {name}: created")
+        on_progress(f"topic {name}: created")
 
 
 def publish_all(shard: Pipeline, cause: str, *, since: datetime | None) -> int:

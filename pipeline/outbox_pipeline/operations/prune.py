@@ -182,14 +182,14 @@ class _Run:
 
 def _find_deletable(run: _Run) -> _Deletable:
     """Compare the old rows with Kafka. The comparison holds a snapshot, so it ends before any is deleted."""
-    conn, definition, say = run.pipeline.conn, run.pipeline.definition, run.pipeline.say
+    conn, definition, on_progress = run.pipeline.conn, run.pipeline.definition, run.pipeline.on_progress
     if definition.has_kafka:
         preflight.event_topics(definition)
     send_heartbeat = None if run.dry_run else delivery.heartbeat_sender(conn, definition)
     with Reconciler(definition, store=not run.dry_run) as reconciler:
-        if reconciler.standing().stored:  # or the checkpoint would see rows vanish that it has not compared
-            delivery.catch_up(reconciler, SETTLE_SECONDS, say, send_heartbeat)
-        say("comparing the old rows with the topics")
+        if reconciler.status().stored:  # or the checkpoint would see rows vanish that it has not compared
+            delivery.catch_up(reconciler, SETTLE_SECONDS, on_progress, send_heartbeat)
+        on_progress("comparing the old rows with the topics")
         with compare(
             definition, before=run.before, wait=SETTLE_SECONDS, send_heartbeat=send_heartbeat
         ) as comparison:
@@ -231,7 +231,9 @@ def _drop(run: _Run, name: str, size: int) -> None:
     count, deletable = counts()
     if deletable < count:
         run.done.unverified += count - deletable
-        run.pipeline.say(f"{name} is kept: {count - deletable:,} of its rows are not known to be delivered")
+        run.pipeline.on_progress(
+            f"{name} is kept: {count - deletable:,} of its rows are not known to be delivered"
+        )
         return
 
     def drop() -> bool:
@@ -245,11 +247,11 @@ def _drop(run: _Run, name: str, size: int) -> None:
         if not run.dry_run and not table_locks.run(
             run.pipeline.conn, [run.names.qualified(run.names.outbox)], drop
         ):
-            run.pipeline.say(f"{name} is kept: a row has just been added")
+            run.pipeline.on_progress(f"{name} is kept: a row has just been added")
             return
     except table_locks.TableBusy as error:
         run.done.stopped = f"{name} is in use by another session: {error.problem}"
-        run.pipeline.say(f"stopped: {run.done.stopped}")
+        run.pipeline.on_progress(f"stopped: {run.done.stopped}")
         return
     run.done.partitions.append(name)
     run.done.rows += count
@@ -277,7 +279,7 @@ def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
         if rows < old:  # counted again, since another prune may have deleted the others
             run.done.unverified += run.select(name, moment, pages)[0]
         run.done.reusable_bytes += size
-        run.pipeline.say(f"{run.done.rows:,} rows deleted")
+        run.pipeline.on_progress(f"{run.done.rows:,} rows deleted")
 
 
 def _check_snapshots(run: _Run) -> None:
@@ -296,6 +298,6 @@ def _check_snapshots(run: _Run) -> None:
     problem = f"{held}, so VACUUM could not reclaim deleted rows"
     if run.done.rows or run.done.partitions:
         run.done.stopped = problem
-        run.pipeline.say(f"stopped: {problem}")
+        run.pipeline.on_progress(f"stopped: {problem}")
         return
     raise Refused(problem, remedy="wait for that session or end it, then run outboxctl prune again")

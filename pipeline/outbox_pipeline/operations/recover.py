@@ -39,7 +39,7 @@ from outbox_pipeline.provision import auxiliary, debezium_connector, preflight, 
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import compare
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.postgres import outbox_shape, row_format, slot_events, slots
 from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
@@ -312,8 +312,12 @@ def recover(
     `moved`, this database becomes the pipeline's. Raises Failed, Refused or Unreachable. After
     TransactionStaysOpen, the connector and its offset are as they were.
     """
-    conn, definition, say = pipeline.conn, pipeline.definition, _without_repetitions(pipeline.say)
-    pipeline = replace(pipeline, say=say)
+    conn, definition, on_progress = (
+        pipeline.conn,
+        pipeline.definition,
+        _without_repetitions(pipeline.on_progress),
+    )
+    pipeline = replace(pipeline, on_progress=on_progress)
     with pipeline.locked():
         found = plan(pipeline, moved=moved)
         if found.repaired:
@@ -343,7 +347,7 @@ def recover(
         if not relayed:
             _start(pipeline, found)
         if len(found.repaired) < len(definition.shards):
-            say("comparing the rows with the topics")
+            on_progress("comparing the rows with the topics")
             cause = found.cause if found.code == EVENTS_MISSING else "not delivered"
             rows = missing(pipeline, wait=settle_seconds)
             with missing_rows.not_overtaken(pipeline, rows, include_unknown=include_unknown) as still_missing:
@@ -437,7 +441,7 @@ def _start(pipeline: Pipeline, found: RecoveryPlan) -> None:
         _start_connectors(pipeline)
     else:
         cutover.wait_for_canary(pipeline)
-    origin.record_if_missing(pipeline.conn, pipeline.definition, pipeline.say)
+    origin.record_if_missing(pipeline.conn, pipeline.definition, pipeline.on_progress)
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.mark_repaired(pipeline.conn, pipeline.definition)
 
@@ -450,9 +454,9 @@ def _start_connectors(pipeline: Pipeline) -> None:
     cutover.start_connectors(pipeline, outdated=_is_unfinished)
 
 
-def _without_repetitions(say: Say) -> Say:
+def _without_repetitions(on_progress: OnProgress) -> OnProgress:
     """Leave out what provisioning says about objects that need nothing, and its advice to recover."""
-    return lambda text: None if text.endswith((": present", f"then: {RECOVER}")) else say(text)
+    return lambda text: None if text.endswith((": present", f"then: {RECOVER}")) else on_progress(text)
 
 
 def _record(shard: Pipeline, gap: Gap) -> None:
@@ -472,7 +476,7 @@ def _stop(shard: Pipeline) -> _ConnectorState | None:
         return None
     stored, status = client.offsets(name), client.status(name)
     detach(shard, lambda known: client.set_offset(known, UNFINISHED_OFFSET), again="recover")
-    shard.say(f"connector {name} is stopped; its offset was {dict(stored.raw) if stored else 'none'}")
+    shard.on_progress(f"connector {name} is stopped; its offset was {dict(stored.raw) if stored else 'none'}")
     return _ConnectorState(status.state if status else "STOPPED", stored.resume_at if stored else None)
 
 
@@ -486,7 +490,7 @@ def _create_stopped(pipeline: Pipeline) -> None:
 def _create_slot(shard: Pipeline) -> None:
     if slots.is_lost(shard.conn, shard.slot):
         slots.drop(shard.conn, shard.slot)
-        shard.say(f"slot {shard.slot}: dropped because it was lost")
+        shard.on_progress(f"slot {shard.slot}: dropped because it was lost")
     provision.apply_postgres(shard)
 
 

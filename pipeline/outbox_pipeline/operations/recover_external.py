@@ -49,7 +49,7 @@ def diagnose(shard: Pipeline) -> Finding:
     if slot.lost:
         return Finding(PositionCode.SLOT_LOST, Severity.CRITICAL, f"slot {name} is lost")
     if not slot.active:
-        shard.say(f"waiting up to {READER_SECONDS:.0f} s for the connector to read slot {name}")
+        shard.on_progress(f"waiting up to {READER_SECONDS:.0f} s for the connector to read slot {name}")
     if any(external_connector.is_reading(shard) for _ in backoff.attempts(READER_SECONDS, POLL_SECONDS)):
         return Finding(PositionCode.RESUMES, Severity.OK, f"the connector reads slot {name}")
     _refuse_to_skip(shard, cutover.why_rows_are_missing(shard) or cutover.why_table_is_not_enough(shard))
@@ -92,7 +92,7 @@ def _skip_slot(shard: Pipeline) -> int:
     conn = shard.conn
     if slots.is_lost(conn, shard.slot):
         slots.drop(conn, shard.slot)
-        shard.say(f"slot {shard.slot}: dropped because it was lost")
+        shard.on_progress(f"slot {shard.slot}: dropped because it was lost")
     is_new = catalog.read_slot(conn, shard.slot) is None
     provision.apply_postgres(shard)
 

@@ -107,7 +107,7 @@ def replay(
     types = _preflight(conn, definition, names, selection)
     keyed = compaction.compacted_topics(definition, map(definition.kafka.topic_of, types))
     if selection.until and keyed:
-        pipeline.say(
+        pipeline.on_progress(
             f"topic {keyed[0]} is compacted: later events are published too, so that no key goes back"
         )
         selection = replace(selection, until=None)
@@ -124,7 +124,7 @@ def replay(
     producer, sent, started = _RowProducer(rows, undeliverable or _fail), 0, time.monotonic()
     for chunk in found:
         sent += producer.publish(chunk)
-        pipeline.say(f"sent so far: {sent:,}")
+        pipeline.on_progress(f"sent so far: {sent:,}")
         time.sleep(max(0.0, sent / rate - (time.monotonic() - started)))
     conn.execute(statements.compose("replay_end", **log), {"events": sent, "id": entry_id})
     return sent
@@ -143,7 +143,7 @@ def keeping_keys(pipeline: Pipeline, selection: Selection) -> Selection:
     given = set(selection.ids)
     added = [row for row in newest if row.topic in keyed and row.id not in given]
     if added:
-        pipeline.say(
+        pipeline.on_progress(
             f"topic {added[0].topic} is compacted: the newest event of each key is published too, "
             "so that no key goes back"
         )

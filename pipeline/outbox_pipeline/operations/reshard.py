@@ -225,7 +225,9 @@ def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None 
             for shard in wanted.shards:
                 destroy.remove_shard(shard)
             raise
-        pipeline.say(f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms")
+        pipeline.on_progress(
+            f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms"
+        )
     for shard in _shards_in(wanted, ShardPhase.DRAINING):
         _drain(shard, since)
         gap_table.move(conn, shard.definition, planned.wanted.shards[0])
@@ -236,7 +238,7 @@ def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None 
         _start(shard)
     cutover.wait_for_canary(wanted)
     for text in auxiliary.loss_warnings(wanted):
-        pipeline.say(f"warning: {text}")
+        pipeline.on_progress(f"warning: {text}")
     return waited
 
 
@@ -280,13 +282,15 @@ def cut_over(live: Pipeline, wanted: Definition) -> float:
         cutover.advance_slots(other, wanted, cutover.read_log_end(other))
         return began, alone
 
-    table_locks.run(conn, [table], add, say=live.say)
+    table_locks.run(conn, [table], add, on_progress=live.on_progress)
     cutover.await_writers(live, new_slot=False)  # their rows so far are in no new publication
     with postgres.as_admin(wanted, "outboxctl reshard") as other:
         cutover.advance_slots(other, wanted, cutover.read_log_end(other))  # writers need not wait for this
-        began, alone = table_locks.run(conn, [table], lambda: move(other), say=live.say)
+        began, alone = table_locks.run(conn, [table], lambda: move(other), on_progress=live.on_progress)
     if not alone:
-        live.say("events of the transactions that are open now may be delivered twice, which an inbox skips")
+        live.on_progress(
+            "events of the transactions that are open now may be delivered twice, which an inbox skips"
+        )
     return time.monotonic() - began
 
 
@@ -308,7 +312,7 @@ def _drain(shard: Pipeline, since: datetime | None) -> None:
     """
     client, name, found = shard.client, shard.connector, recover.diagnose(shard)
     if found.broken:
-        shard.say(found.cause)
+        shard.on_progress(found.cause)
         detach(shard, lambda _: client.set_offset(name, recover.UNFINISHED_OFFSET), again="reshard")
         missing_rows.publish_all(shard, found.cause, since=since)
         return
@@ -319,7 +323,7 @@ def _drain(shard: Pipeline, since: datetime | None) -> None:
     last = delivery_check.send_canary(shard)
     client.stop(name)  # a task stores its offset when it stops; a running one by default only once a minute
     _await_offset(client, name, lsn.parse(last.lsn))
-    shard.say(f"connector {name} has delivered all its rows")
+    shard.on_progress(f"connector {name} has delivered all its rows")
 
 
 def _await_offset(client: ConnectClient, name: str, position: int) -> None:

@@ -67,20 +67,22 @@ def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> int:
 
     Raises Failed if the relay is not set up or if the connector does not stop.
     """
-    conn, definition, say = pipeline.conn, pipeline.definition, pipeline.say
+    conn, definition, on_progress = pipeline.conn, pipeline.definition, pipeline.on_progress
     check_to_relay(pipeline)
     with pipeline.locked():
         shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
         moved = 0 if delivered_until is None else _archive_until(pipeline, delivered_until)
         moved += _archive_published(pipeline, refuses=True)
-        say(f"{moved:,} delivered, superseded or written-off rows moved to the history table")
+        on_progress(f"{moved:,} delivered, superseded or written-off rows moved to the history table")
         if publisher.read_current(conn, definition) is not Publisher.RELAY:
             # The offset belongs to the slot, which is dropped too.
             for shard in pipeline.shards:
                 detach(shard, shard.client.reset_offsets, again="switch")
-                say(f"connector {shard.connector} is stopped")
+                on_progress(f"connector {shard.connector} is stopped")
             moved += _archive_published(pipeline, refuses=False)  # the connector publishes nothing any more
-            say(f"{moved:,} delivered, superseded or written-off rows in all; the relay publishes the others")
+            on_progress(
+                f"{moved:,} delivered, superseded or written-off rows in all; the relay publishes the others"
+            )
         if slots.find_any(conn, definition):
             # Until the slot is dropped, the connector remains the stored publisher.
             publisher.write(conn, definition, Publisher.CDC, publisher.SWITCH_TO_RELAY)
@@ -255,7 +257,7 @@ def to_cdc(pipeline: Pipeline) -> int:
     - The relay is holding rows back because it could not publish an earlier row (a dead letter).
     - The slot is missing, and the outbox may still contain rows that the connector published earlier.
     """
-    conn, definition, say = pipeline.conn, pipeline.definition, pipeline.say
+    conn, definition, on_progress = pipeline.conn, pipeline.definition, pipeline.on_progress
     check_to_cdc(pipeline)
     if slots.find_any(conn, definition) is None:
         cutover.await_writers(pipeline, new_slot=True)  # the relay goes on meanwhile
@@ -276,7 +278,7 @@ def to_cdc(pipeline: Pipeline) -> int:
             except TransactionStaysOpen:
                 _back_to_relay(pipeline)
                 raise
-            say(f"the relay publishes the rows up to position {until}")
+            on_progress(f"the relay publishes the rows up to position {until}")
         elif lost := _lost_slots(pipeline):
             raise Refused(
                 "the slot was lost during a switch",
@@ -363,11 +365,17 @@ def _relay_remaining(pipeline: Pipeline, until: int) -> int:
     stripes = relay_objects.current_options(pipeline.conn, definition).stripes
     settings = RelaySettings(until_empty=True, mode=Mode.ARCHIVE)
     worker = RelayWorker(
-        definition, stripes, settings, say=pipeline.say, waiter=Waiter(), stop=Event(), until=until
+        definition,
+        stripes,
+        settings,
+        on_progress=pipeline.on_progress,
+        waiter=Waiter(),
+        stop=Event(),
+        until=until,
     )
     published_rows = worker.run().published
     _refuse_waiting_rows(pipeline, "switch_count_left", until=until)
-    pipeline.say(f"the relay has published {published_rows:,} more rows")
+    pipeline.on_progress(f"the relay has published {published_rows:,} more rows")
     return published_rows
 
 

@@ -92,7 +92,9 @@ def take_over(pipeline: Pipeline, condition: str) -> RowCounts | None:
             return None
         shape = outbox_shape.read(conn, definition.outbox)
         count = partial(_count, conn, shape, condition, found.last)
-        pipeline.say(f"watching the table for {QUIET_SECONDS:.0f} s, to see that the poller has stopped")
+        pipeline.on_progress(
+            f"watching the table for {QUIET_SECONDS:.0f} s, to see that the poller has stopped"
+        )
         time.sleep(QUIET_SECONDS)
         _refuse_running_poller(shape, count(), found.published, found.pending)
         if found.published:

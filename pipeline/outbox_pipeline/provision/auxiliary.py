@@ -186,7 +186,9 @@ def prune_dedup(pipeline: Pipeline, now: datetime) -> None:
     if live is None or foreign:
         return
     if not _read_dedup(conn, name, [])[1]:
-        pipeline.say(f"old dedup keys are kept: role {conn.info.user} lacks SELECT or DELETE on {name}")
+        pipeline.on_progress(
+            f"old dedup keys are kept: role {conn.info.user} lacks SELECT or DELETE on {name}"
+        )
         return
     values = {"before": now - max(outbox.retention, KEPT_AT_LEAST), "rows": _PRUNED_AT_ONCE}
     while conn.execute(statements.compose("dedup_prune", table=name), values).rowcount == _PRUNED_AT_ONCE:
@@ -203,7 +205,7 @@ def add_checkpoint(pipeline: Pipeline) -> None:
     planned = plan_checkpoint(pipeline.conn, pipeline.definition)
     _add(pipeline, planned, f"no checkpoint can be stored in table {planned.name}")
     if planned.sql:
-        pipeline.say(f"{CHECKPOINT} {planned.name}: created")
+        pipeline.on_progress(f"{CHECKPOINT} {planned.name}: created")
 
 
 def add_gaps(pipeline: Pipeline) -> None:
@@ -234,7 +236,7 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
     """Create a table without which events still flow, so that a blocked plan is only a warning."""
     conn, outbox = pipeline.conn, pipeline.definition.outbox
     if planned.state is State.BLOCKED:
-        pipeline.say(f"warning: {otherwise}: {planned.why}")
+        pipeline.on_progress(f"warning: {otherwise}: {planned.why}")
     if planned.sql:
         # If two sessions create the table at once, the second can fail despite IF NOT EXISTS.
         with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():

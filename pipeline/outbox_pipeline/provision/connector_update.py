@@ -20,14 +20,14 @@ from outbox_pipeline.connect.registration import Registration
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import captured_table, publications, tables
 from outbox_pipeline.provision.pipeline import postgres_steps
-from outbox_pipeline.servers import Say, postgres
+from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.state import shard_layout
 
 _SOURCE_KINDS = (tables.KIND, publications.KIND)  # the objects that a connector reads
 
 
-def wanted(target: Target, warn: Say) -> tuple[dict[str, str], int | None]:
+def wanted(target: Target, warn: OnProgress) -> tuple[dict[str, str], int | None]:
     """Return the configuration of the pipeline's own connector, and PostgreSQL's major version.
 
     For any other connector, return what Kafka Connect has, and None.
@@ -112,7 +112,7 @@ def store(
     backup_dir: Path,
     *,
     force: bool,
-    say: Say,
+    on_progress: OnProgress,
 ) -> bool:
     """Save `before` in a file, and store `config`. Return whether the connector had failed until then."""
     if plan.exists and not force:
@@ -120,7 +120,7 @@ def store(
     if before is not None:
         kept = registration.save_copy(backup_dir, target.name, before, datetime.now(UTC))
         back = shell.command("outboxctl connectors register {} --file {} --force", target.name, kept)
-        say(f"the previous configuration is saved in {kept}; to restore it: {back}")
+        on_progress(f"the previous configuration is saved in {kept}; to restore it: {back}")
     had_failed = plan.exists and target.status().failed
     target.client.put_config(target.name, config)
     return had_failed

@@ -44,7 +44,9 @@ def after_apply(pipeline: Pipeline, done: Plan) -> DeliveryCheck:
         return check_delivery(pipeline)
     touched = any(found.state is not State.PRESENT for found in done.objects)
     steady = STEADY_SECONDS if touched else 0.0
-    pipeline.say(f"waiting until the task runs{f' {steady:.0f} s without a break' if touched else ''}")
+    pipeline.on_progress(
+        f"waiting until the task runs{f' {steady:.0f} s without a break' if touched else ''}"
+    )
     return check_delivery(pipeline, steady_seconds=steady)
 
 
@@ -68,7 +70,9 @@ def check_delivery(
     started = time.monotonic()
     shards = [(one, debezium_connector.wanted_config(one)) for one in pipeline.shards]
     since: dict[tuple[str, int], float] = {}  # when each session of a slot was first seen
-    for _ in time_limits.waiting(timeout_seconds, POLL_SECONDS, "the task to hold its slot", pipeline.say):
+    for _ in time_limits.waiting(
+        timeout_seconds, POLL_SECONDS, "the task to hold its slot", pipeline.on_progress
+    ):
         before = since
         since = {}
         failure: Failed | None = None
@@ -104,7 +108,11 @@ def send_canary(shard: Pipeline, seconds: float = time_limits.CANARY_AFTER_START
     """Send a canary through one connector. Waits and raises as `canary.send_and_wait`."""
     diverged = gap_table.diverged_offsets(shard.conn, shard.definition)
     return canary.send_and_wait(
-        shard.conn, shard.definition, timeout_seconds=seconds, diverged=diverged, say=shard.say
+        shard.conn,
+        shard.definition,
+        timeout_seconds=seconds,
+        diverged=diverged,
+        on_progress=shard.on_progress,
     )
 
 

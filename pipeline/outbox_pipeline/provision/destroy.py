@@ -33,7 +33,7 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
 from outbox_pipeline.servers.postgres import catalog, slots, wide_publications
 from outbox_pipeline.servers.postgres.positions import PLUGIN
@@ -136,27 +136,29 @@ def remove_shard(shard: Pipeline) -> None:
         try:
             event_topics.remove(shard.definition, name)
         except OutboxError as error:
-            shard.say(f"warning: topic {name} is no longer needed, but was not removed: {error.problem}")
+            shard.on_progress(
+                f"warning: topic {name} is no longer needed, but was not removed: {error.problem}"
+            )
     for step in _capture_steps(shard, ()):
-        _remove_step(step, shard.say)
+        _remove_step(step, shard.on_progress)
 
 
-def _remove_step(step: RemovalStep, say: Say) -> Removal:
+def _remove_step(step: RemovalStep, on_progress: OnProgress) -> Removal:
     found = step.plan()
     title = f"{found.kind} {found.name}"
     if not found.removes:
-        say(f"{title}: {found.action}{f', {found.why}' if found.why else ''}")
+        on_progress(f"{title}: {found.action}{f', {found.why}' if found.why else ''}")
         return found
     try:
         step.remove()
     except (psycopg.errors.DependentObjectsStillExist, StillUsed) as error:
         detail = error.diag.message_detail if isinstance(error, psycopg.Error) else None
         why = " ".join((detail or str(error)).split())
-        say(f"{title}: keep, {why}")
+        on_progress(f"{title}: keep, {why}")
         return Removal(found.kind, found.name, "keep", why)
     except psycopg.Error as error:
         raise Failed(error.diag.message_primary or str(error), where=title) from error
-    say(f"{title}: removed")
+    on_progress(f"{title}: removed")
     return Removal(found.kind, found.name, "removed")
 
 
@@ -227,7 +229,9 @@ def _plan_connector(shard: Pipeline) -> Removal:
 
 def _remove_connector(shard: Pipeline) -> None:
     if shard.client.is_older_than(CHANGES_OFFSETS):
-        shard.say(f"warning: this Kafka Connect keeps the offset: do not reuse the name {shard.connector}")
+        shard.on_progress(
+            f"warning: this Kafka Connect keeps the offset: do not reuse the name {shard.connector}"
+        )
     else:
         shard.client.stop(shard.connector)
         shard.client.reset_offsets(shard.connector)  # a new connector of that name would resume from it

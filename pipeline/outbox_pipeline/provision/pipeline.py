@@ -32,7 +32,7 @@ from outbox_pipeline.provision import (
     server,
     tables,
 )
-from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, ProvisioningStep, State, blocked
@@ -232,7 +232,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     If a step fails, its error is raised and earlier changes are kept. Run `apply` again to continue from that
     step.
     """
-    definition, say = pipeline.definition, pipeline.say
+    definition, on_progress = pipeline.definition, pipeline.on_progress
     with pipeline.locked():
         publisher.refuse_connector_while_relayed(pipeline.conn, definition)
         check(pipeline, add_partitions=add_partitions)
@@ -241,16 +241,18 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         steps_to_apply = steps(pipeline, add_partitions=add_partitions)
         left = partial(debezium_connector.is_left_to_operator, definition)
         done = Plan(
-            tuple(step.plan() if left(step.kind) else _apply_step(step, say) for step in steps_to_apply)
+            tuple(
+                step.plan() if left(step.kind) else _apply_step(step, on_progress) for step in steps_to_apply
+            )
         )
         # Until the operator has corrected it, an adopted connector might capture the gap table too. An
         # external one is adopted only if it does not.
         if not (definition.connect.has_api and awaits_operator(definition, done)):
             auxiliary.add_checkpoint(pipeline)
-            origin.record_if_missing(pipeline.conn, definition, say)
+            origin.record_if_missing(pipeline.conn, definition, on_progress)
             auxiliary.add_gaps(pipeline)
             for text in auxiliary.loss_warnings(pipeline):
-                pipeline.say(f"warning: {text}")
+                pipeline.on_progress(f"warning: {text}")
         for step in monitoring_steps(pipeline):
             _apply_step(step, lambda _: None)  # the grants on these tables
         return done
@@ -265,7 +267,7 @@ def awaits_operator(definition: Definition, done: Plan) -> bool:
 def apply_while_stopped(pipeline: Pipeline) -> None:
     """Create the topics and create or update a stopped connector without starting it."""
     for step in _topic_steps(pipeline.definition, add_partitions=False):
-        _apply_step(step, pipeline.say)
+        _apply_step(step, pipeline.on_progress)
     debezium_connector.register(pipeline, start=False)
 
 
@@ -277,7 +279,7 @@ def apply_slots_and_topics(pipeline: Pipeline) -> None:
     kinds = (auxiliary.HEARTBEAT, slots.KIND)
     of_slots = (step for step in postgres_steps(pipeline) if step.kind in kinds)
     for step in (*_topic_steps(pipeline.definition, add_partitions=False), *of_slots):
-        _apply_step(step, pipeline.say)
+        _apply_step(step, pipeline.on_progress)
 
 
 def apply_postgres(pipeline: Pipeline) -> Plan:
@@ -287,7 +289,7 @@ def apply_postgres(pipeline: Pipeline) -> Plan:
     """
     with pipeline.locked():
         shard_layout.refuse_other(pipeline.conn, pipeline.definition)
-        return Plan(tuple(_apply_step(step, pipeline.say) for step in postgres_steps(pipeline)))
+        return Plan(tuple(_apply_step(step, pipeline.on_progress) for step in postgres_steps(pipeline)))
 
 
 def apply_steps(pipeline: Pipeline, todo: Sequence[ProvisioningStep]) -> Plan:
@@ -297,7 +299,7 @@ def apply_steps(pipeline: Pipeline, todo: Sequence[ProvisioningStep]) -> Plan:
     """
     with pipeline.locked():
         refuse_blocked(step.plan() for step in todo)
-        return Plan(tuple(_apply_step(step, pipeline.say) for step in todo))
+        return Plan(tuple(_apply_step(step, pipeline.on_progress) for step in todo))
 
 
 def check(
@@ -348,7 +350,7 @@ def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Fai
         raise kind(first.why + also, where=f"{first.kind} {first.name}", remedy=first.remedy)
 
 
-def _apply_step(step: ProvisioningStep, say: Say) -> ObjectPlan:
+def _apply_step(step: ProvisioningStep, on_progress: OnProgress) -> ObjectPlan:
     """Create or update one object, and verify that it then matches the definition.
 
     Returns the plan from before the change. Raises Failed if the object cannot be changed or still differs.
@@ -356,9 +358,9 @@ def _apply_step(step: ProvisioningStep, say: Say) -> ObjectPlan:
     found = step.plan()
     title = f"{found.kind} {found.name}"
     for warning in found.warnings:
-        say(f"warning: {warning}")
+        on_progress(f"warning: {warning}")
     if found.state is State.PRESENT:
-        say(f"{title}: present")
+        on_progress(f"{title}: present")
         return found
     if found.state is State.BLOCKED:
         raise Failed(found.why, where=title, remedy=found.remedy)
@@ -371,7 +373,7 @@ def _apply_step(step: ProvisioningStep, say: Say) -> ObjectPlan:
     if after.state is not State.PRESENT:
         fields = ", ".join(f"{change.field} is {change.have}" for change in after.changes) or after.why
         raise Failed(f"is still {after.state} after the change: {fields}", where=title)
-    say(f"{title}: {'created' if found.state is State.MISSING else 'changed'}")
+    on_progress(f"{title}: {'created' if found.state is State.MISSING else 'changed'}")
     return found
 
 
@@ -399,7 +401,7 @@ def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
             pipeline.conn.execute(statement)
 
     outbox = tables.identifier(pipeline.definition.outbox.table)
-    table_locks.run(pipeline.conn, [outbox], execute, say=pipeline.say)
+    table_locks.run(pipeline.conn, [outbox], execute, on_progress=pipeline.on_progress)
 
 
 def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
@@ -408,7 +410,9 @@ def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
     Raises TransactionStaysOpen. A second run continues.
     """
     if any(map(indexes.is_concurrent, planned.sql)):
-        pipeline.say(f"index {planned.name}: building it concurrently, which waits for open transactions")
+        pipeline.on_progress(
+            f"index {planned.name}: building it concurrently, which waits for open transactions"
+        )
     for statement in planned.sql:
         if indexes.is_concurrent(statement):
             with _after_open_transactions(pipeline.conn, planned):
@@ -444,7 +448,7 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
     slots.record_publication_first(conn, pipeline.definition)
     open_ones = catalog.read_writers(conn)
     if open_ones:
-        pipeline.say(
+        pipeline.on_progress(
             f"slot {planned.name}: waiting for {len(open_ones)} open transactions, "
             f"the oldest is {open_ones[0]}"
         )

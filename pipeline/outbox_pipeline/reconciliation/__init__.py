@@ -6,14 +6,14 @@
 from outbox_pipeline.reconciliation.comparison import Comparison, compare
 from outbox_pipeline.reconciliation.reconciler import Reconciler
 from outbox_pipeline.reconciliation.rows import in_outbox
-from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing, Unconfirmed
+from outbox_pipeline.reconciliation.status import OutboxRow, Outcome, ReconciliationStatus, Unconfirmed
 
 __all__ = [
     "Comparison",
     "OutboxRow",
     "Outcome",
     "Reconciler",
-    "Standing",
+    "ReconciliationStatus",
     "Unconfirmed",
     "compare",
     "in_outbox",

@@ -12,14 +12,14 @@ from typing import Final
 
 from outbox_pipeline.reconciliation.expiry import PartitionProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.standing import (
+from outbox_pipeline.reconciliation.status import (
     CATCHING_UP,
     KEPT_IN_DOUBT,
     OPEN_TRANSACTION,
     PUBLISHER,
     UNRESOLVED,
     Outcome,
-    Standing,
+    ReconciliationStatus,
     Unconfirmed,
 )
 from outbox_pipeline.reconciliation.tally import Tally
@@ -104,7 +104,7 @@ class Checkpoint:
     groups: list[Group] = field(default_factory=list)
     topics: dict[str, TopicProgress] = field(default_factory=dict)
     marks: list[Mark] = field(default_factory=list)  # oldest first
-    proven_at: float | None = None
+    compared_until: float | None = None
     first_look: bool = True  # no pass over all rows has ended yet
     server: str = ""  # changes with every restart, failover and restore
     relayed: bool = False
@@ -146,7 +146,7 @@ class Checkpoint:
         self.in_flight = self.holes = PositionSet()
         self.marks = []
         self.late = []
-        self.proven_at = self.last_row = None
+        self.compared_until = self.last_row = None
         self.tally = Tally(unkept_at=self.tally.unkept_at)
         for topic in self.topics.values():
             topic.partitions = [PartitionProgress(partition.start) for partition in topic.partitions]
@@ -209,11 +209,11 @@ class Checkpoint:
         return max((mark.position for mark in settled), default=-EVERYTHING)
 
     def prove(self) -> None:
-        """Move `proven_at` to the newest mark whose rows are all decided, and drop the marks before it."""
+        """Move `compared_until` to the newest mark whose rows are all decided, and drop older marks."""
         decided = self.decided
         done = [mark for mark in self.marks if mark.lsn is not None and mark.position <= decided]
         if done:
-            self.proven_at = done[-1].at
+            self.compared_until = done[-1].at
             self.first_look = False
             self.marks = self.marks[self.marks.index(done[-1]) :]
 
@@ -385,13 +385,13 @@ class Checkpoint:
             return Outcome.IN_FLIGHT
         return Outcome.DELIVERED
 
-    def standing(self, at: float) -> Standing:
+    def status(self, at: float) -> ReconciliationStatus:
         groups = tuple(
             Unconfirmed(one.outcome, one.topic, one.reason, one.since, len(one.positions) + one.unlisted)
             for one in self.groups
         )
         counts = {outcome: sum(one.count for one in groups if one.outcome is outcome) for outcome in Outcome}
-        return Standing(
+        return ReconciliationStatus(
             delivered=self.delivered,
             in_flight=len(self.in_flight),
             missing=counts[Outcome.MISSING],
@@ -400,7 +400,7 @@ class Checkpoint:
             written_off=counts[Outcome.WRITTEN_OFF],
             groups=groups,
             position=self.decided,
-            proven_at=self.proven_at,
+            compared_until=self.compared_until,
             at=at,
             waiting_for=self.waiting_for,
         )

@@ -17,7 +17,7 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm, RecordIds, Topics
 from outbox_pipeline.reconciliation.rounds import Routing, lender
 from outbox_pipeline.reconciliation.rows import Rows, read_state
-from outbox_pipeline.reconciliation.standing import OutboxRow
+from outbox_pipeline.reconciliation.status import OutboxRow
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 from outbox_pipeline.servers.postgres import outbox_shape

@@ -36,7 +36,7 @@ from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Recon
 from outbox_pipeline.reconciliation.records import OnRecords, RecordIds, Topics
 from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
-from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing
+from outbox_pipeline.reconciliation.status import OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape, beside_parameters
 from outbox_pipeline.servers.state import shard_layout
@@ -55,7 +55,7 @@ class Comparison:
     checkpoint: Checkpoint  # of these rows alone
     found: PositionSet  # the rows whose records are on Kafka now
     believed: PositionSet  # the rows that count as delivered on the stored checkpoint's word alone
-    standing: Standing
+    status: ReconciliationStatus
     duplicated: int  # records beyond the first of their row
     earliest: float | None  # when the oldest row occurred, in epoch seconds
 
@@ -335,11 +335,9 @@ class Run:
         checkpoint.delivered = len(found) + len(believed)
         for name in self._by_topic:
             checkpoint.record(Outcome.MISSING, name, "", self._missed_before(name), rows.state.at)
-        standing = checkpoint.standing(rows.state.at)
-        standing = replace(standing, missing_ids=rows.first_ids(checkpoint.positions(Outcome.MISSING)))
+        status = checkpoint.status(rows.state.at)
+        status = replace(status, missing_ids=rows.first_ids(checkpoint.positions(Outcome.MISSING)))
         emptied = rows.state.deleted and not self._all and not rows.is_relayed()
         if stored.tally.unkept_at if stored.position else emptied:
-            standing = replace(standing, unavailable=UNKEPT.cause, remedy=UNKEPT.remedy)
-        return Comparison(
-            rows, self._wanted, checkpoint, found, believed, standing, duplicated, self._earliest
-        )
+            status = replace(status, unavailable=UNKEPT.cause, remedy=UNKEPT.remedy)
+        return Comparison(rows, self._wanted, checkpoint, found, believed, status, duplicated, self._earliest)

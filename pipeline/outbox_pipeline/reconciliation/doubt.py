@@ -14,7 +14,7 @@ from outbox_pipeline.reconciliation.expiry import RecordDigest
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm, Topics
 from outbox_pipeline.reconciliation.rows import Rows
-from outbox_pipeline.reconciliation.standing import KEPT_IN_DOUBT
+from outbox_pipeline.reconciliation.status import KEPT_IN_DOUBT
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 
 

@@ -27,7 +27,7 @@ from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
-from outbox_pipeline.reconciliation.standing import PUBLISHER, OutboxRow, Outcome, Standing
+from outbox_pipeline.reconciliation.status import PUBLISHER, OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.postgres import auxiliary_tables
@@ -108,7 +108,7 @@ def stored_missing(conn: Connection, definition: Definition) -> int:
         with conn.transaction():
             conn.execute("SET LOCAL lock_timeout = '2s'")
             row = conn.execute(query, {"version": None}).fetchone()
-        return stored_form.parse(row[1]).standing(0.0).missing if row else 0
+        return stored_form.parse(row[1]).status(0.0).missing if row else 0
     except (
         psycopg.errors.UndefinedTable,
         psycopg.errors.InsufficientPrivilege,
@@ -154,7 +154,7 @@ class Reconciler:
 
     def step(
         self, seconds: float = 2.0, *, wait: bool = False, send_heartbeat: Callable[[], object] | None = None
-    ) -> Standing:
+    ) -> ReconciliationStatus:
         """Compare the rows and records that are new, for about `seconds` at most, and store the checkpoint.
 
         With `wait`, it goes on until every row committed before the call is decided. It then calls
@@ -170,24 +170,26 @@ class Reconciler:
             if self._obstacle:
                 if self._checkpoint.started_over:  # the sign for it may be gone once the obstacle is
                     self._save(rows)
-                return self._standing(rows)
+                return self._status(rows)
             assert self._session is not None
             began, checkpoint, routing = rows.state.at, self._checkpoint, self._session[2]
             for _ in pauses(deadline, send_heartbeat, awaits_slot):
                 with self._borrow_kafka() as kafka:
                     Round(self._definition, routing, checkpoint, rows, kafka, deadline).run(self._lock_holder)
-                if (checkpoint.proven_at or 0) >= began or not (wait or _needs_another_round(checkpoint)):
+                if (checkpoint.compared_until or 0) >= began or not (
+                    wait or _needs_another_round(checkpoint)
+                ):
                     break
                 rows.refresh()
                 if obstacle(rows.state, self._definition, rows.shape):
                     break
             self._save(rows)
-            return self._standing(rows)
+            return self._status(rows)
 
-    def standing(self) -> Standing:
+    def status(self) -> ReconciliationStatus:
         """Return the result of the last step, whoever took it. Does not contact Kafka."""
         with self._loaded() as rows:
-            return self._standing(rows)
+            return self._status(rows)
 
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
         """Yield the existing rows with these outcomes (not DELIVERED) in batches, by position."""
@@ -325,7 +327,7 @@ class Reconciler:
         self._version = version
         try:
             self._checkpoint = stored_form.parse(text) if version else Checkpoint()
-            self._saved = _substance(stored_form.document(self._checkpoint))
+            self._saved = stored_form.without_times(stored_form.document(self._checkpoint))
         except MalformedCheckpoint as error:
             table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
             why = f"the checkpoint in table {table} was malformed: {error}"
@@ -346,7 +348,7 @@ class Reconciler:
         if not self._stores(rows.state):
             return True
         document = stored_form.document(self._checkpoint)
-        if _substance(document) == self._saved:
+        if stored_form.without_times(document) == self._saved:
             return True
         values = {"version": uuid4(), "expected": self._version, "state": Jsonb(document)}
         try:
@@ -355,7 +357,7 @@ class Reconciler:
             self._note_locked(rows)
             return True
         if stored:
-            self._version, self._saved = stored[0], _substance(document)
+            self._version, self._saved = stored[0], stored_form.without_times(document)
         return bool(stored)
 
     def _execute(self, rows: Rows, name: LiteralString, values: dict[str, Any]) -> tuple[Any, ...] | None:
@@ -363,9 +365,9 @@ class Reconciler:
         query = statements.compose(name, table=rows.names.qualified(table.name))
         return rows.conn.execute(query, values).fetchone()
 
-    def _standing(self, rows: Rows) -> Standing:
+    def _status(self, rows: Rows) -> ReconciliationStatus:
         checkpoint, state = self._checkpoint, rows.state
-        standing, missing = checkpoint.standing(state.at), checkpoint.positions(Outcome.MISSING)
+        status, missing = checkpoint.status(state.at), checkpoint.positions(Outcome.MISSING)
         outdated = missing != self._missing.positions or state.at > self._missing.read_at + ROWS_SECONDS
         if outdated and not self._obstacle:
             existing = rows.existing(missing)
@@ -374,15 +376,15 @@ class Reconciler:
             self._started_over = checkpoint.started_over, state.at
             checkpoint.started_over = ""
         if hindrance := self._obstacle or (UNKEPT if checkpoint.tally.unkept_at else None):
-            standing = replace(
-                standing, unavailable=hindrance.cause, remedy=hindrance.remedy, repair=hindrance.repair
+            status = replace(
+                status, unavailable=hindrance.cause, remedy=hindrance.remedy, repair=hindrance.repair
             )
         with_row = self._missing.existing if missing == self._missing.positions else len(missing)
         why, when = self._started_over
         unarchived = checkpoint.relayed and "history" not in state.present
         return replace(
-            standing,
-            missing_without_row=standing.missing - with_row,
+            status,
+            missing_without_row=status.missing - with_row,
             missing_ids=self._missing.first_ids if missing else (),
             by_batch_numbers=not self._definition.has_kafka or unarchived,
             stored=self._stores(state),
@@ -395,13 +397,3 @@ def _needs_another_round(checkpoint: Checkpoint) -> bool:
     if not checkpoint.marks:
         return True
     return checkpoint.target is not None and not checkpoint.topics.keys() <= checkpoint.marks[-1].ends.keys()
-
-
-def _substance(document: dict[str, Any]) -> dict[str, Any]:
-    """Leave out what changes with time alone, so that an idle pipeline writes nothing."""
-    marks = sorted({mark["position"] for mark in document["marks"]})
-    return {
-        **document,
-        "marks": marks,
-        "proven_at": document["proven_at"] is not None,
-    }

@@ -42,7 +42,7 @@ from outbox_pipeline.reconciliation.records import (
     Topics,
 )
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
-from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
+from outbox_pipeline.reconciliation.status import UNRESOLVED, Outcome
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import ClientPool, PerCluster
 from outbox_pipeline.servers.kafka.offset_reader import GONE, Partition

@@ -23,7 +23,7 @@ from outbox_pipeline.reconciliation.checkpoint import EVERYTHING
 from outbox_pipeline.reconciliation.expiry import RowPlace
 from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.standing import OutboxRow
+from outbox_pipeline.reconciliation.status import OutboxRow
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, outbox_shape
 from outbox_pipeline.servers.postgres.outbox_shape import IdKind, OutboxShape

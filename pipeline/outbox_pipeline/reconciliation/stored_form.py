@@ -14,9 +14,10 @@ from typing import Any, Final, get_args, get_origin, get_type_hints
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint
 from outbox_pipeline.reconciliation.expiry import LATEST_TIME
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.standing import Outcome
+from outbox_pipeline.reconciliation.status import Outcome
 
 FORMAT: Final = 2
+_STORED_AS: Final = {"compared_until": "proven_at"}  # fields that have another name in the stored form
 
 
 class MalformedCheckpoint(ValueError):
@@ -26,6 +27,12 @@ class MalformedCheckpoint(ValueError):
 def document(checkpoint: Checkpoint) -> dict[str, Any]:
     """Return what is stored of a checkpoint."""
     return {**_plain(checkpoint), "format": FORMAT}
+
+
+def without_times(stored: dict[str, Any]) -> dict[str, Any]:
+    """Leave out of a `document` what changes with time alone, so that an idle pipeline writes nothing."""
+    positions = sorted({mark["position"] for mark in stored["marks"]})
+    return {**stored, "marks": positions, "proven_at": stored["proven_at"] is not None}
 
 
 def parse(text: str) -> Checkpoint:
@@ -68,7 +75,8 @@ def _plain(value: Any) -> Any:
     if isinstance(value, PositionSet):
         return value.encoded()
     if is_dataclass(value):
-        return {field.name: _plain(getattr(value, field.name)) for field in fields(value) if field.compare}
+        names = (field.name for field in fields(value) if field.compare)
+        return {_STORED_AS.get(name, name): _plain(getattr(value, name)) for name in names}
     if isinstance(value, dict):
         return {key: _plain(item) for key, item in value.items()}
     if isinstance(value, list):
@@ -97,10 +105,12 @@ def _typed(kind: Any, value: Any, path: str) -> Any:
         if kind is Outcome:
             return Outcome(value)
         if isinstance(kind, type) and is_dataclass(kind) and isinstance(value, dict):
-            present = {name: hint for name, hint in _stored_fields(kind).items() if name in value}
-            return kind(
-                **{name: _typed(hint, value[name], f"{path}.{name}") for name, hint in present.items()}
-            )
+            values = {}
+            for name, hint in _stored_fields(kind).items():
+                stored_name = _STORED_AS.get(name, name)
+                if stored_name in value:
+                    values[name] = _typed(hint, value[stored_name], f"{path}.{stored_name}")
+            return kind(**values)
     except MalformedCheckpoint:
         raise
     except (ValueError, TypeError, struct.error, zlib.error):

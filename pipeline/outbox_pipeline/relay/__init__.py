@@ -2,7 +2,7 @@
 
     from outbox_pipeline import relay
 
-    relay.run(definition, relay.RelaySettings(workers=4), say=print, stop=threading.Event())
+    relay.run(definition, relay.RelaySettings(workers=4), on_progress=print, stop=threading.Event())
 
 The order of each aggregate's events is kept: aggregates are hashed to stripes, a stripe has one owner, and
 its rows are published in the order of `position`. That is the commit order if only one transaction at a time
@@ -29,7 +29,7 @@ from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_processes import supervise
 from outbox_pipeline.relay.worker_session import highest_position
-from outbox_pipeline.servers import Say, postgres
+from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.postgres import outbox_shape
 
 __all__ = ["Mode", "OnPoison", "RelayCounters", "RelaySettings", "run"]
@@ -39,7 +39,7 @@ def run(
     definition: Definition,
     settings: RelaySettings,
     *,
-    say: Say,
+    on_progress: OnProgress,
     stop: Event,
     waiter: Waiter | None = None,
     listen: tuple[str, int] | None = None,
@@ -69,8 +69,10 @@ def run(
         raise Unreachable(problem, where=where, remedy="run the command again") from error
     waiter = waiter or Waiter()
     if settings.workers > 1:
-        return supervise(definition, stripes, settings, say=say, stop=stop, waiter=waiter, listen=listen)
-    worker = RelayWorker(definition, stripes, settings, say=say, waiter=waiter, stop=stop)
+        return supervise(
+            definition, stripes, settings, on_progress=on_progress, stop=stop, waiter=waiter, listen=listen
+        )
+    worker = RelayWorker(definition, stripes, settings, on_progress=on_progress, waiter=waiter, stop=stop)
     shown = MonitoredRelay(definition.pipeline, 1, lambda: (worker.report,))
-    with serving_relay(shown, listen, say):
+    with serving_relay(shown, listen, on_progress):
         return worker.run()

@@ -12,7 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from outbox_connectors.shared.service.health_port import serving
 from outbox_connectors.shared.service.http_port import base_url
-from outbox_pipeline.servers import Say
+from outbox_pipeline.servers import OnProgress
 
 # An iteration of a worker's loop normally takes a few seconds at most, but longer for a batch of large rows.
 SILENT_SECONDS: Final = 30.0
@@ -136,11 +136,13 @@ class MonitoredRelay:
 
 
 @contextmanager
-def serving_relay(shown: MonitoredRelay, listen: tuple[str, int] | None, say: Say) -> Iterator[None]:
+def serving_relay(
+    shown: MonitoredRelay, listen: tuple[str, int] | None, on_progress: OnProgress
+) -> Iterator[None]:
     """Serve /health and /metrics on `listen` until the context exits, and print the URL."""
     if listen is None:
         yield
         return
     with serving(shown, *listen) as port:
-        say(f"serving {base_url(listen[0], port)}health and /metrics")
+        on_progress(f"serving {base_url(listen[0], port)}health and /metrics")
         yield

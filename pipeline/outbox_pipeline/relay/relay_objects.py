@@ -31,7 +31,7 @@ from outbox_pipeline.provision.pipeline import (
 )
 from outbox_pipeline.relay.settings import DEFAULT_STRIPES
 from outbox_pipeline.relay.worker_session import identifiers, index_key
-from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.plan import (
     FieldChange,
     ObjectPlan,
@@ -104,13 +104,13 @@ def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Pla
     return Plan(tuple(step.plan() for step in _steps(Pipeline(conn, definition), options)))
 
 
-def init(conn: Connection, definition: Definition, options: SetUpOptions, *, say: Say) -> Plan:
+def init(conn: Connection, definition: Definition, options: SetUpOptions, *, on_progress: OnProgress) -> Plan:
     """Create the relay's missing objects with `apply_steps`, and return the executed plan. Idempotent."""
-    pipeline = Pipeline(conn, definition, say)
+    pipeline = Pipeline(conn, definition, on_progress)
     if read(conn, relay_names(definition)).settings:  # an earlier version made no such table for a relay
         _add_gaps(pipeline)
     done = apply_steps(pipeline, tuple(_steps(pipeline, options)))
-    origin.record_if_missing(conn, definition, say)
+    origin.record_if_missing(conn, definition, on_progress)
     return done
 
 

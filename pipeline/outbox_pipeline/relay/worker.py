@@ -31,7 +31,7 @@ from outbox_pipeline.relay.settings import RelaySettings
 from outbox_pipeline.relay.stripes import Phase, Progress, StripePublisher, moves, resume
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
-from outbox_pipeline.servers import Say, postgres
+from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.state import publisher
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers
@@ -59,7 +59,7 @@ class RelayWorker:
         stripes: int,
         settings: RelaySettings,
         *,
-        say: Say,
+        on_progress: OnProgress,
         waiter: Waiter,
         stop: Event,
         until: int | None = None,  # ignore rows after this position, for `outboxctl switch`
@@ -70,7 +70,7 @@ class RelayWorker:
         self._definition = definition
         self._stripes = stripes
         self._settings = settings
-        self._say = say
+        self._on_progress = on_progress
         self._waiter = waiter
         self._stop = stop
         self._rng = random.Random()
@@ -91,7 +91,9 @@ class RelayWorker:
         Waits while the database or a broker is unavailable. Raises OutboxError on a permanent failure.
         """
         destination = destination_of(self._definition)
-        with destination.producers(self._say, transactions=self._settings.transactions) as self._new_producer:
+        with destination.producers(
+            self._on_progress, transactions=self._settings.transactions
+        ) as self._new_producer:
             return self._run()
 
     def _run(self) -> RelayCounters:
@@ -134,7 +136,7 @@ class RelayWorker:
 
     def _back_off(self, failures: int, why: str) -> int:
         if failures == 0:
-            self._say(" ".join(why.split()))
+            self._on_progress(" ".join(why.split()))
         self._waiter.watch(None)
         failures += 1
         deadline = time.monotonic() + backoff.delay(
@@ -306,7 +308,7 @@ class RelayWorker:
         own the stripe by now, and creating a producer here would make Kafka fence that worker's producer.
         """
         self.counters.fenced += 1
-        self._say(f"stripe {owned.stripe}: {error.problem}")
+        self._on_progress(f"stripe {owned.stripe}: {error.problem}")
         del self._mine[owned.stripe]
         if owned.stripe in session.workers().mine:
             self._take_over(session, owned.stripe)
@@ -320,12 +322,14 @@ class RelayWorker:
         with session.conn.transaction():
             for row, cause in decision.dead_letters:
                 self.counters.dead_letters += 1
-                self._say(f"dead letter {row.id}: {cause}")
+                self._on_progress(f"dead letter {row.id}: {cause}")
                 session.add_dead_letter(row, cause, attempts=owned.attempts + 1, blocks=decision.blocks)
             if decision.rows is not None:
                 session.note(owned.stripe, n, decision.rows)
         if decision.unwritable:
-            self._say(f"{decision.unwritable}: {error.problem}; its rows wait, the others are published")
+            self._on_progress(
+                f"{decision.unwritable}: {error.problem}; its rows wait, the others are published"
+            )
             self._unwritable.pause(decision.unwritable, time.monotonic())
         if decision.rows is not None:
             owned.rows = list(decision.rows)
@@ -436,6 +440,8 @@ class RelayWorker:
             return True
         self._announce_wait_at = self._announce_wait_at or now + QUIET_SECONDS
         if waiting and now >= self._announce_wait_at:
-            self._say(f"waiting for other workers to publish stripes {', '.join(map(str, sorted(waiting)))}")
+            self._on_progress(
+                f"waiting for other workers to publish stripes {', '.join(map(str, sorted(waiting)))}"
+            )
             self._announce_wait_at = math.inf
         return not waiting

@@ -32,7 +32,7 @@ from outbox_pipeline.relay.health import (
 from outbox_pipeline.relay.settings import RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker, UnwritableRows
-from outbox_pipeline.servers import Say
+from outbox_pipeline.servers import OnProgress
 
 # More than a batch has. With Python's 700, collecting takes a third of the time to build its records.
 COLLECTION_OBJECTS: Final = 100_000
@@ -48,7 +48,7 @@ def supervise(
     stripes: int,
     settings: RelaySettings,
     *,
-    say: Say,
+    on_progress: OnProgress,
     stop: Event,
     waiter: Waiter,
     listen: tuple[str, int] | None = None,
@@ -60,7 +60,7 @@ def supervise(
     GRACE_SECONDS is killed. If the parent process is killed, the workers exit as well. `listen` is the (host,
     port) for the combined health status and metrics.
     """
-    processes = _WorkerProcesses(definition, stripes, settings, say, stop)
+    processes = _WorkerProcesses(definition, stripes, settings, on_progress, stop)
     # The tracker would unblock SIGINT again if it were started with the first process.
     resource_tracker.ensure_running()
     supervisor = Supervisor(
@@ -73,7 +73,7 @@ def supervise(
         longest_pause=LONGEST_PAUSE_SECONDS,
     )
     shown = MonitoredRelay(definition.pipeline, settings.workers, processes.current, lambda: processes.total)
-    with serving_relay(shown, listen, say):
+    with serving_relay(shown, listen, on_progress):
         supervisor.run(stop.is_set, waiter)
     if processes.failure:
         raise processes.failure
@@ -87,7 +87,7 @@ class _WorkerProcesses:
     definition: Definition
     stripes: int
     settings: RelaySettings
-    say: Say
+    on_progress: OnProgress
     stop: Event
     started: set[str] = field(default_factory=set)  # processes whose worker has started
     reports: dict[str, WorkerReport] = field(default_factory=dict)  # the last report of each running worker
@@ -133,11 +133,11 @@ class _WorkerProcesses:
                     '`if __name__ == "__main__":`',
                 )
             )
-        self.say(f"worker {ended.place} died (exit {ended.code}), starting another")
+        self.on_progress(f"worker {ended.place} died (exit {ended.code}), starting another")
         return True
 
     def report(self, place: str, text: str) -> None:
-        self.say(f"worker {place}: {text}")
+        self.on_progress(f"worker {place}: {text}")
 
     def _fail(self, error: OutboxError) -> None:
         self.failure = self.failure or error
@@ -168,7 +168,7 @@ def _work(definition: Definition, stripes: int, settings: RelaySettings, channel
 
     send_to_parent(STARTED)
     Thread(target=listen, daemon=True).start()
-    worker = RelayWorker(definition, stripes, settings, say=send_to_parent, waiter=waiter, stop=stop)
+    worker = RelayWorker(definition, stripes, settings, on_progress=send_to_parent, waiter=waiter, stop=stop)
     reporter = Thread(target=report, daemon=True)
     reporter.start()
     try:

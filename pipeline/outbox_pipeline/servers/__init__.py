@@ -6,4 +6,4 @@ import psycopg
 from psycopg.rows import TupleRow
 
 Connection = psycopg.Connection[TupleRow]
-Say = Callable[[str], None]  # reports a line of progress
+OnProgress = Callable[[str], None]  # reports a line of progress

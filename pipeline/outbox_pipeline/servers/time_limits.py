@@ -68,7 +68,7 @@ def waiting(
     seconds: float,
     pause: float,
     awaited: str,
-    say: Callable[[str], None],
+    on_progress: Callable[[str], None],
     *,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
@@ -79,6 +79,6 @@ def waiting(
     for _ in backoff.attempts(seconds, pause, clock=clock, sleep=sleep):
         waited = clock() - began
         if next_line <= waited < seconds:
-            say(f"waiting for {awaited}: {waited:.0f} s of at most {seconds:.0f}")
+            on_progress(f"waiting for {awaited}: {waited:.0f} s of at most {seconds:.0f}")
             next_line = waited + NEXT_LINE
         yield

@@ -103,7 +103,7 @@ def findings_of(facts: Facts) -> list[Finding]:
 
 def comparing(findings: Iterable[Finding]) -> bool:
     """Return whether none of the findings keeps events from being delivered and compared."""
-    return not any(Effect.NO_PROOF in declared()[finding.code].effect for finding in findings)
+    return not any(Effect.UNVERIFIED in declared()[finding.code].effect for finding in findings)
 
 
 def verdict_of(facts: Facts) -> Verdict:
@@ -170,8 +170,8 @@ def _notes(facts: Facts) -> Iterator[str]:
         yield sample.disk.problem
     if facts.left is not None and (advice := without_disk_size(sample, facts.wal_rate)):
         yield f"the disk may be full sooner: {advice}"
-    if sample.standing and sample.standing.started_over:
-        yield f"all rows are compared again: {sample.standing.started_over}"
+    if sample.reconciliation and sample.reconciliation.started_over:
+        yield f"all rows are compared again: {sample.reconciliation.started_over}"
     yield from facts.destination.notes
     if facts.postgres is not None and not facts.postgres.server.monitor:
         yield (

@@ -30,7 +30,7 @@ class Thresholds:
     pinned_bytes: int = 64 * MIB
     idle: float = 300.0
     # With an older proof of delivery the verdict is `verifying`.
-    proof_current: float = 10.0
+    comparison_current: float = 10.0
     reconciliation_stale: float = 300.0
     # One rise of the statistics proves nothing: a session that is in a transaction again, or on PostgreSQL 14
     # any session, can report a burst of delivered rows long after it.
@@ -55,7 +55,7 @@ def thresholds_of(watch: WatchSection, interval_seconds: float = 0.0) -> Thresho
     """Return the thresholds for the definition's `watch` section and the interval between two looks."""
     default = Thresholds()
     return Thresholds(
-        proof_current=default.proof_current + 2 * interval_seconds,
+        comparison_current=default.comparison_current + 2 * interval_seconds,
         reconciliation_stale=default.reconciliation_stale + 2 * interval_seconds,
         warn_left=watch.warn_left.total_seconds(),
         critical_left=watch.critical_left.total_seconds(),

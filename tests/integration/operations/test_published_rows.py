@@ -26,10 +26,10 @@ SETTINGS = relay.RelaySettings(until_empty=True)
 
 def start(relayed: Relayed) -> int:
     """Relay until the outbox is empty; return how many events were published."""
-    return relay.run(relayed.definition, SETTINGS, say=print, stop=Event()).published
+    return relay.run(relayed.definition, SETTINGS, on_progress=print, stop=Event()).published
 
 
-def standing(relayed: Relayed) -> Publisher | None:
+def stored_publisher(relayed: Relayed) -> Publisher | None:
     with relayed.connect() as conn:
         return publisher.read_current(conn, relayed.definition)
 
@@ -48,10 +48,10 @@ def without_slot(relayed: Relayed) -> None:
 
 @pytest.mark.slow
 def test_a_first_start_needs_no_proof_but_the_topics(relayed: Relayed) -> None:
-    assert standing(relayed) is None
+    assert stored_publisher(relayed) is None
     relayed.write(50)
     assert start(relayed) == 50
-    assert standing(relayed) is Publisher.RELAY
+    assert stored_publisher(relayed) is Publisher.RELAY
 
 
 @pytest.mark.slow
@@ -86,7 +86,7 @@ def test_a_slot_dropped_by_hand_is_remembered(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute("DELETE FROM outbox")  # nothing is left that could be published again
     assert start(relayed) == 0
-    assert standing(relayed) is Publisher.RELAY
+    assert stored_publisher(relayed) is Publisher.RELAY
 
 
 def test_a_worker_that_waited_for_a_switch_goes(relayed: Relayed) -> None:

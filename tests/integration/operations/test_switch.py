@@ -93,7 +93,7 @@ def relaying(site: Site) -> Iterator[None]:
     def work() -> None:
         while not stop.is_set():
             try:
-                relay.run(site.definition, settings, say=print, stop=stop, waiter=waiter)
+                relay.run(site.definition, settings, on_progress=print, stop=stop, waiter=waiter)
             except Refused as refused:  # the connector is live again, or about to be
                 print(refused)
                 return
@@ -152,7 +152,9 @@ def test_there_and_back_under_load(own_pipeline: Pipeline) -> None:
     assert applied.code == 0, applied.err
     site = Site(own_pipeline, RATE)
     with own_pipeline.site.admin() as conn:
-        relay_objects.init(conn, site.definition, relay_objects.SetUpOptions(4, archive=True), say=print)
+        relay_objects.init(
+            conn, site.definition, relay_objects.SetUpOptions(4, archive=True), on_progress=print
+        )
     with site.consuming():
         site.writer.start()
         try:
@@ -171,7 +173,7 @@ def test_a_slot_dropped_by_hand(own_pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     with pipeline.site.admin() as conn:
         relay_objects.init(
-            conn, pipeline.site.definition, relay_objects.SetUpOptions(2, archive=True), say=print
+            conn, pipeline.site.definition, relay_objects.SetUpOptions(2, archive=True), on_progress=print
         )
     stayed = pipeline.run("switch", "--to", "cdc")
     assert (stayed.code, stayed.out) == (0, "the connector is the publisher now\n"), stayed.err

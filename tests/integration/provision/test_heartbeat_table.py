@@ -118,7 +118,7 @@ def test_a_publication_of_all_tables_is_named_and_its_subscriber_protected(place
             subscriber.pgconn.exec_(f"START_REPLICATION SLOT {slot} LOGICAL 0/0 ({options})".encode())
             found = planned(conn, place.definition)
             with pytest.raises(Refused, match="outbox_relay: would become part of publication everything"):
-                relay_objects.init(conn, place.definition, relay_objects.SetUpOptions(1), say=print)
+                relay_objects.init(conn, place.definition, relay_objects.SetUpOptions(1), on_progress=print)
             with place.connect(place.writer) as unprivileged:
                 assert wide_publications.read(unprivileged, place.definition.outbox.table, "gap").harm
             conn.execute("DROP PUBLICATION everything; CREATE PUBLICATION other")

@@ -63,7 +63,7 @@ def beside_an_open_transaction(site: Site, command: Callable[[Connection], objec
 
 
 def set_up_relay(relayed: Relayed, conn: Connection) -> None:
-    relay_objects.init(conn, relayed.definition, relay_objects.SetUpOptions(4), say=print)
+    relay_objects.init(conn, relayed.definition, relay_objects.SetUpOptions(4), on_progress=print)
 
 
 @pytest.mark.sampled(every=2)
@@ -89,7 +89,7 @@ def test_an_outbox_from_before_the_reconciliation_is_upgraded_beside_its_writers
         assert not relay_objects.plan(conn, relayed.definition, relay_objects.SetUpOptions(4)).differences
     with Reconciler(relayed.definition) as reconciler:
         until(lambda: reconciler.step().in_flight == 12, "the rows from before and during the upgrade")
-        assert reconciler.standing().stored
+        assert reconciler.status().stored
 
 
 def test_writers_pass_while_partitions_are_created(new_relayed: NewRelayed) -> None:

@@ -113,9 +113,9 @@ def test_a_malformed_checkpoint_is_named_and_rebuilt_with_its_write_offs(by_hand
     assert by_hand.write_off("not needed") == 2
     by_hand.run(FORGE + """state || '{"position": "x"}'""")
     with Reconciler(by_hand.definition) as reconciler:
-        standing = by_hand.decided(reconciler)
-    assert standing.started_over.endswith("was malformed: state.position is not valid")
-    assert (standing.missing, standing.written_off) == (0, 2)
+        status = by_hand.decided(reconciler)
+    assert status.started_over.endswith("was malformed: state.position is not valid")
+    assert (status.missing, status.written_off) == (0, 2)
     assert pruned(by_hand).rows == 2
 
 
@@ -133,8 +133,8 @@ def test_a_partition_that_has_another_record_where_one_was_read_is_compared_agai
     write(by_hand, KEYS[0])
     by_hand.publish()
     with Reconciler(by_hand.definition) as reconciler:
-        standing = by_hand.decided(reconciler)
-    assert (standing.delivered, standing.started_over) == (
+        status = by_hand.decided(reconciler)
+    assert (status.delivered, status.started_over) == (
         4,
         f"partition 0 of topic {by_hand.topic()} has lost records",
     )
@@ -241,5 +241,5 @@ def test_a_sequence_that_restarts_during_a_step_is_named_with_its_repair(by_hand
         [repair] = reconciler.step().repair
         with by_hand.relayed.connect() as conn:
             conn.execute(shlex.split(repair)[-1].encode())
-        standing = by_hand.decided(reconciler)
-    assert (standing.unavailable, standing.delivered, standing.missing_ids) == ("", 1, tuple(lost))
+        status = by_hand.decided(reconciler)
+    assert (status.unavailable, status.delivered, status.missing_ids) == ("", 1, tuple(lost))

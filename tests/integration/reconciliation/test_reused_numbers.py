@@ -87,8 +87,8 @@ def test_without_times_only_records_after_a_restart_count(relayed: Relayed) -> N
         by_hand.produce(write(by_hand, 1))
         by_hand.run(TRUNCATE)
         rows = write(by_hand, 2)
-        standing = by_hand.decided(reconciler)
-        assert (standing.delivered, standing.unknown) == (0, 2)
+        status = by_hand.decided(reconciler)
+        assert (status.delivered, status.unknown) == (0, 2)
         by_hand.produce(rows)
         assert by_hand.decided(reconciler).delivered == 2
 
@@ -170,8 +170,8 @@ def test_updated_rows_are_compared_again_and_pruned(relayed: Relayed, id_type: L
         by_hand.decided(reconciler)
         by_hand.run('UPDATE "Events" SET kind = kind WHERE "Id" > 2')
         assert pruned(by_hand, definition) == 4
-        standing = by_hand.decided(reconciler)
-    assert (standing.delivered, standing.groups) == (4, ())
+        status = by_hand.decided(reconciler)
+    assert (status.delivered, status.groups) == (4, ())
 
 
 def test_an_old_row_is_not_pruned_for_the_record_of_a_young_one_with_its_id(relayed: Relayed) -> None:

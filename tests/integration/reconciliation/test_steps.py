@@ -17,7 +17,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import missing_rows
 from outbox_pipeline.operations.delivery import DELETABLE
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare, rounds
-from outbox_pipeline.reconciliation.standing import OPEN_TRANSACTION, PUBLISHER
+from outbox_pipeline.reconciliation.status import OPEN_TRANSACTION, PUBLISHER
 from outbox_pipeline.relay import Mode
 from support.hand_published import HandPublished
 from support.kafka_admin import administrator
@@ -46,10 +46,15 @@ def test_a_row_is_in_flight_then_missing_then_found_or_written_off(by_hand: Hand
     with Reconciler(by_hand.definition) as reconciler:
         until(lambda: reconciler.step().delivered == 199, "the published rows")
         early = reconciler.step(PATIENCE_SECONDS)
-    assert (early.in_flight, early.missing, early.proven_at, early.waiting_for) == (2, 0, None, PUBLISHER)
+    assert (early.in_flight, early.missing, early.compared_until, early.waiting_for) == (
+        2,
+        0,
+        None,
+        PUBLISHER,
+    )
 
-    standing = by_hand.decided()
-    assert (standing.delivered, standing.missing_ids, standing.stored) == (199, tuple(lost), True)
+    status = by_hand.decided()
+    assert (status.delivered, status.missing_ids, status.stored) == (199, tuple(lost), True)
     assert deletable(by_hand) == by_hand.sent - set(lost)
 
     by_hand.produce([("order", "k3", lost[0])])
@@ -57,11 +62,11 @@ def test_a_row_is_in_flight_then_missing_then_found_or_written_off(by_hand: Hand
     with pytest.raises(Refused, match="is not missing"):
         by_hand.write_off("not needed", ids=[ids[0]])
     assert by_hand.write_off("not needed", dry_run=True) == by_hand.write_off("not needed") == 1
-    standing = by_hand.decided()
-    assert (standing.delivered, standing.missing, standing.written_off) == (200, 0, 1)
+    status = by_hand.decided()
+    assert (status.delivered, status.missing, status.written_off) == (200, 0, 1)
     assert deletable(by_hand) == by_hand.sent
     with compare(by_hand.definition, final=True) as found:
-        counts = (found.written, found.standing.delivered, found.standing.written_off)
+        counts = (found.written, found.status.delivered, found.status.written_off)
     assert counts == (201, 200, 1)
 
 
@@ -79,11 +84,11 @@ def test_open_and_rolled_back_transactions(by_hand: HandPublished) -> None:
             by_hand.write(10)
             by_hand.publish()
             for _ in range(3):
-                standing = reconciler.step()
+                status = reconciler.step()
                 by_hand.confirm()
-            assert (standing.missing, standing.position, standing.waiting_for) == (0, 0, OPEN_TRANSACTION)
-        standing = by_hand.decided(reconciler)
-    assert (standing.delivered, standing.missing_ids, standing.unavailable) == (11, (str(lost.id),), "")
+            assert (status.missing, status.position, status.waiting_for) == (0, 0, OPEN_TRANSACTION)
+        status = by_hand.decided(reconciler)
+    assert (status.delivered, status.missing_ids, status.unavailable) == (11, (str(lost.id),), "")
 
 
 @pytest.mark.slow
@@ -116,8 +121,8 @@ def test_each_shard_is_judged_by_its_own_slot(by_hand: HandPublished) -> None:
     with Reconciler(sharded) as reconciler:
         reconciler.step(PATIENCE_SECONDS)
         by_hand.confirm(sharded.shards[:1])
-        standing = reconciler.step(PATIENCE_SECONDS)
-        assert (standing.missing, standing.in_flight) == (first, 50 - first)
+        status = reconciler.step(PATIENCE_SECONDS)
+        assert (status.missing, status.in_flight) == (first, 50 - first)
         by_hand.run("SELECT pg_drop_replication_slot(%s)", sharded.shards[1].postgres.slot)
         with by_hand.relayed.connect() as conn, Pipeline(conn, sharded).locked():
             assert reconciler.step(PATIENCE_SECONDS).missing == first
@@ -141,7 +146,7 @@ def test_expired_is_not_missing_and_topics_are_judged_one_by_one(by_hand: HandPu
     by_hand.trim("log", 15)
     by_hand.write(1, aggregate_type="log")  # the checkpoint knows that its record was not among those
     with compare(by_hand.definition, final=True) as found:
-        assert (found.standing.delivered, found.standing.unknown, found.standing.missing) == (5, 10, 6)
+        assert (found.status.delivered, found.status.unknown, found.status.missing) == (5, 10, 6)
 
 
 @pytest.mark.slow
@@ -174,9 +179,9 @@ def test_deleting_a_topic_withdraws_the_proof_for_its_rows_only(by_hand: HandPub
         by_hand.create_topic("small")
         by_hand.write(5, aggregate_type="small")
         by_hand.publish()
-        standing = by_hand.decided(reconciler)
-        assert (standing.delivered, standing.missing_ids) == (25, tuple(small))
-        assert "was deleted" in standing.groups[0].reason
+        status = by_hand.decided(reconciler)
+        assert (status.delivered, status.missing_ids) == (25, tuple(small))
+        assert "was deleted" in status.groups[0].reason
         by_hand.sent -= set(small)
         by_hand.publish()
         assert by_hand.decided(reconciler).delivered == 28
@@ -199,10 +204,10 @@ def test_records_of_aborted_and_open_kafka_transactions_do_not_count(by_hand: Ha
     producer.abort_transaction(PATIENCE_SECONDS)
     begin_with(committed)
     with compare(by_hand.definition, final=True) as found:
-        assert (found.standing.in_flight, found.standing.missing) == (2, 0)
+        assert (found.status.in_flight, found.status.missing) == (2, 0)
     producer.commit_transaction(PATIENCE_SECONDS)
-    standing = by_hand.decided()
-    assert (standing.delivered, standing.missing_ids) == (1, (aborted,))
+    status = by_hand.decided()
+    assert (status.delivered, status.missing_ids) == (1, (aborted,))
 
 
 @pytest.mark.slow
@@ -222,7 +227,7 @@ def test_a_restored_or_renumbered_outbox_claims_no_more_than_it_has(by_hand: Han
         assert by_hand.write(15) == [str(row.id) for row in _missing(by_hand, reconciler)]
         by_hand.run("TRUNCATE outbox RESTART IDENTITY")
         assert by_hand.write(30) == [str(row.id) for row in _missing(by_hand, reconciler)]
-        assert reconciler.standing().missing == 45
+        assert reconciler.status().missing == 45
         by_hand.run("SELECT setval('outbox_position_seq', 1)")
         assert "has not reached" in reconciler.step().unavailable
 
@@ -244,10 +249,10 @@ def test_a_row_behind_the_checkpoint_is_not_taken_for_delivered(
             position,
         )
         until(lambda: reconciler.step().started_over, "the statistics of the row")
-        standing = by_hand.decided(reconciler)
-        assert (standing.unknown, standing.missing) == ((1, 0) if position == 3 else (0, 1))
+        status = by_hand.decided(reconciler)
+        assert (status.unknown, status.missing) == ((1, 0) if position == 3 else (0, 1))
     with compare(by_hand.definition, final=True) as found:
-        assert (found.written, found.standing.missing_ids) == (6, (late,))
+        assert (found.written, found.status.missing_ids) == (6, (late,))
 
 
 def _missing(by_hand: HandPublished, reconciler: Reconciler) -> list[Any]:
@@ -268,8 +273,8 @@ def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> Non
     with as_role("pg_monitor") as blind:
         assert "may not read table public.outbox" in blind.step().unavailable
     with as_role("pg_read_all_data") as reader:
-        standing = by_hand.decided(reader)
-        assert (standing.missing_ids, standing.stored) == (tuple(lost), False)
+        status = by_hand.decided(reader)
+        assert (status.missing_ids, status.stored) == (tuple(lost), False)
         with pytest.raises(Refused, match="cannot store"):
             reader.write_off("no", [Outcome.MISSING])
     assert by_hand.run("SELECT * FROM outbox_checkpoint") == []
@@ -293,9 +298,9 @@ def test_the_relay(new_relayed: NewRelayed, mode: Mode) -> None:
     with Reconciler(relayed.definition) as reconciler:
         until(lambda: reconciler.step().in_flight == 50, "the rows")
         relayed.carry(mode)
-        standing = reconciler.step(PATIENCE_SECONDS, wait=True)
-        assert (standing.delivered, standing.in_flight, standing.missing) == (50, 0, 0)
-        assert standing.by_batch_numbers == (mode is Mode.DELETE)
+        status = reconciler.step(PATIENCE_SECONDS, wait=True)
+        assert (status.delivered, status.in_flight, status.missing) == (50, 0, 0)
+        assert status.by_batch_numbers == (mode is Mode.DELETE)
         admin = administrator(relayed.definition.kafka.client)
         topic = relayed.definition.kafka.topic_of("order")
         admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)

@@ -94,8 +94,8 @@ def test_daily_partitions(new_relayed: NewRelayed) -> None:
     by_hand.run("UPDATE outbox SET occurred_at = now() - '40 days'::interval WHERE position % 2 = 0")
     by_hand.publish(without=ids[:2])
     with Reconciler(by_hand.definition) as reconciler:
-        standing = reconciler.step(PATIENCE_SECONDS, wait=True, send_heartbeat=by_hand.confirm)
-    assert (standing.delivered, standing.missing_ids) == (18, tuple(ids[:2]))
+        status = reconciler.step(PATIENCE_SECONDS, wait=True, send_heartbeat=by_hand.confirm)
+    assert (status.delivered, status.missing_ids) == (18, tuple(ids[:2]))
 
 
 def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_relayed: NewRelayed) -> None:
@@ -127,9 +127,9 @@ def test_a_row_whose_id_was_taken_long_before_its_insert_is_compared(relayed: Re
         by_hand.decided(reconciler)
         by_hand.confirm()
         by_hand.run("""INSERT INTO "Events" VALUES (1, 'order', 7), (2, 'order', 7)""")
-        standing = reconciler.step(PATIENCE_SECONDS)
-        assert (standing.in_flight, standing.missing) == (2, 0)
+        status = reconciler.step(PATIENCE_SECONDS)
+        assert (status.in_flight, status.missing) == (2, 0)
     by_hand.produce([("order", "7", "1")])
     with Reconciler(definition) as reconciler:
-        standing = by_hand.decided(reconciler)
-    assert (standing.delivered, standing.missing_ids) == (2, ("2",))
+        status = by_hand.decided(reconciler)
+    assert (status.delivered, status.missing_ids) == (2, ("2",))

@@ -118,7 +118,7 @@ def test_a_topic_of_numbers_that_lost_partitions_blames_no_row(
     relayed.write(10)
     stop, settings = Event(), relay.RelaySettings()
     with ThreadPoolExecutor(1) as aside:
-        working = aside.submit(relay.run, relayed.definition, settings, say=print, stop=stop)
+        working = aside.submit(relay.run, relayed.definition, settings, on_progress=print, stop=stop)
         relayed.await_left(0)
         admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
         again = NewTopic(topic, 1, 1, config=config)

@@ -122,7 +122,9 @@ def test_a_commit_wakes_a_relay_that_looks_once_an_hour(
     stop, waiter = threading.Event(), Waiter()
     with ThreadPoolExecutor(1) as pool:
         settings = relay.RelaySettings()
-        run = pool.submit(relay.run, relayed.definition, settings, say=print, stop=stop, waiter=waiter)
+        run = pool.submit(
+            relay.run, relayed.definition, settings, on_progress=print, stop=stop, waiter=waiter
+        )
         try:
             for _ in range(3):
                 relayed.write(1)

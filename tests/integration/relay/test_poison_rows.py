@@ -109,7 +109,7 @@ def test_a_new_producer_continues_the_backoff(new_relayed: NewRelayed) -> None:
     relayed.write(10)
     refused_at: list[float] = []
 
-    def say(line: str) -> None:
+    def on_progress(line: str) -> None:
         if "queue is full" in line:
             refused_at.append(time.monotonic())
         if len(refused_at) == 5:
@@ -117,7 +117,7 @@ def test_a_new_producer_continues_the_backoff(new_relayed: NewRelayed) -> None:
                 conn.execute("DELETE FROM outbox")
 
     settings = relay.RelaySettings(transactions=False, until_empty=True)
-    relay.run(relayed.definition, settings, say=say, stop=threading.Event())
+    relay.run(relayed.definition, settings, on_progress=on_progress, stop=threading.Event())
     assert refused_at[4] - refused_at[0] > 0.6  # the pauses are 0.05, 0.1, 0.2 and 0.4 s
 
 

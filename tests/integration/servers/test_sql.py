@@ -234,7 +234,7 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
             if not shape:
                 same.write_off(one, "a reason")
     with Reconciler(definition) as reconciler:
-        assert bool(reconciler.standing().unavailable) == (state.sequence is None)
+        assert bool(reconciler.status().unavailable) == (state.sequence is None)
 
 
 def test_statements_on_our_outbox_read_as_their_files_do() -> None:

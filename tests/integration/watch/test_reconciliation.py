@@ -12,7 +12,7 @@ from fixtures.relay import Relayed
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import auxiliary
-from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.watch.assessment import findings_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.run.gap_memory import GapMemory
@@ -51,20 +51,20 @@ def test_a_role_that_may_only_read_compares_and_writes_nothing(relayed: Relayed)
         ReconciliationSource(replace(by_hand.definition, postgres=replace(postgres, admin=admin)))
     ) as source:
         source.settle(PATIENCE_SECONDS, send_heartbeats=True)
-        standing = source.result(PATIENCE_SECONDS)
-    assert (standing.delivered, standing.in_flight, standing.stored) == (5, 0, False)
+        status = source.result(PATIENCE_SECONDS)
+    assert (status.delivered, status.in_flight, status.stored) == (5, 0, False)
     assert by_hand.run("SELECT * FROM outbox_checkpoint") == []
 
 
 def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     definition = by_hand.definition
-    uncompared = Standing(unavailable="the rows are not kept")
+    uncompared = ReconciliationStatus(unavailable="the rows are not kept")
 
     def causes() -> dict[str, str]:
         """Look as a new process does."""
         with Sampler.of(definition, only_postgres=True) as sampler:
-            sample = replace(sampler.take(longest_seconds=PATIENCE_SECONDS), standing=uncompared)
+            sample = replace(sampler.take(longest_seconds=PATIENCE_SECONDS), reconciliation=uncompared)
         facts = GapMemory(definition).noted(facts_of(history_of([sample]), sample, Thresholds()))
         return {found.code: found.cause for found in findings_of(facts)}
 

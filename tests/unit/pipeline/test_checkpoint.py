@@ -129,7 +129,7 @@ def test_a_damaged_checkpoint_is_refused_or_can_be_used(wrong: Any) -> None:
     for document in damaged(stored_example(), wrong):
         with suppress(MalformedCheckpoint):
             checkpoint = stored_form.parse(json.dumps(document))
-            json.dumps(checkpoint.standing(2.0).document(), allow_nan=False)
+            json.dumps(checkpoint.status(2.0).document(), allow_nan=False)
             checkpoint.due(PositionSet.of([2]), "t", 0, archived=False)
             checkpoint.start_over("a test")
     with pytest.raises(MalformedCheckpoint, match=r"^state\.position is not valid$"):

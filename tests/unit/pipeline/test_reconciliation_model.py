@@ -198,11 +198,11 @@ class Life:
     def step(self, pick: int) -> None:
         checkpoint = self.killed_step(pick)
         self._store(checkpoint)
-        if checkpoint.started_over or checkpoint.proven_at == self.servers.now:
+        if checkpoint.started_over or checkpoint.compared_until == self.servers.now:
             self.truncated = False
 
     def _check_alarm(self, checkpoint: Checkpoint) -> None:
-        current = checkpoint.proven_at == self.servers.now
+        current = checkpoint.compared_until == self.servers.now
         for row in self.servers.rows.values():
             outcome = checkpoint.outcome_of(row.position)
             assert outcome is not Outcome.MISSING or row.harmed or self.misled, "a false alarm"
@@ -341,7 +341,7 @@ def test_an_older_record_proves_no_reused_id_though_nobody_saw_the_restart() -> 
 @pytest.mark.parametrize(("expiry", "lost"), [("", 1), ("age:0 age:0 step", 0)], ids=["kept", "expired"])
 def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expiry: str, lost: int) -> None:
     history = f"write:0 send step {'confirm ' * 10} prune {expiry} delete_topic"
-    assert after(history, serial_ids=False).standing(0.0).missing == lost
+    assert after(history, serial_ids=False).status(0.0).missing == lost
 
 
 @pytest.mark.parametrize("serial_ids", [False, True], ids=["uuid", "serial"])

@@ -28,14 +28,14 @@ from support.watch_samples import (
     HEALTHY,
     NAMES,
     NOW,
+    RECONCILED,
     SLOT,
-    STANDING,
     down,
     growing,
     verdict,
     with_connect,
     with_postgres,
-    with_standing,
+    with_reconciliation,
 )
 from support.watched_states import watching
 
@@ -102,14 +102,14 @@ def test_the_worst_shard_gives_the_verdict_and_is_named() -> None:
 
 def test_healthy_needs_a_proof_for_every_shard() -> None:
     assert assessed(HEALTHY, HEALTHY).verdict.key == "healthy"
-    assert assessed(HEALTHY, with_standing(HEALTHY, proven_at=None)).verdict.key == "verifying"
+    assert assessed(HEALTHY, with_reconciliation(HEALTHY, compared_until=None)).verdict.key == "verifying"
 
 
 @pytest.mark.parametrize("pending", [0, 3])
 def test_a_shard_is_stuck_only_if_its_own_rows_wait(pending: int) -> None:
-    standing = replace(STANDING, in_flight=pending, proven_at=NOW if pending else NOW + 300)
+    status = replace(RECONCILED, in_flight=pending, compared_until=NOW if pending else NOW + 300)
     samples = [
-        replace(one, names=replace(NAMES, shard=CaptureShard(1, 2)), standing=standing)
+        replace(one, names=replace(NAMES, shard=CaptureShard(1, 2)), reconciliation=status)
         for one in growing(300)
     ]
     assert (verdict(*samples).key == "kafka_not_acking") is bool(pending)

@@ -26,13 +26,13 @@ from support.watch_samples import (
     verdict,
     with_group,
     with_outbox,
+    with_reconciliation,
     with_slot,
-    with_standing,
 )
 from support.watched_states import answer_after
 
 TOPIC = "outbox.event.order"
-MISSING = with_standing(
+MISSING = with_reconciliation(
     HEALTHY,
     missing=300,
     groups=(Unconfirmed(Outcome.MISSING, TOPIC, "", NOW - 30, 300),),
@@ -66,7 +66,7 @@ def test_missing_events_are_critical_with_number_topic_and_ids(sample: Sample) -
 
 
 def test_missing_events_stay_critical_when_rows_can_no_longer_be_compared() -> None:
-    assert verdict(with_standing(MISSING, unavailable="switched off")).key == "events_missing"
+    assert verdict(with_reconciliation(MISSING, unavailable="switched off")).key == "events_missing"
 
 
 def test_what_still_loses_events_is_repaired_first() -> None:
@@ -88,7 +88,7 @@ def test_what_still_loses_events_is_repaired_first() -> None:
     ],
 )
 def test_healthy_says_what_is_known(sample: Sample, changes: dict[str, Any], words: str) -> None:
-    answer = verdict(with_standing(sample, proven_at=NOW - 4, **changes))
+    answer = verdict(with_reconciliation(sample, compared_until=NOW - 4, **changes))
     assert answer.key == "healthy"
     assert answer.cause.startswith(words)
 
@@ -103,9 +103,9 @@ def test_the_time_of_a_heartbeat_is_called_so() -> None:
     ("changes", "words"),
     [
         ({"unavailable": "no SELECT"}, "events are not compared with Kafka: no SELECT"),
-        ({"proven_at": None}, "not every event has been found on Kafka yet"),
+        ({"compared_until": None}, "not every event has been found on Kafka yet"),
         (
-            {"proven_at": NOW - 25, "in_flight": 2, "waiting_for": "the publisher"},
+            {"compared_until": NOW - 25, "in_flight": 2, "waiting_for": "the publisher"},
             "of the last 25 s has been found on Kafka yet, 2 in flight; waiting for the publisher",
         ),
     ],
@@ -113,7 +113,7 @@ def test_the_time_of_a_heartbeat_is_called_so() -> None:
 def test_without_a_proof_neither_healthy_nor_idle(
     sample: Sample, changes: dict[str, Any], words: str
 ) -> None:
-    doubted = with_standing(sample, **changes)
+    doubted = with_reconciliation(sample, **changes)
     for answer in (verdict(doubted), verdict(sample, later(doubted, 600))):
         key = "unverified" if "unavailable" in changes else "verifying"
         assert (answer.key, answer.severity) == (key, Severity.OK)
@@ -131,7 +131,7 @@ def test_without_a_proof_neither_healthy_nor_idle(
 )
 def test_unknown_events_are_a_warning(sample: Sample, reason: str, step: str) -> None:
     groups = (Unconfirmed(Outcome.UNKNOWN, TOPIC, reason, NOW, 7),)
-    answer = verdict(with_standing(sample, unknown=7, groups=groups))
+    answer = verdict(with_reconciliation(sample, unknown=7, groups=groups))
     assert (answer.key, answer.severity) == ("events_unknown", Severity.WARNING)
     assert answer.cause == f"it is not known whether 7 events reached {TOPIC}: {reason}"
     assert step in answer.next_step.command_line
@@ -139,22 +139,24 @@ def test_unknown_events_are_a_warning(sample: Sample, reason: str, step: str) ->
 
 def test_the_sequence_is_repaired_before_a_recovery() -> None:
     groups = (Unconfirmed(Outcome.MISSING, TOPIC, "", NOW, 3),)
-    stopped = with_standing(HEALTHY, missing=3, groups=groups, unavailable="set back", repair=("psql -c x",))
+    stopped = with_reconciliation(
+        HEALTHY, missing=3, groups=groups, unavailable="set back", repair=("psql -c x",)
+    )
     assert verdict(stopped).next_step.commands == ("psql -c x", "outboxctl recover")
 
 
 @pytest.mark.parametrize(("without_row", "step"), [(2, "outboxctl recover"), (3, "outboxctl write-off")])
 def test_missing_events_without_rows_can_only_be_written_off(without_row: int, step: str) -> None:
     groups = (Unconfirmed(Outcome.MISSING, TOPIC, "", NOW, 3),)
-    answer = verdict(with_standing(HEALTHY, missing=3, missing_without_row=without_row, groups=groups))
+    answer = verdict(with_reconciliation(HEALTHY, missing=3, missing_without_row=without_row, groups=groups))
     assert (answer.key, answer.next_step.command_line.startswith(step)) == ("events_missing", True)
 
 
 @EITHER_PUBLISHER
 def test_a_stale_proof_is_a_warning(sample: Sample) -> None:
-    first_pass = with_standing(sample, proven_at=None)
+    first_pass = with_reconciliation(sample, compared_until=None)
     for answer in (
-        verdict(with_standing(sample, proven_at=NOW - 301)),
+        verdict(with_reconciliation(sample, compared_until=NOW - 301)),
         verdict(first_pass, later(first_pass, 301)),
     ):
         assert (answer.key, answer.severity) == ("reconciliation_stale", Severity.WARNING)
@@ -162,7 +164,7 @@ def test_a_stale_proof_is_a_warning(sample: Sample) -> None:
 
 def uncompared(seconds: int, *, passed: bool = True, **counts: int) -> Sample:
     """A look at an outbox whose rows cannot be compared; `counts` are added to its statistics."""
-    sample = later(with_standing(HEALTHY, unavailable="no ordered column"), seconds, wal=seconds)
+    sample = later(with_reconciliation(HEALTHY, unavailable="no ordered column"), seconds, wal=seconds)
     start = {"inserted": 5000, "live": 5000, "deleted": 0}
     sample = with_outbox(sample, **{name: start[name] + more for name, more in counts.items()})
     return with_slot(sample, confirmed_lsn=WAL + seconds) if passed else sample
@@ -199,17 +201,17 @@ def test_rows_that_are_counted_late_or_still_on_their_way_are_no_suspicion() -> 
 
 
 def test_a_fault_that_stops_delivery_explains_a_stale_proof() -> None:
-    answer = verdict(down(with_standing(HEALTHY, proven_at=NOW - 301)))
+    answer = verdict(down(with_reconciliation(HEALTHY, compared_until=NOW - 301)))
     assert (answer.key, answer.findings) == ("connector_down", ())
 
 
 @pytest.mark.parametrize(
     ("sample", "seconds", "words"),
     [
-        (with_standing(HEALTHY, proven_at=NOW - 4), 0, "all delivered"),
-        (with_standing(HEALTHY, proven_at=NOW - 4, in_flight=1), 4, "oldest undelivered 4 s"),
-        (with_standing(HEALTHY, proven_at=NOW - 40), 40, "oldest undelivered 40 s"),
-        (with_standing(HEALTHY, unavailable="no SELECT"), None, "B"),
+        (with_reconciliation(HEALTHY, compared_until=NOW - 4), 0, "all delivered"),
+        (with_reconciliation(HEALTHY, compared_until=NOW - 4, in_flight=1), 4, "oldest undelivered 4 s"),
+        (with_reconciliation(HEALTHY, compared_until=NOW - 40), 40, "oldest undelivered 40 s"),
+        (with_reconciliation(HEALTHY, unavailable="no SELECT"), None, "B"),
         (MISSING, 0, "300 missing"),
     ],
 )

@@ -8,7 +8,15 @@ from dataclasses import replace
 import pytest
 
 from outbox_pipeline.watch.sources.sample import Sample
-from support.watch_samples import HEALTHY, NOW, growing, verdict, with_connect, with_postgres, with_standing
+from support.watch_samples import (
+    HEALTHY,
+    NOW,
+    growing,
+    verdict,
+    with_connect,
+    with_postgres,
+    with_reconciliation,
+)
 
 
 def external(sample: Sample) -> Sample:
@@ -36,7 +44,7 @@ def test_a_missing_slot_is_recovered_and_not_created_anew(setup: Setup) -> None:
 
 def test_the_topics_tell_whether_unconfirmed_rows_are_waiting(setup: Setup) -> None:
     samples = [setup(sample) for sample in growing(200)]
-    found = [with_standing(sample, proven_at=NOW + sample.at - HEALTHY.at) for sample in samples]
-    not_found = [with_standing(sample, proven_at=NOW) for sample in samples]
+    found = [with_reconciliation(sample, compared_until=NOW + sample.at - HEALTHY.at) for sample in samples]
+    not_found = [with_reconciliation(sample, compared_until=NOW) for sample in samples]
     assert verdict(*found).key != "kafka_not_acking"
     assert verdict(*not_found).key == "kafka_not_acking"

@@ -34,18 +34,18 @@ from support.watch_samples import (
     relayed,
     with_connect,
     with_postgres,
+    with_reconciliation,
     with_server,
     with_slot,
-    with_standing,
 )
 
 DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
-NOT_COMPARED = with_standing(HEALTHY, unavailable="rows are deleted as they are written")
+NOT_COMPARED = with_reconciliation(HEALTHY, unavailable="rows are deleted as they are written")
 OF_TABLES = replace(DEFINITION, captured=Capture.TABLES)
 TABLES = replace(
     with_postgres(HEALTHY, outbox=None, changed_rows=0),
     names=replace(NAMES, table="", target=CommandTarget(("--connector", "shop"), capture=Capture.TABLES)),
-    standing=None,
+    reconciliation=None,
 )
 NOT_PUBLISHED = Finding("not_published", Severity.CRITICAL, "the publication lacks public.orders")
 
@@ -95,7 +95,7 @@ def test_an_observer_remembers_a_gap_until_rows_have_been_compared() -> None:
     for sample in (
         NOT_COMPARED,
         replace(HEALTHY, postgres=POSTGRES_GONE),
-        with_standing(HEALTHY, proven_at=None),
+        with_reconciliation(HEALTHY, compared_until=None),
     ):
         repaired = remembering(later(sample, 5))
         assert (repaired.key, repaired.severity) == ("events_missing", "critical")

@@ -10,7 +10,7 @@ import pytest
 from outbox_connectors.findings import Severity
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
 from outbox_pipeline.watch.assessment import Assessor
-from outbox_pipeline.watch.estimates.pins import standing_limit, usual_step
+from outbox_pipeline.watch.estimates.pins import stalled_limit, usual_step
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
@@ -135,9 +135,9 @@ def test_steps_of_a_minute_are_waited_for_but_never_beyond_half_of_the_time() ->
         history = remember(history, with_slot(moved, restart_lsn=WAL + second // 60 * 60 * MIB))
     points = history.points
     assert usual_step(points) == pytest.approx(60)
-    assert standing_limit(points, 20.0, left(10_000.0)) == pytest.approx(75)
-    assert standing_limit(points, 20.0, left(80.0)) == pytest.approx(50)
-    assert standing_limit(points, 20.0, None) == pytest.approx(75)
+    assert stalled_limit(points, 20.0, left(10_000.0)) == pytest.approx(75)
+    assert stalled_limit(points, 20.0, left(80.0)) == pytest.approx(50)
+    assert stalled_limit(points, 20.0, None) == pytest.approx(75)
 
 
 # --- slots of others ---------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from support.watch_samples import (
     with_connect,
     with_outbox,
     with_postgres,
-    with_standing,
+    with_reconciliation,
 )
 
 
@@ -114,7 +114,7 @@ def test_a_predicate_that_keeps_uncompared_rows_from_the_router() -> None:
         "predicates.isOutbox.type": "org.apache.kafka.connect.transforms.predicates.TopicNameMatches",
         "predicates.isOutbox.pattern": r"store\.public\.outbox",
     }
-    sample = with_standing(with_connect(HEALTHY, config=config), unavailable="rows are deleted at once")
+    sample = with_reconciliation(with_connect(HEALTHY, config=config), unavailable="rows are deleted at once")
     assert (verdict(sample).key, verdict(sample).severity) == ("configuration_drift", Severity.CRITICAL)
     assert verdict(with_connect(sample, config={**config, "topic.prefix": "store"})).severity is Severity.OK
 

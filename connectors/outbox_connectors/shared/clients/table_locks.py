@@ -60,14 +60,14 @@ def run(
     tables: Sequence[sql.Identifier],
     work: Callable[[], T],
     *,
-    say: Callable[[str], None] = lambda _: None,
+    on_progress: Callable[[str], None] = lambda _: None,
 ) -> T:
     """Call `work` in a transaction that waits about a second for a lock, commit, and return its result.
 
     After a lock time-out or a deadlock the transaction is rolled back, and `work` is called again after a
     pause of one to four seconds. It must therefore be repeatable. `conn` must be in autocommit mode, outside
     a transaction. `tables` are those that `work` locks; they serve to name the transaction that is in the
-    way, once through `say` and in the error.
+    way, once through `on_progress` and in the error.
 
     Raises TableBusy after PATIENCE_SECONDS. Other errors of `work` pass through.
     """
@@ -91,7 +91,7 @@ def run(
                     remedy="wait for that transaction or end it, then run this command again",
                 ) from error
         if pause == FIRST_PAUSE_SECONDS:
-            say(f"waiting: {who} holds a lock on table {name}")
+            on_progress(f"waiting: {who} holds a lock on table {name}")
         vacuumed = any(holder.mode == _VACUUM_LOCK for holder in holders)
         wait = WAIT_FOR_VACUUM_SECONDS if vacuumed else WAIT_SECONDS
         time.sleep(pause)

@@ -20,7 +20,7 @@ from outbox_connectors.record import OutboxEvent
 from outbox_pipeline.destinations.kafka import event_topics, progress
 from outbox_pipeline.destinations.kafka.producers import PlainProducer, StripeProducer, TopicLimits
 from outbox_pipeline.destinations.protocol import Destination, DestinationNames, NewProducer
-from outbox_pipeline.servers import Connection, Say, time_limits
+from outbox_pipeline.servers import Connection, OnProgress, time_limits
 from outbox_pipeline.servers.kafka import administrator, topics
 from outbox_pipeline.servers.plan import (
     HOLDS_EVENTS,
@@ -92,7 +92,9 @@ class KafkaDestination(Destination):
             published = comparison.rows(Outcome.DELIVERED, Outcome.SUPERSEDED)
             return sum(1 for _ in in_outbox(conn, self.definition, published))
 
-    def producers(self, say: Say, *, transactions: bool) -> AbstractContextManager[NewProducer]:
+    def producers(
+        self, on_progress: OnProgress, *, transactions: bool
+    ) -> AbstractContextManager[NewProducer]:
         kind = StripeProducer if transactions else PlainProducer
         return nullcontext(partial(kind, limits=TopicLimits(self.definition.kafka)))
 

@@ -25,7 +25,7 @@ from outbox_pipeline.destinations.protocol import (
     NewProducer,
 )
 from outbox_pipeline.destinations.rabbitmq.message import routing_key_of
-from outbox_pipeline.servers import Say
+from outbox_pipeline.servers import OnProgress
 from outbox_pipeline.servers.plan import ProvisioningStep, RemovalStep
 
 
@@ -70,10 +70,10 @@ class RabbitMQDestination(Destination):
         client.require_writable(self._broker)
 
     @contextmanager
-    def producers(self, say: Say, *, transactions: bool) -> Iterator[NewProducer]:
+    def producers(self, on_progress: OnProgress, *, transactions: bool) -> Iterator[NewProducer]:
         from outbox_pipeline.destinations.rabbitmq.producer import ExchangeProducer, SharedExchange
 
-        with closing(SharedExchange(self._broker, self.definition.pipeline, say)) as exchange:
+        with closing(SharedExchange(self._broker, self.definition.pipeline, on_progress)) as exchange:
             yield lambda stripe, _: ExchangeProducer(exchange, stripe)
 
     def route(self, event: OutboxEvent) -> dict[str, str]:

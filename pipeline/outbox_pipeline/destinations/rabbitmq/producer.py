@@ -43,7 +43,7 @@ from outbox_pipeline.destinations.protocol import (
 )
 from outbox_pipeline.destinations.rabbitmq.client import CLIENT_ERRORS, ExchangeClient, failure, parameters
 from outbox_pipeline.destinations.rabbitmq.message import AmqpMessage, rounds, row_message, why_unsendable
-from outbox_pipeline.servers import Say, time_limits
+from outbox_pipeline.servers import OnProgress, time_limits
 
 MAX_WINDOW: Final = 10_000
 QUEUE_CHECK_SECONDS: Final = 1.0  # between two checks that the queues of `relay.queues` exist
@@ -189,8 +189,8 @@ class ConfirmingConnection:
     after a failure.
     """
 
-    def __init__(self, broker: RabbitMQ, name: str, say: Say) -> None:
-        self._broker, self._name, self._say = broker, name, say
+    def __init__(self, broker: RabbitMQ, name: str, on_progress: OnProgress) -> None:
+        self._broker, self._name, self._on_progress = broker, name, on_progress
         self._connection: pika.SelectConnection | None = None
         self._channels: dict[int, _ConfirmChannel] = {}
         self._blocked = self._closing = False
@@ -268,11 +268,13 @@ class ConfirmingConnection:
 
     def _on_blocked(self, _: object, frame: Any) -> None:
         self._blocked = True
-        self._say(f"{self._broker}: blocks publishers: {frame.method.reason}; rows wait until the alarm ends")
+        self._on_progress(
+            f"{self._broker}: blocks publishers: {frame.method.reason}; rows wait until the alarm ends"
+        )
 
     def _on_unblocked(self, _: object, __: object) -> None:
         self._blocked = False
-        self._say(f"{self._broker}: the alarm has ended")
+        self._on_progress(f"{self._broker}: the alarm has ended")
 
     def _fail_overdue(self) -> None:
         now, limit = time.monotonic(), time_limits.RABBITMQ_CONFIRM
@@ -288,10 +290,10 @@ class ConfirmingConnection:
 class SharedExchange:
     """The RabbitMQ connection shared by a worker's stripes."""
 
-    def __init__(self, broker: RabbitMQ, pipeline: str, say: Say) -> None:
+    def __init__(self, broker: RabbitMQ, pipeline: str, on_progress: OnProgress) -> None:
         self.broker = broker
-        self.connection = ConfirmingConnection(broker, f"outboxctl relay {pipeline}", say)
-        self._say = say
+        self.connection = ConfirmingConnection(broker, f"outboxctl relay {pipeline}", on_progress)
+        self._on_progress = on_progress
         self._problems: dict[int, str] = {}
         self._lock = Lock()
         self._client, self._client_lock = ExchangeClient(broker), Lock()
@@ -316,13 +318,13 @@ class SharedExchange:
         """
         with self._lock:
             if error.remedy not in self._problems.values():
-                self._say(f"{error}; the rows wait in the outbox")
+                self._on_progress(f"{error}; the rows wait in the outbox")
             self._problems[stripe] = error.remedy
 
     def report_success(self, stripe: int) -> None:
         with self._lock:
             if self._problems.pop(stripe, None) is not None and not self._problems:
-                self._say(f"{self.broker}: confirms messages again")
+                self._on_progress(f"{self.broker}: confirms messages again")
 
     def forget(self, stripe: int) -> None:
         with self._lock:

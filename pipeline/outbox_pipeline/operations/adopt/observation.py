@@ -33,7 +33,7 @@ from outbox_pipeline.operations.adopt.description import (
     pipeline_name,
 )
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import Connection, Say, postgres, time_limits
+from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
 from outbox_pipeline.servers.postgres import catalog, logins
 from outbox_pipeline.servers.postgres.logins import ADMIN_VARIABLE, LoginSource
 from outbox_pipeline.servers.postgres.shell_commands import POSSIBLE
@@ -63,7 +63,7 @@ class Observer:
     url: str | None
     command: str
     environ: Mapping[str, str]
-    say: Say
+    on_progress: OnProgress
 
     def one(self, name: str | None, slot: str | None) -> Definition:
         """Return the definition of a connector, of a slot alone, or of the cluster's only connector.
@@ -214,7 +214,9 @@ class Observer:
                 with _session(login.conninfo, view.get("database.dbname") or None) as conn:
                     source_server.verify(conn, connect, self.environ)
                     if login.is_connectors_own:
-                        self.say(f"{connector.name}: using the connector's own login, at {conn.info.host}")
+                        self.on_progress(
+                            f"{connector.name}: using the connector's own login, at {conn.info.host}"
+                        )
                     return _ChosenLogin(login.conninfo.value, verified=True)
             except UnknownServer as error:
                 if login.source is LoginSource.CONNECTOR:
@@ -225,7 +227,7 @@ class Observer:
                     problem = error.problem if isinstance(error, OutboxError) else error
                     why = f"its own login does not work from here ({problem})"
         if not one_server or all(login.is_connectors_own for login in candidates):
-            self.say(f"{connector.name}: {why}; {logins.remedy(view)}")
+            self.on_progress(f"{connector.name}: {why}; {logins.remedy(view)}")
         return doubted[0] if doubted else _ChosenLogin(self.environ.get(ADMIN_VARIABLE, ""), verified=False)
 
     def _kafka(self, access: ServerAccess, name: str) -> Mapping[str, str]:

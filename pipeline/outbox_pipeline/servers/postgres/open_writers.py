@@ -15,7 +15,7 @@ from psycopg import sql
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import Failed
 from outbox_connectors.shared.service import backoff
-from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.postgres import read_rows
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction
 
@@ -48,7 +48,7 @@ class _Writer:
         return str(OpenTransaction(self.pid, self.gid, self.user, self.application, self.seconds))
 
 
-def wait(conn: Connection, table: TableName, say: Say, *, whole_server: bool = False) -> None:
+def wait(conn: Connection, table: TableName, on_progress: OnProgress, *, whole_server: bool = False) -> None:
     """Return once the transactions that have written to `table` or its partitions so far have ended.
 
     What they committed is visible then: PostgreSQL releases locks last. With `whole_server`, waits for every
@@ -66,6 +66,8 @@ def wait(conn: Connection, table: TableName, say: Say, *, whole_server: bool = F
             return
         awaited = {key for writer in writers for key in writer.keys}
         if not announced and time.monotonic() - began >= QUIET_SECONDS:
-            say(f"waiting for transactions that were open: {len(writers)}, the oldest is {writers[0]}")
+            on_progress(
+                f"waiting for transactions that were open: {len(writers)}, the oldest is {writers[0]}"
+            )
             announced = True
     raise TransactionStaysOpen(writers[0], "PostgreSQL" if whole_server else f"table {table}")

@@ -22,7 +22,7 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, Say
+from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.postgres import auxiliary_tables
 
 _COMMENT: Final = re.compile(r"outboxctl: set up on database ([0-9]{1,10}) of server (-?[0-9]{1,20})")
@@ -82,7 +82,7 @@ def record(conn: Connection, definition: Definition) -> None:
         _write(conn, definition, f"outboxctl: set up on {origin.current}")
 
 
-def record_if_missing(conn: Connection, definition: Definition, say: Say) -> None:
+def record_if_missing(conn: Connection, definition: Definition, on_progress: OnProgress) -> None:
     """Record this database unless one is recorded. Warns if this role may not."""
     if read(conn, definition).recorded is not None:
         return
@@ -90,7 +90,9 @@ def record_if_missing(conn: Connection, definition: Definition, say: Say) -> Non
         record(conn, definition)
     except psycopg.errors.InsufficientPrivilege:
         table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
-        say(f"warning: a dump of this database cannot be told from it until the owner of {table} runs this")
+        on_progress(
+            f"warning: a dump of this database cannot be told from it until the owner of {table} runs this"
+        )
 
 
 def forget(conn: Connection, definition: Definition) -> None:

@@ -12,7 +12,7 @@ from outbox_pipeline.servers.kafka.unread_records import COUNTED, Unread
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Sender, Slot
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts
-from outbox_pipeline.watch.estimates.pins import left_of, other_slot, pin_of, standing_seconds
+from outbox_pipeline.watch.estimates.pins import left_of, other_slot, pin_of, stalled_seconds
 from outbox_pipeline.watch.estimates.waiting_rows import WaitingRows, waiting_rows
 from outbox_pipeline.watch.past.history import History, comparable
 from outbox_pipeline.watch.past.points import GroupPoint, Point, lags
@@ -169,7 +169,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     names = sample.names
     slot = postgres.slot(names.slot) if postgres else None
     sender = slot.sender if slot else None
-    still_from = standing_since(points, lambda p: p.confirmed)
+    still_from = unchanged_since(points, lambda p: p.confirmed)
     flush_lag = _flush_lag(points, still_from, sender)
     offset_moved_at = _offset_moved_at(points, still_from)
     waiting = WaitingRows()
@@ -181,7 +181,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     retained = retained_bytes(postgres, slot)
     kept = retained or 0
     pin = pin_of(points, slot, postgres, kept, wal_rate, reserve, thresholds) if slot and postgres else None
-    stood = standing_seconds(points, slot, kept, wal_rate) if slot else 0.0
+    stood = stalled_seconds(points, slot, kept, wal_rate) if slot else 0.0
     left = left_of(points, slot, kept, reserve, pin, stood, thresholds)
     unconfirmed = unconfirmed_bytes(postgres, slot)
     undelivered = _undelivered(unconfirmed, present)
@@ -296,7 +296,7 @@ def _offset_moved_at(points: Sequence[Point], still_from: Point | None) -> float
     return moved[-1] if moved else None
 
 
-def standing_since(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> Point | None:
+def unchanged_since(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> Point | None:
     """Return the sample in which a measurement last changed, or first appeared if it never changed.
 
     `points` holds the samples, oldest first. Samples that lack the measurement are skipped. Returns None if
@@ -311,8 +311,8 @@ def standing_since(points: Sequence[Point], value: Callable[[Point], int | float
 
 
 def unchanged_seconds(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> float:
-    """Return the age of `standing_since`, or 0 without it."""
-    since = standing_since(points, value)
+    """Return the age of `unchanged_since`, or 0 without it."""
+    since = unchanged_since(points, value)
     return points[-1].at - since.at if since else 0.0
 
 

@@ -101,25 +101,25 @@ def usual_step(points: Sequence[Point]) -> float | None:
     return median(steps) if steps else None
 
 
-def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft | None) -> float:
+def stalled_limit(points: Sequence[Point], stalled: float, left: SecondsLeft | None) -> float:
     """Return how many seconds an active slot's restart_lsn may stand still before it is reported.
 
     restart_lsn advances in steps. Normally the limit is somewhat longer than the usual time between
     two steps.
 
-    The limit is lower if the slot will soon be lost: it never exceeds half of `standing` + `left`. `left` is
+    The limit is lower if the slot will soon be lost: it never exceeds half of `stalled` + `left`. `left` is
     the estimated time until the slot is lost.
     """
     step, earliest = usual_step(points), left.earliest if left else None
     least = FIRST_STEP_SECONDS if step is None else STANDS_SECONDS
     if earliest is None:
         return max(least, (step or 0.0) * STEPS)
-    whole = standing + earliest
+    whole = stalled + earliest
     patient = max((step or 0.0) * STEPS, min(least, whole / PART))
     return min(patient, whole / 2)
 
 
-def standing_seconds(points: Sequence[Point], slot: Slot, retained: int, wal_rate: float | None) -> float:
+def stalled_seconds(points: Sequence[Point], slot: Slot, retained: int, wal_rate: float | None) -> float:
     """Return the number of seconds since the slot's restart_lsn last advanced.
 
     If `points` show no advance, the exact time is unknown. The result is then a lower bound on the age
@@ -138,7 +138,7 @@ def left_of(
     retained: int,
     ends: Sequence[SecondsLeft],
     pin: OpenTransaction | None,
-    standing: float,
+    stalled: float,
     thresholds: Thresholds,
 ) -> SecondsLeft | None:
     """Return the time left until the slot is lost or the disk is full; None unless WAL piles up.
@@ -149,7 +149,7 @@ def left_of(
     - The slot is inactive.
     - An open transaction (`pin`) prevents the slot from releasing WAL.
     - The slot retains a lot of WAL and has been stalled for an unusually long time. `retained` is the amount
-      in bytes, and `standing` is the time in seconds.
+      in bytes, and `stalled` is the time in seconds.
     """
     end = nearest(ends)
     if slot is None or end is None:
@@ -161,7 +161,7 @@ def left_of(
         quiet = min(quiet, (retained + max(0, slot.safe_wal_bytes)) // 8)
     if retained < quiet and slot.wal_status == "reserved":
         return None
-    return end if standing >= standing_limit(points, standing, end) else None
+    return end if stalled >= stalled_limit(points, stalled, end) else None
 
 
 def other_slot(

@@ -44,7 +44,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "groups": _groups(facts),
         "server": _server(facts),
         "heartbeat": _heartbeat(facts),
-        "reconciliation": facts.sample.standing.document() if facts.sample.standing else None,
+        "reconciliation": facts.sample.reconciliation.document() if facts.sample.reconciliation else None,
         "evidence": dict(verdict.evidence),
         **({"shards": [_shard(*one) for one in enumerate(verdict.shards, 1)]} if verdict.shards else {}),
     }
@@ -117,7 +117,7 @@ def _slot(facts: Facts) -> dict[str, Any] | None:
         "safe_wal_size_bytes": None if facts.retained is None else slot.safe_wal_bytes,
         "flush_lag_seconds": facts.sender.flush_lag if facts.sender else None,
         "confirmed_bytes_per_second": facts.drain_rate,
-        "standing_seconds": facts.confirmed_still,
+        "stalled_seconds": facts.confirmed_still,
         "seconds_left": left(facts.left),
         "reserve": [left(reserve) for reserve in facts.reserve],
     }

@@ -219,22 +219,22 @@ def _outbox(facts: Facts) -> Iterator[Metric]:
 
 
 def _events(facts: Facts) -> Iterator[Metric]:
-    standing = facts.sample.standing
-    if standing is None:
+    status = facts.sample.reconciliation
+    if status is None:
         return
     yield from _gauges(
-        ("outbox_events_delivered", "Events that were found on Kafka.", standing.delivered),
-        ("outbox_events_in_flight", "Events that the publisher has yet to deliver.", standing.in_flight),
-        ("outbox_events_missing", "Events that the publisher has passed and Kafka lacks.", standing.missing),
+        ("outbox_events_delivered", "Events that were found on Kafka.", status.delivered),
+        ("outbox_events_in_flight", "Events that the publisher has yet to deliver.", status.in_flight),
+        ("outbox_events_missing", "Events that the publisher has passed and Kafka lacks.", status.missing),
         (
             "outbox_events_unknown",
             "Events of which it is not known whether they reached Kafka.",
-            standing.unknown,
+            status.unknown,
         ),
         (
             "outbox_events_compared_until_timestamp_seconds",
             "Every event committed before this time was compared with Kafka; 0: none is.",
-            0.0 if standing.unavailable else standing.proven_at or 0.0,
+            0.0 if status.unavailable else status.compared_until or 0.0,
         ),
     )
 

@@ -140,12 +140,12 @@ def _table(facts: Facts) -> Stage:
     parts = [f"about {count(max(outbox.estimated_rows, outbox.live), 'row')}"]
     if outbox.bytes:
         parts.append(size(outbox.bytes))
-    standing = facts.sample.standing
-    if standing and standing.missing:
-        parts.append(f"{standing.missing:,} missing")
+    status = facts.sample.reconciliation
+    if status and status.missing:
+        parts.append(f"{status.missing:,} missing")
     elif waits := None if relayed(facts) else delivery.oldest_in_flight(facts):
         parts.append(f"oldest undelivered {duration(waits)}")
-    elif standing and waits == 0 and not (standing.unknown or standing.written_off):
+    elif status and waits == 0 and not (status.unknown or status.written_off):
         parts.append("all delivered")
     return Stage(0, "table", facts.names.table, rate, ", ".join(parts))
 

@@ -24,7 +24,8 @@ COARSE_SECONDS = 10.0  # older points are downsampled to this interval
 KEPT_SECONDS = 1800.0  # points that are older than this are dropped, except the newest
 FORMAT = 1
 RESTART_TOLERANCE = 2.0
-_RENAMED_FIELDS = {"tickers": "heartbeat_senders", "unseen": "unreachable"}  # as older files name them
+# The fields of a point as older files name them.
+_RENAMED_FIELDS = {"tickers": "heartbeat_senders", "unseen": "unreachable", "never_proven": "in_first_pass"}
 _EMPTY: tuple[object, ...] = (None, (), {})
 
 

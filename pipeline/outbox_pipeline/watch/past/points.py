@@ -53,7 +53,7 @@ class Point:
     relayed: bool | None = None  # whether the relay publishes the outbox
     relay_workers: int | None = None
     unowned_stripes: int | None = None
-    never_proven: bool | None = None  # True while the reconciliation is in its first pass
+    in_first_pass: bool | None = None  # True while the reconciliation is in its first pass
     groups: Mapping[str, GroupPoint] = field(default_factory=dict)
     topics: tuple[str, ...] = ()  # the definition's topics that existed
     unreachable: tuple[str, ...] = ()
@@ -77,8 +77,8 @@ def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
 def point_of(sample: Sample) -> Point:
     """Reduce a sample to a Point, which holds only the measurements that are kept as history."""
     point = Point(at=sample.at, unreachable=tuple(unreachable.source for unreachable in sample.unreachable))
-    if sample.standing is not None and not sample.standing.unavailable:
-        point = replace(point, never_proven=sample.standing.proven_at is None)
+    if sample.reconciliation is not None and not sample.reconciliation.unavailable:
+        point = replace(point, in_first_pass=sample.reconciliation.compared_until is None)
     if isinstance(sample.postgres, PostgresSample):
         point = _with_postgres(point, sample.postgres, sample.names.slot)
         point = replace(point, data_bytes=sample.disk.data_bytes)

@@ -45,9 +45,9 @@ class Effect(Flag):
     """What a finding accounts for, so that it is not reported as another fault."""
 
     NONE = 0
-    NO_PROOF = auto()  # events are not delivered, or not compared
+    UNVERIFIED = auto()  # events are not delivered, or not compared
     WAL_GROWS = auto()
-    STANDSTILL = NO_PROOF | WAL_GROWS
+    STANDSTILL = UNVERIFIED | WAL_GROWS
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,13 +137,13 @@ def rules_in(setup: Setup) -> tuple[tuple[str, Rule], ...]:
     return tuple(sorted(found, key=lambda one: places[one[0]]))
 
 
-def urgency(facts: Facts, base: Severity, standing: float = 0.0) -> Severity:
+def urgency(facts: Facts, base: Severity, stalled: float = 0.0) -> Severity:
     """Return the severity for a finding whose normal severity is `base`.
 
     The severity is raised if events may soon be lost, or if delivery has been stalled for too long.
-    `standing` is the number of seconds for which delivery has been stalled.
+    `stalled` is the number of seconds for which delivery has been stalled.
     """
-    if base is Severity.WARNING and standing >= facts.thresholds.stalled_critical:
+    if base is Severity.WARNING and stalled >= facts.thresholds.stalled_critical:
         return Severity.CRITICAL
     return severity_by_time(facts.left, base, facts.thresholds)
 

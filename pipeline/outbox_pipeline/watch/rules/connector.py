@@ -259,18 +259,18 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
     if rounds < 2:
         return None
     spilled = (points[-1].spill_bytes or 0) - (points[0].spill_bytes or 0)
-    standing = facts.sample.at - points[0].at
+    stalled = facts.sample.at - points[0].at
     return Diagnosis(
         f"slot {slot.name} decodes the same WAL again and again: {size(spilled)} spilled to disk in "
         f"{rounds} rounds "
-        f"within {duration(standing)}, and the position has not moved{waiting(facts)}{time_left(facts)}",
+        f"within {duration(stalled)}, and the position has not moved{waiting(facts)}{time_left(facts)}",
         change_setting(
             "wal_sender_timeout",
             "10min",
             "allow more time; also raise logical_decoding_work_mem, and find the large transaction",
         ),
         evidence={"rounds": rounds, "spilled_bytes": spilled, "spill_bytes": slot.spill_bytes},
-        stalled=standing,
+        stalled=stalled,
     )
 
 
@@ -400,16 +400,16 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
     kafka = facts.unreachable("kafka")
     kafka_down = kafka is not None and not kafka.refused
     pending = bool(_rows_waiting(facts)) or sending_heartbeats(facts)
-    standing = unacknowledged_seconds(facts)
+    stalled = unacknowledged_seconds(facts)
     if kafka_down:
         if still_delivers(facts) or not facts.unconfirmed or not pending:
             return None  # unreachable only from here, or nothing to deliver
-    elif standing < facts.thresholds.stuck or not pending or not facts.undelivered:
+    elif stalled < facts.thresholds.stuck or not pending or not facts.undelivered:
         return None
     reason = kafka.reason if kafka is not None and kafka_down else _why_not_taken(facts)
     rows = f" ({count(facts.waiting.count, 'row')} written since)" if facts.waiting.count else ""
     return Diagnosis(
-        f"the connector reads slot {slot.name} but has confirmed nothing for {duration(standing)}{rows}: "
+        f"the connector reads slot {slot.name} but has confirmed nothing for {duration(stalled)}{rows}: "
         f"{reason}{waiting(facts)}{time_left(facts)}",
         NextStep("start the brokers; the connector resumes by itself")
         if kafka_down
@@ -418,11 +418,11 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
             ("outboxctl doctor",),
         ),
         evidence={
-            "standing_seconds": standing,
+            "stalled_seconds": stalled,
             "flush_lag": sender.flush_lag if sender else None,
             "inserted_since": facts.waiting.count,
         },
-        stalled=standing,
+        stalled=stalled,
     )
 
 
@@ -457,14 +457,14 @@ def _topic_missing(facts: Facts) -> Diagnosis | None:
     if not missing or not facts.slot:
         return None
     others = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
-    standing = unacknowledged_seconds(facts)
-    waits = f"; nothing was confirmed for {duration(standing)}" if standing >= 1 else ""
+    stalled = unacknowledged_seconds(facts)
+    waits = f"; nothing was confirmed for {duration(stalled)}" if stalled >= 1 else ""
     return Diagnosis(
         f"topic {missing[0]}{others} does not exist: the next event for it blocks Connect's producer "
         f"forever, and all later events wait behind it{waits}{waiting(facts)}{time_left(facts)}",
         RECREATE_TOPIC,
-        evidence={"missing_topics": missing, "standing_seconds": standing},
-        stalled=standing,
+        evidence={"missing_topics": missing, "stalled_seconds": stalled},
+        stalled=stalled,
     )
 
 
@@ -485,9 +485,9 @@ def unacknowledged_seconds(facts: Facts) -> float:
     """
     heartbeats_waited = min(facts.confirmed_still, facts.heartbeat_sender_seconds)
     waited = max(heartbeats_waited, facts.waiting.seconds)
-    standing = max(min(waited, facts.session_seconds), facts.waiting.flush_lag)
+    stalled = max(min(waited, facts.session_seconds), facts.waiting.flush_lag)
     # Debezium confirms to the slot only with the next record, so a stored offset is more accurate.
-    return standing if facts.offset_still is None else min(standing, facts.offset_still)
+    return stalled if facts.offset_still is None else min(stalled, facts.offset_still)
 
 
 def silent(facts: Facts) -> bool:

@@ -7,11 +7,11 @@ from itertools import pairwise
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration
-from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
+from outbox_pipeline.reconciliation import Outcome, ReconciliationStatus, Unconfirmed
 from outbox_pipeline.reconciliation.checkpoint import EXPIRED_UNREAD, REMOVED_EARLY
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.state.gap_table import described
-from outbox_pipeline.watch.estimates.facts import Facts, lasted, standing_since
+from outbox_pipeline.watch.estimates.facts import Facts, lasted, unchanged_since
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind, slot
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.rules.slot_and_offset import remembered
@@ -63,43 +63,43 @@ LATE_COUNT_SECONDS = 12.0
     alerts=("OutboxEventsAtRisk",),
 )
 def events_missing(facts: Facts) -> Diagnosis | None:
-    standing, gaps = facts.sample.standing or Standing(), remembered(facts)
-    causes = [*([_missing(standing)] if standing.missing else []), *([described(gaps)] if gaps else [])]
+    status, gaps = facts.sample.reconciliation or ReconciliationStatus(), remembered(facts)
+    causes = [*([_missing(status)] if status.missing else []), *([described(gaps)] if gaps else [])]
     if not causes:
         return None
     return Diagnosis(
         "; ".join(causes),
-        _bring_back(facts, standing),
+        _bring_back(facts, status),
         evidence={
-            "missing": standing.missing,
-            "ids": list(standing.missing_ids),
+            "missing": status.missing,
+            "ids": list(status.missing_ids),
             "gaps": [gap.document() for gap in gaps],
         },
     )
 
 
-def _groups(standing: Standing, *outcomes: Outcome) -> list[Unconfirmed]:
-    return sorted((one for one in standing.groups if one.outcome in outcomes), key=lambda one: -one.count)
+def _groups(status: ReconciliationStatus, *outcomes: Outcome) -> list[Unconfirmed]:
+    return sorted((one for one in status.groups if one.outcome in outcomes), key=lambda one: -one.count)
 
 
 def _some(names: list[str], total: int) -> str:
     return ", ".join(names[:SHOWN]) + (", ..." if total > min(SHOWN, len(names)) else "")
 
 
-def _missing(standing: Standing) -> str:
-    groups = _groups(standing, Outcome.MISSING)
+def _missing(status: ReconciliationStatus) -> str:
+    groups = _groups(status, Outcome.MISSING)
     topics = list(dict.fromkeys(one.topic for one in groups))
-    noticed = min((one.since for one in groups), default=standing.at)
+    noticed = min((one.since for one in groups), default=status.at)
     said = (
-        f"{count(standing.missing, 'event is', 'events are')} missing from {_some(topics, len(topics))}, "
-        f"noticed {duration(max(0.0, standing.at - noticed))} ago"
+        f"{count(status.missing, 'event is', 'events are')} missing from {_some(topics, len(topics))}, "
+        f"noticed {duration(max(0.0, status.at - noticed))} ago"
     )
     reasons = [one.reason for one in groups if one.reason][:1]
-    ids = [f"id {_some(list(standing.missing_ids), standing.missing)}"] if standing.missing_ids else []
+    ids = [f"id {_some(list(status.missing_ids), status.missing)}"] if status.missing_ids else []
     return "; ".join([said, *reasons, *ids])
 
 
-def _bring_back(facts: Facts, standing: Standing) -> NextStep:
+def _bring_back(facts: Facts, status: ReconciliationStatus) -> NextStep:
     """Return the step that publishes the missing events, after repairing what still loses new ones."""
     for rule in (slot.table_missing, slot.publication_missing, slot.table_not_published):
         if facts.slot is not None and (cause := rule(facts)) is not None:
@@ -108,18 +108,18 @@ def _bring_back(facts: Facts, standing: Standing) -> NextStep:
         return restore(facts, lost=True)
     if facts.slot and facts.kafka and facts.kafka.missing_topics:
         return RECREATE_TOPIC
-    if standing.repair:  # until then, the checkpoint cannot learn what a recovery has published
-        return NextStep(standing.remedy, (*standing.repair, RECOVER))
-    if standing.missing > standing.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
+    if status.repair:  # until then, the checkpoint cannot learn what a recovery has published
+        return NextStep(status.remedy, (*status.repair, RECOVER))
+    if status.missing > status.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
         return RECOVERY
-    if standing.unknown:  # or a write-off of the rest would accept these too
-        return _decide_unknown(standing)
-    return ACCEPT_LOSS if standing.missing else RECOVERY
+    if status.unknown:  # or a write-off of the rest would accept these too
+        return _decide_unknown(status)
+    return ACCEPT_LOSS if status.missing else RECOVERY
 
 
-def _decide_unknown(standing: Standing) -> NextStep:
+def _decide_unknown(status: ReconciliationStatus) -> NextStep:
     """Publish what may have been lost. Only what retention had removed before the first look is accepted."""
-    reasons = {group.reason for group in _groups(standing, Outcome.UNKNOWN)}
+    reasons = {group.reason for group in _groups(status, Outcome.UNKNOWN)}
     return PUBLISH_UNKNOWN if reasons & {EXPIRED_UNREAD, REMOVED_EARLY} else ACCEPT_UNKNOWN
 
 
@@ -133,42 +133,40 @@ def _decide_unknown(standing: Standing) -> NextStep:
     alerts=("OutboxEventsUnknown",),
 )
 def events_unknown(facts: Facts) -> Diagnosis | None:
-    standing = facts.sample.standing
-    if standing is None:
+    status = facts.sample.reconciliation
+    if status is None:
         return None
     # Where the application deletes its rows, some vanish in flight. Those have no topic, and are expected.
-    groups = [
-        group for group in _groups(standing, Outcome.UNKNOWN) if group.topic or not standing.unavailable
-    ]
+    groups = [group for group in _groups(status, Outcome.UNKNOWN) if group.topic or not status.unavailable]
     if not groups:
         return None
     unknown = sum(group.count for group in groups)
     return Diagnosis(
         f"it is not known whether {count(unknown, 'event')} reached {groups[0].topic or 'Kafka'}: "
         f"{groups[0].reason}",
-        _decide_unknown(standing),
+        _decide_unknown(status),
         evidence={"unknown": unknown},
     )
 
 
-def proof_age(facts: Facts) -> float | None:
+def comparison_age(facts: Facts) -> float | None:
     """Return how many seconds ago every row had been compared; None if never, or if that cannot be told."""
-    standing = facts.sample.standing
-    if standing is None or standing.unavailable or standing.proven_at is None or facts.postgres is None:
+    status = facts.sample.reconciliation
+    if status is None or status.unavailable or status.compared_until is None or facts.postgres is None:
         return None
-    return max(0.0, facts.postgres.server.clock - standing.proven_at)
+    return max(0.0, facts.postgres.server.clock - status.compared_until)
 
 
 def is_current(facts: Facts) -> bool:
     """Return whether every row has been compared, except those of the last seconds."""
-    age = proof_age(facts)
-    return age is not None and age <= facts.thresholds.proof_current
+    age = comparison_age(facts)
+    return age is not None and age <= facts.thresholds.comparison_current
 
 
 def oldest_in_flight(facts: Facts) -> float | None:
     """Return an upper bound on the age of the oldest event in flight: 0 without one, None if unknown."""
-    standing = facts.sample.standing
-    return 0.0 if standing and not standing.in_flight and is_current(facts) else proof_age(facts)
+    status = facts.sample.reconciliation
+    return 0.0 if status and not status.in_flight and is_current(facts) else comparison_age(facts)
 
 
 @VerdictKind(
@@ -181,18 +179,18 @@ def oldest_in_flight(facts: Facts) -> float | None:
     alerts=("OutboxReconciliationStale",),
 )
 def reconciliation_stale(facts: Facts) -> Diagnosis | None:
-    standing, age = facts.sample.standing, proof_age(facts)
-    if standing is None or facts.postgres is None:
+    status, age = facts.sample.reconciliation, comparison_age(facts)
+    if status is None or facts.postgres is None:
         return None
-    if standing.repair:
-        return Diagnosis(_not_compared(standing), NextStep(standing.remedy, standing.repair))
-    if standing.unavailable:
+    if status.repair:
+        return Diagnosis(_not_compared(status), NextStep(status.remedy, status.repair))
+    if status.unavailable:
         return _rows_without_records(facts)
     if age is None:
-        age = lasted(facts.points, lambda point: point.never_proven)
+        age = lasted(facts.points, lambda point: point.in_first_pass)
     if age < facts.thresholds.reconciliation_stale:
         return None
-    return Diagnosis(_behind(facts, standing), CATCH_UP, evidence={"seconds": age})
+    return Diagnosis(_behind(facts, status), CATCH_UP, evidence={"seconds": age})
 
 
 def _rows_without_records(facts: Facts) -> Diagnosis | None:
@@ -200,7 +198,7 @@ def _rows_without_records(facts: Facts) -> Diagnosis | None:
 
     The counts are statistics, so this is a suspicion. It misses a loss while any other event arrives.
     """
-    quiet = standing_since(facts.points, lambda point: point.produced)
+    quiet = unchanged_since(facts.points, lambda point: point.produced)
     if quiet is None or facts.slot is None or not facts.past:
         return None
     # A record is on Kafka before the slot passes it, but within one sample Kafka may be read first.
@@ -226,11 +224,11 @@ def _rows_without_records(facts: Facts) -> Diagnosis | None:
     )
 
 
-def _behind(facts: Facts, standing: Standing) -> str:
-    age = proof_age(facts)
+def _behind(facts: Facts, status: ReconciliationStatus) -> str:
+    age = comparison_age(facts)
     what = "not every event" if age is None else f"not every event of the last {duration(age)}"
-    flight = f", {standing.in_flight:,} in flight" if standing.in_flight else ""
-    waits = f"; waiting for {standing.waiting_for}" if standing.waiting_for else ""
+    flight = f", {status.in_flight:,} in flight" if status.in_flight else ""
+    waits = f"; waiting for {status.waiting_for}" if status.waiting_for else ""
     return f"{what} has been found on Kafka yet{flight}{waits}"
 
 
@@ -239,36 +237,36 @@ def in_order(facts: Facts, flow: str, idle: str = "") -> Finding:
 
     `flow` describes the traffic. `idle` does so instead if no events are being written.
     """
-    standing = facts.sample.standing
+    status = facts.sample.reconciliation
     key, step = "idle" if idle else "healthy", NextStep()
-    if standing is None:  # only PostgreSQL is watched
+    if status is None:  # only PostgreSQL is watched
         known = "" if idle else "events flow: "
-    elif standing.unavailable:
-        key, step = "unverified", NextStep(standing.remedy)
-        known = f"{_not_compared(standing)}; otherwise nothing is wrong: "
-    elif standing.unknown or not is_current(facts):
-        key, known = "verifying", f"{_behind(facts, standing)}; otherwise nothing is wrong: "
+    elif status.unavailable:
+        key, step = "unverified", NextStep(status.remedy)
+        known = f"{_not_compared(status)}; otherwise nothing is wrong: "
+    elif status.unknown or not is_current(facts):
+        key, known = "verifying", f"{_behind(facts, status)}; otherwise nothing is wrong: "
     else:
-        known = f"{_proven(facts, standing)}; "
+        known = f"{_proven(facts, status)}; "
     evidence = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
     return Finding(key, Severity.OK, known + (idle or flow), step, evidence=evidence)
 
 
-def _not_compared(standing: Standing) -> str:
-    return f"events are not compared with Kafka: {standing.unavailable}"
+def _not_compared(status: ReconciliationStatus) -> str:
+    return f"events are not compared with Kafka: {status.unavailable}"
 
 
-def _proven(facts: Facts, standing: Standing) -> str:
-    until = f"up to {duration(proof_age(facts) or 0.0)} ago"
+def _proven(facts: Facts, status: ReconciliationStatus) -> str:
+    until = f"up to {duration(comparison_age(facts) or 0.0)} ago"
     others = {
-        "superseded by compaction": standing.superseded,
-        "written off": standing.written_off,
-        "in flight": standing.in_flight,
+        "superseded by compaction": status.superseded,
+        "written off": status.written_off,
+        "in flight": status.in_flight,
     }
     rest = "".join(f", {number:,} {what}" for what, number in others.items() if number)
-    if standing.by_batch_numbers:
+    if status.by_batch_numbers:
         return f"the broker has confirmed every event {until}{rest}"
-    if not standing.delivered or standing.superseded or standing.written_off:
+    if not status.delivered or status.superseded or status.written_off:
         return f"no event {until} is missing{rest}"
     return f"every event {until} has reached Kafka{rest}"
 

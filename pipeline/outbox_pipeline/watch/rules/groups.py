@@ -97,8 +97,8 @@ def _stopped(facts: Facts, group: GroupFacts) -> str:
         return ""
     if group.group.state.upper() in GONE or group.group.members == 0:
         return "has no running consumer" if group.group.committed else "has never read anything"
-    standing = group.still_seconds >= facts.thresholds.group_stopped
-    if standing and (group.lag_seconds is None or group.lag_seconds >= facts.thresholds.group_stopped):
+    stalled = group.still_seconds >= facts.thresholds.group_stopped
+    if stalled and (group.lag_seconds is None or group.lag_seconds >= facts.thresholds.group_stopped):
         members = count(group.group.members, "member")
         where = f" and stands at {_place(group.stuck)}" if group.stuck else ""
         return f"has {members} but has committed nothing for {duration(group.still_seconds)}{where}"
@@ -140,7 +140,7 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
             "topic": stuck.topic,
             "partition": stuck.number,
             "offset": stuck.unread.offset,
-            "standing_seconds": stuck.seconds,
+            "stalled_seconds": stuck.seconds,
             "other_partitions_move": stuck.others_move,
         },
     )

@@ -17,7 +17,7 @@ from outbox_pipeline.watch.rules.relay import relayed
     precedence=5,
     setups=Setup.OTHER_DATABASE,
     alerts=("OutboxEventsAtRisk",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
 )
 def other_database(facts: Facts) -> Diagnosis | None:
     reason = facts.sample.other_database

@@ -27,7 +27,7 @@ from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
     precedence=422,  # no relay can start without the broker and the exchange
     setups=Setup.RELAY,
     alerts=("OutboxRelayStopped",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
     explains=RELAY_WAITS,
 )
 def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
@@ -47,7 +47,7 @@ def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
     precedence=426,
     setups=Setup.RELAY,
     alerts=("OutboxRelayStopped",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
     explains=RELAY_WAITS,
 )
 def rabbitmq_blocked(facts: Facts) -> Diagnosis | None:
@@ -63,7 +63,7 @@ def rabbitmq_blocked(facts: Facts) -> Diagnosis | None:
     precedence=424,
     setups=Setup.RELAY,
     alerts=("OutboxRelayStopped",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
     explains=RELAY_WAITS,
 )
 def exchange_unwritable(facts: Facts) -> Diagnosis | None:

@@ -52,7 +52,7 @@ def seen(facts: Facts) -> RelaySample | None:
     precedence=160,
     setups=Setup.OUTBOX | Setup.RELAY,
     alerts=("OutboxRelayStopped",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
     hides=_STEPS_OF_A_SWITCH,
 )
 def switch_unfinished(facts: Facts) -> Diagnosis | None:
@@ -123,7 +123,7 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
     precedence=590,
     setups=Setup.RELAY,
     alerts=("OutboxRelayStopped",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
 )
 def relay_not_running(facts: Facts) -> Diagnosis | None:
     relay = seen(facts)
@@ -203,7 +203,7 @@ def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     precedence=605,
     setups=Setup.RELAY,
     alerts=("OutboxRelayStopped",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
 )
 def relay_behind(facts: Facts) -> Diagnosis | None:
     relay = seen(facts)

@@ -41,7 +41,7 @@ ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confir
     precedence=420,
     setups=Setup.ANY_SLOT | Setup.RELAY,
     alerts=("OutboxDeliveryStopped",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
 )
 def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     unreachable = facts.sample.postgres
@@ -64,7 +64,7 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     precedence=600,  # before Connect, which keeps its state in Kafka and does not answer without it
     setups=Setup.CONNECTOR,
     alerts=("OutboxDeliveryStopped",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
     explains=NO_KAFKA,
 )
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:

@@ -80,8 +80,8 @@ def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
 @rule_of("configuration_drift", Setup.OUTBOX)
 def _router_is_bypassed(facts: Facts) -> Finding | None:
     """Report a predicate that keeps rows from the router, unless a comparison of the rows would show it."""
-    standing, config = facts.sample.standing, facts.connect.config if facts.connect else None
-    if facts.sample.drift or standing is None or not standing.unavailable or not config:
+    status, config = facts.sample.reconciliation, facts.connect.config if facts.connect else None
+    if facts.sample.drift or status is None or not status.unavailable or not config:
         return None
     return _predicate_mistake(tuple(config.items())) if "topic.prefix" in config else None
 

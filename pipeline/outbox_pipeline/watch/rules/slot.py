@@ -219,7 +219,7 @@ def publication_missing(facts: Facts) -> Diagnosis | None:
     setups=Setup.OUTBOX | Setup.RELAY,
     precedence_in={Setup.RELAY: 150},
     alerts=("OutboxEventsAtRisk",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
     gap="table {0.table} was missing or renamed",
 )
 def table_missing(facts: Facts) -> Diagnosis | None:
@@ -382,7 +382,7 @@ def others_are_live(facts: Facts) -> bool:
     precedence=120,
     setups=Setup.OUTBOX | Setup.OTHER_SHARDS,
     alerts=("OutboxShardsDiffer",),
-    effect=Effect.NO_PROOF,
+    effect=Effect.UNVERIFIED,
 )
 def shards_differ(facts: Facts) -> Finding | None:
     if facts.postgres is None:

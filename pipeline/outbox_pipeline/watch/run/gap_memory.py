@@ -91,9 +91,9 @@ class GapMemory:
 
     def noted(self, facts: Facts) -> Facts:
         """Store the gaps that `facts` shows, and return `facts` with all open gaps in its sample."""
-        seen, standing = facts.postgres, facts.sample.standing
+        seen, status = facts.postgres, facts.sample.reconciliation
         if seen is not None and seen.outbox is not None:  # the rows of a renamed table are compared later
-            self._compared = standing is not None and not standing.unavailable
+            self._compared = status is not None and not status.unavailable
         in_table = {gap.code: gap for gap in (seen.gap_table.open if seen and seen.gap_table else ())}
         on_machine = {gap.code: gap for gap in self._files.read()}
         for gap in [*on_machine.values(), *self._unstored.values()]:
@@ -165,7 +165,7 @@ def _have_one_subject(gap: Gap, other: Gap) -> bool:
 
 def _is_decided(facts: Facts, gap: Gap) -> bool:
     """Return whether every row has been compared since the gap, so that missing ones are named instead."""
-    age = delivery.proof_age(facts)
+    age = delivery.comparison_age(facts)
     if age is None or ExpiredRecords.of(gap) or facts.sample.at - age < (gap.seen_at or 0.0):
         return False
     return gap.position is None or gap.position != facts.present.offset

@@ -78,11 +78,11 @@ def look(
 
 def _undecided(answer: Assessment) -> bool:
     """Return whether waiting for the reconciliation can change the verdict."""
-    standing, findings = answer.facts.sample.standing, answer.verdict.all_findings
+    status, findings = answer.facts.sample.reconciliation, answer.verdict.all_findings
     critical = {found.code for found in findings if found.severity is Severity.CRITICAL}
-    if standing is None or standing.unavailable or critical - {"events_missing"} or not comparing(findings):
+    if status is None or status.unavailable or critical - {"events_missing"} or not comparing(findings):
         return False
-    return bool(standing.in_flight or standing.waiting_for) or not delivery.is_current(answer.facts)
+    return bool(status.in_flight or status.waiting_for) or not delivery.is_current(answer.facts)
 
 
 def seconds_left(waited: float) -> float:

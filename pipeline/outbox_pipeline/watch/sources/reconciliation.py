@@ -16,7 +16,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.connect import heartbeats
-from outbox_pipeline.reconciliation import Reconciler, Standing
+from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from outbox_pipeline.servers import postgres
 
 STEP_SECONDS = 2.0
@@ -27,7 +27,8 @@ class ReconciliationSource:
     """The one reconciliation that the samplers of a pipeline's shards share. Thread-safe.
 
     A step runs in a background thread, so a server that hangs delays a sample no longer than the caller
-    allows. After a failed step the stored result stands, and `Standing.waiting_for` names the problem.
+    allows. After a failed step the stored result stands, and `ReconciliationStatus.waiting_for` names the
+    problem.
     """
 
     def __init__(self, definition: Definition, *, store: bool = True, seconds: float = STEP_SECONDS) -> None:
@@ -36,18 +37,18 @@ class ReconciliationSource:
         self._reconciler = Reconciler(definition, store=store)
         self._lock = threading.Lock()
         self._running: futures.Future[None] | None = None
-        self._latest: Standing | None = None
+        self._latest: ReconciliationStatus | None = None
 
     def begin(self) -> None:
         """Start a step, unless one is running."""
         self._start(partial(self._reconciler.step, self._seconds))
 
-    def result(self, seconds: float) -> Standing:
+    def result(self, seconds: float) -> ReconciliationStatus:
         """Wait at most `seconds` for the running step, and return the latest result."""
         if self._running is not None:
             with suppress(TimeoutError):
                 self._running.result(max(0.0, seconds))
-        return self._latest or Standing(waiting_for="PostgreSQL")
+        return self._latest or ReconciliationStatus(waiting_for="PostgreSQL")
 
     def settle(self, seconds: float, *, send_heartbeats: bool) -> None:
         """Compare until every row committed by now is decided, or `seconds` are over.
@@ -66,21 +67,21 @@ class ReconciliationSource:
         if self._running is not None:
             self._running.add_done_callback(lambda _: self._reconciler.close())
 
-    def _start(self, step: Callable[[], Standing]) -> None:
+    def _start(self, step: Callable[[], ReconciliationStatus]) -> None:
         with self._lock:
             if self._running is None or self._running.done():
                 self.result(0.0)  # raises what a step that nobody waited for did not expect
                 self._running = background_thread.start(partial(self._run, step))
 
-    def _run(self, step: Callable[[], Standing]) -> None:
+    def _run(self, step: Callable[[], ReconciliationStatus]) -> None:
         try:
             if self._latest is None:  # what is known to be missing must be reported even if Kafka hangs
-                self._latest = replace(self._reconciler.standing(), proven_at=None, waiting_for="Kafka")
+                self._latest = replace(self._reconciler.status(), compared_until=None, waiting_for="Kafka")
             self._latest = step()
         except OutboxError as error:
             with suppress(OutboxError):
-                self._latest = self._reconciler.standing()
-            self._latest = replace(self._latest or Standing(), waiting_for=f"a server ({error})")
+                self._latest = self._reconciler.status()
+            self._latest = replace(self._latest or ReconciliationStatus(), waiting_for=f"a server ({error})")
 
     def _send_heartbeat(self) -> None:
         with (

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
 from outbox_pipeline.destinations.protocol import DestinationNames, DestinationSample
-from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.servers.kafka.unread_records import Unread
 from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, Slot
@@ -336,7 +336,7 @@ class Sample:
     lost_heartbeat_table: str = ""  # its name, if our connector needs it and the publication lacks it
     foreign: str | None = None  # evidence that apply did not create the connector; None: unknown
     drift: tuple[Drift, ...] = ()  # safety-related properties that differ from the definition
-    standing: Standing | None = None  # of the whole pipeline's reconciliation; None: it was not asked
+    reconciliation: ReconciliationStatus | None = None  # of the whole pipeline; None: it was not asked
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's
     other_database: str | None = None  # the evidence that this is not the pipeline's database
     gaps: tuple[Gap, ...] | None = None  # the gaps that are known; None: those in the table

@@ -280,7 +280,7 @@ class Sampler:
             sample = _compared(sample, profile.render_for_oldest(self._definition), self._definition)
         if self.reconciliation is not None:
             left = min(RECONCILIATION_SECONDS, deadline - time.monotonic())
-            sample = replace(sample, standing=self.reconciliation.result(left))
+            sample = replace(sample, reconciliation=self.reconciliation.result(left))
         return sample
 
     def _await_slow_postgres(self, deadline: float, silence_seconds: float) -> float:

@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
 
-# The values of `Standing.waiting_for`.
+# The values of `ReconciliationStatus.waiting_for`.
 OPEN_TRANSACTION: Final = "an open transaction that writes to the outbox"
 PUBLISHER: Final = "the publisher"
 CATCHING_UP: Final = "the comparison, which is catching up"
@@ -52,11 +52,11 @@ class Unconfirmed:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class ReconciliationStatus:
     """The result for a whole pipeline. Times are epoch seconds on the database server's clock.
 
-    Every row up to `position`, and every row committed before `proven_at`, has an outcome other than in
-    flight. `proven_at` is None until the first pass has ended.
+    Every row up to `position`, and every row committed before `compared_until`, has an outcome other than in
+    flight. `compared_until` is None until the first pass has ended.
     """
 
     unavailable: str = ""  # why rows cannot be compared; the counts of earlier steps still hold
@@ -72,9 +72,9 @@ class Standing:
     groups: tuple[Unconfirmed, ...] = ()
     missing_ids: tuple[str, ...] = ()  # the first few
     position: int = 0
-    proven_at: float | None = None
+    compared_until: float | None = None
     at: float = 0.0
-    waiting_for: str = ""  # what keeps `proven_at` from moving
+    waiting_for: str = ""  # what keeps `compared_until` from moving
     by_batch_numbers: bool = False  # the relay deletes what the broker confirmed; `delivered` is incomplete
     stored: bool = False
     started_over: str = ""  # why this process has lately begun to compare again from the start
