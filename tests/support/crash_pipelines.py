@@ -28,7 +28,7 @@ from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.servers.kafka import topics
-from outbox_pipeline.servers.state import shard_layout
+from outbox_pipeline.servers.postgres import shard_layout
 from support.waiting import PATIENCE_SECONDS, until
 
 SMALL_MESSAGES = {"max.message.bytes": "10000"}

@@ -187,6 +187,7 @@ def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]
 @click.argument("reference", metavar="MODULE:APP")
 @click.option(
     "--retention",
+    "duration",
     metavar="DURATION",
     help="How long to keep ids, for example '14 days'. Must be at least the topics' retention time.",
 )
@@ -197,7 +198,7 @@ def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]
     help="Let the ids of this consumer name expire too, for example one that only claim() uses. Repeatable.",
 )
 @dry_run_option()
-def maintain(reference: str, retention: str | None, also: tuple[str, ...], dry_run: bool) -> CommandResult:
+def maintain(reference: str, duration: str | None, also: tuple[str, ...], dry_run: bool) -> CommandResult:
     """Create upcoming inbox partitions and drop expired ones.
 
     A partition expires when its events are too old for Kafka to deliver them again. By default, event ids are
@@ -206,7 +207,7 @@ def maintain(reference: str, retention: str | None, also: tuple[str, ...], dry_r
     the owner of the inbox.
     """
     app = consumer_database.load_application(reference)
-    window = app._id_window(_duration(retention) if retention else None)
+    window = app._id_window(_duration(duration) if duration else None)
     pruned = 0
     with consumer_database.inbox_session(app.dsn.value, "inbox maintain", app.table) as conn:
         todo = retention.plan(

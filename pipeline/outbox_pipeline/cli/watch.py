@@ -125,23 +125,19 @@ def watch(
     connector captures that table and its topic exists; without the topic the connector would hang.
 
     Runs maintenance at --maintenance-every intervals: creates the coming week's partitions if the outbox is
-    partitioned by day, and prunes rows older than outbox.retention. Maintenance failures are only logged.
+    partitioned by day, and prunes rows older than outbox.retention. It needs the privileges of the table's
+    owner, and its failures are only logged.
 
-    If outboxctl apply did not create the connector, heartbeats and maintenance are off; --no-observe enables
-    them.
+    If outboxctl apply did not create the connector, both are off unless you give --no-observe.
 
     --restart-failed restarts a failed task after 10 s, doubling the delay each time up to 5 minutes. Each
     attempt is logged and reported. It gives up after six attempts; the count resets once the task has run for
     10 minutes. A restart is postponed while `connectors restart --failed` would refuse it as unsafe. A task
     is never restarted if it failed on an oversized message, or if outboxctl apply did not create its
     connector.
-
-    Maintenance needs the privileges of the table's owner.
     """
     observe = _observes(invocation, observe, writes=bool(maintenance or restart_failed or heartbeat_only))
-    _check_options(
-        observe, restart_failed=restart_failed, dry_run=dry_run, heartbeat_only=heartbeat_only, once=once
-    )
+    _check_options(observe, restart_failed, dry_run, heartbeat_only, once)
     options = WatchOptions(interval, store=not observe, only_ours=observe is None)
     if heartbeat_only:
         return _heartbeat_only(invocation, replace(options, sample=False), once)
@@ -169,7 +165,7 @@ def _observes(invocation: Invocation, given: bool | None, *, writes: bool) -> bo
 
 
 def _check_options(
-    observe: bool | None, *, restart_failed: bool, dry_run: bool, heartbeat_only: bool, once: bool
+    observe: bool | None, restart_failed: bool, dry_run: bool, heartbeat_only: bool, once: bool
 ) -> None:
     if once and not heartbeat_only:
         raise UsageError("--once requires --heartbeat-only")

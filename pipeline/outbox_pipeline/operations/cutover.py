@@ -22,7 +22,7 @@ from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.transport import NoConnectApi
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations.adopt import record_sample
+from outbox_pipeline.operations import record_sample
 from outbox_pipeline.provision import captured_table, delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED
 from outbox_pipeline.relay import relay_objects

@@ -28,9 +28,9 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import catalog, outbox_shape
+from outbox_pipeline.servers.postgres import catalog, outbox_shape, shard_layout
 from outbox_pipeline.servers.postgres.outbox_shape import EVERY_ROW, OutboxShape
-from outbox_pipeline.servers.state import publisher, shard_layout
+from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 

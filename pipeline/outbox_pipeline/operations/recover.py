@@ -41,11 +41,11 @@ from outbox_pipeline.reconciliation import compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.plan import ObjectPlan
-from outbox_pipeline.servers.postgres import outbox_shape, row_format, slot_events, slots
+from outbox_pipeline.servers.postgres import outbox_shape, row_format, shard_layout, slot_events, slots
 from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
 from outbox_pipeline.servers.postgres.outbox_shape import EventId
 from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERABLE
-from outbox_pipeline.servers.state import gap_table, origin, publisher, shard_layout
+from outbox_pipeline.servers.state import gap_table, origin, publisher
 from outbox_pipeline.servers.state.gap_table import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
 from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.servers.state.relay_names import relay_names

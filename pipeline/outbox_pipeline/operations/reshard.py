@@ -48,12 +48,12 @@ from outbox_pipeline.provision.debezium_connector import refuse_old_versions
 from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.plan import State
-from outbox_pipeline.servers.postgres import catalog, lsn, slots
+from outbox_pipeline.servers.postgres import catalog, lsn, shard_layout, slots
 from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER
-from outbox_pipeline.servers.state import gap_table, publisher, shard_layout
+from outbox_pipeline.servers.postgres.shard_layout import ShardPhase
+from outbox_pipeline.servers.state import gap_table, publisher
 from outbox_pipeline.servers.state.publisher import Publisher
-from outbox_pipeline.servers.state.shard_layout import ShardPhase
 
 LOCK_SECONDS = 3.0  # time allowed for the session of a killed command to close
 OFFSET_SECONDS = 60.0  # time allowed for a stopped task to store its last offset

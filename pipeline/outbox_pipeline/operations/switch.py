@@ -42,10 +42,17 @@ from outbox_pipeline.relay import Mode, RelaySettings, admission, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import catalog, outbox_shape, row_format, slot_events, slots
+from outbox_pipeline.servers.postgres import (
+    catalog,
+    outbox_shape,
+    row_format,
+    shard_layout,
+    slot_events,
+    slots,
+)
 from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
 from outbox_pipeline.servers.postgres.outbox_shape import EventId, OutboxShape
-from outbox_pipeline.servers.state import gap_table, publisher, shard_layout
+from outbox_pipeline.servers.state import gap_table, publisher
 from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 

@@ -22,7 +22,7 @@ from outbox_pipeline.provision import captured_table, publications, tables
 from outbox_pipeline.provision.pipeline import postgres_steps
 from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.plan import State
-from outbox_pipeline.servers.state import shard_layout
+from outbox_pipeline.servers.postgres import shard_layout
 
 _SOURCE_KINDS = (tables.KIND, publications.KIND)  # the objects that a connector reads
 

@@ -35,9 +35,9 @@ from outbox_pipeline.provision import (
 )
 from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
-from outbox_pipeline.servers.postgres import catalog, slots, wide_publications
+from outbox_pipeline.servers.postgres import catalog, shard_layout, slots, wide_publications
 from outbox_pipeline.servers.postgres.positions import PLUGIN
-from outbox_pipeline.servers.state import origin, publisher, shard_layout
+from outbox_pipeline.servers.state import origin, publisher
 from outbox_pipeline.servers.state.relay_names import relay_names
 
 CONNECT = "connect"

@@ -35,10 +35,10 @@ from outbox_pipeline.provision import (
 )
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
-from outbox_pipeline.servers.postgres import captured_tables, catalog, server_major, slots
+from outbox_pipeline.servers.postgres import captured_tables, catalog, server_major, shard_layout, slots
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
-from outbox_pipeline.servers.state import publisher, shard_layout
+from outbox_pipeline.servers.state import publisher
 
 # Kinds of objects for which any difference can lose rows or stop the pipeline.
 _VITAL = frozenset({server.KIND, publications.KIND, slots.KIND, debezium_connector.KIND})

@@ -36,8 +36,15 @@ from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, ProvisioningStep, State, blocked
-from outbox_pipeline.servers.postgres import catalog, open_writers, slots, trust, wide_publications
-from outbox_pipeline.servers.state import origin, publisher, shard_layout
+from outbox_pipeline.servers.postgres import (
+    catalog,
+    open_writers,
+    shard_layout,
+    slots,
+    trust,
+    wide_publications,
+)
+from outbox_pipeline.servers.state import origin, publisher
 
 # The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)

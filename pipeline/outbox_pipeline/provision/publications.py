@@ -17,11 +17,10 @@ from outbox_connectors.definition import Definition, Partitioning
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.tables import Change, identifier, plan_changes
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
-from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.postgres import lsn, shard_layout
 from outbox_pipeline.servers.postgres.catalog import Publication, Rights, Slot
 from outbox_pipeline.servers.postgres.positions import PLUGIN
 from outbox_pipeline.servers.postgres.slots import steps_past_publication
-from outbox_pipeline.servers.state import shard_layout
 
 KIND = "publication"
 

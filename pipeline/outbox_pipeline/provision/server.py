@@ -13,9 +13,8 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
-from outbox_pipeline.servers.postgres import catalog, outbox_shape, read_rows, server_major
+from outbox_pipeline.servers.postgres import catalog, outbox_shape, read_rows, server_major, shard_layout
 from outbox_pipeline.servers.postgres.positions import PLUGIN
-from outbox_pipeline.servers.state import shard_layout
 
 KIND = "server"
 PATRONI = "Patroni"

@@ -38,8 +38,8 @@ from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.status import OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.postgres import shard_layout
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape, beside_parameters
-from outbox_pipeline.servers.state import shard_layout
 
 # Records are looked for from this long before the oldest row, and before that only if some are not found.
 MARGIN_SECONDS: Final = 600.0

@@ -18,8 +18,8 @@ from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
 from outbox_pipeline.cli.connect_target import ConnectTarget, each_shard
 from outbox_pipeline.cli.output import CommandResult
-from outbox_pipeline.servers.state import shard_layout
-from outbox_pipeline.servers.state.shard_layout import ShardPhase
+from outbox_pipeline.servers.postgres import shard_layout
+from outbox_pipeline.servers.postgres.shard_layout import ShardPhase
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, combine
 from outbox_pipeline.watch.output import alerting, metrics
 from outbox_pipeline.watch.run.gap_memory import present_gaps

@@ -17,7 +17,8 @@ from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations.adopt import corrections, record_sample
+from outbox_pipeline.operations import record_sample
+from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.provision import auxiliary, external_connector, publications, tables

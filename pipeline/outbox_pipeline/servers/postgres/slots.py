@@ -23,7 +23,7 @@ from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
-from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.postgres import lsn, shard_layout
 from outbox_pipeline.servers.postgres.catalog import Rights, Sender, Slot, read_slot
 from outbox_pipeline.servers.postgres.positions import (
     PLUGIN,
@@ -33,7 +33,6 @@ from outbox_pipeline.servers.postgres.positions import (
     differences,
     judge,
 )
-from outbox_pipeline.servers.state import shard_layout
 
 KIND = "slot"
 _STOP_FIRST = "stop the connector, run outboxctl apply, and resume the connector"

@@ -1,1 +1,1 @@
-"""What a pipeline stores about itself: its database, publisher, shards and gaps, and local files."""
+"""What a pipeline stores about itself: its database, its publisher, its gaps, and files on this machine."""

@@ -208,9 +208,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         flush_lag=flush_lag,
         waiting=waiting,
         decoded_since=_since(still_from, present, lambda p: p.total_txns),
-        heartbeat_sender_seconds=lasted(
-            points, lambda p: None if p.heartbeat_senders is None else p.heartbeat_senders > 0
-        ),
+        heartbeat_sender_seconds=lasted(points, _has_heartbeat_sender),
         session_seconds=unchanged_seconds(points, lambda p: p.pid),
         offset_still=None if offset_moved_at is None else sample.at - offset_moved_at,
         groups=_groups(sample, points),
@@ -221,6 +219,10 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         other=other_slot(points, _without_shards(postgres, names), slot, thresholds) if postgres else None,
         reserve=reserve,
     )
+
+
+def _has_heartbeat_sender(point: Point) -> bool | None:
+    return None if point.heartbeat_senders is None else point.heartbeat_senders > 0
 
 
 def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSample:

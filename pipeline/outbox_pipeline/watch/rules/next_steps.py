@@ -7,10 +7,10 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.findings import NextStep
+from outbox_pipeline.servers.postgres import shard_layout
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, show_slot
 from outbox_pipeline.servers.postgres.shell_commands import psql
-from outbox_pipeline.servers.state import shard_layout
 from outbox_pipeline.watch.sources.sample import WatchedNames
 
 RECREATE_TOPIC: Final = NextStep(

@@ -6,11 +6,10 @@ from dataclasses import replace
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, size
-from outbox_pipeline.servers.postgres import lsn
+from outbox_pipeline.servers.postgres import lsn, shard_layout
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, SET_UP, PositionCode
 from outbox_pipeline.servers.postgres.shell_commands import psql
-from outbox_pipeline.servers.state import shard_layout
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind, time_left

@@ -17,13 +17,13 @@ from outbox_connectors.definition import OutboxColumns, TableName
 from outbox_connectors.errors import AccessDenied, Refused, Unreachable
 from outbox_pipeline import sql
 from outbox_pipeline.provision import captured_table
-from outbox_pipeline.servers.postgres import captured_tables, catalog, outbox_shape, trust
+from outbox_pipeline.servers.postgres import captured_tables, catalog, outbox_shape, shard_layout, trust
 from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, publication_statement
 from outbox_pipeline.servers.postgres.guarded_connection import GuardedConnection
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.postgres.positions import publication_of
-from outbox_pipeline.servers.state import gap_table, origin, shard_layout
+from outbox_pipeline.servers.state import gap_table, origin
 from outbox_pipeline.servers.state.gap_table import read_gaps
 from outbox_pipeline.servers.state.relay_names import RelayNames
 from outbox_pipeline.watch.sources.relay import RelaySource, age, first

@@ -16,10 +16,10 @@ from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.servers.kafka.unread_records import Unread
 from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, Slot
+from outbox_pipeline.servers.postgres.shard_layout import ShardLayout
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.servers.state.publisher import SWITCH_TO_RELAY, Publisher, slot_seen
-from outbox_pipeline.servers.state.shard_layout import ShardLayout
 from outbox_pipeline.watch.verdict import UnreachableSource
 
 DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have grown for months

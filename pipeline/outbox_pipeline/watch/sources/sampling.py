@@ -26,10 +26,9 @@ from outbox_pipeline.connect.transport import NotKafkaConnect, NotOffered
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.protocol import DestinationSample
 from outbox_pipeline.servers import Connection, postgres, time_limits
-from outbox_pipeline.servers.postgres import slots
+from outbox_pipeline.servers.postgres import shard_layout, slots
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.postgres.trust import TrustPolicy
-from outbox_pipeline.servers.state import shard_layout
 from outbox_pipeline.watch.sources.disk import SizedDisk, of_path
 from outbox_pipeline.watch.sources.identity import IdentitySource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
