@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 
 import pytest
 from confluent_kafka import KafkaError
@@ -10,6 +11,7 @@ from confluent_kafka import KafkaError
 from outbox_connectors.record import Record, Row
 from outbox_pipeline.destinations.kafka.producers import fault_of, size_of
 from outbox_pipeline.destinations.protocol import Fault
+from outbox_pipeline.relay.health import SILENT_SECONDS, MonitoredRelay, WorkerReport
 from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Search, UnwritableTopics
 from outbox_pipeline.relay.stripes import Progress, moves, resume
 from outbox_pipeline.relay.wakeup import PollingDelay
@@ -135,3 +137,15 @@ def test_an_idle_worker_asks_less_than_once_a_second() -> None:
     assert pace.seconds == 2.0
     pace.found()
     assert pace.seconds <= 0.01
+
+
+@pytest.mark.parametrize(
+    ("silent_seconds", "database", "alive", "healthy"),
+    [(0, True, True, True), (0, False, True, False), (SILENT_SECONDS + 1, True, False, False)],
+)
+def test_only_a_worker_that_hangs_fails_liveness(
+    silent_seconds: float, database: bool, alive: bool, healthy: bool
+) -> None:
+    report = WorkerReport(came_round_at=time.monotonic() - silent_seconds, database=database)
+    health = MonitoredRelay("shop", 1, lambda: [report]).health()
+    assert (health.alive, health.healthy) == (alive, healthy)
