@@ -24,6 +24,8 @@ jobs:
           python-version: "3.13"
       - run: scripts/release-notes "$GITHUB_REF_NAME" > notes.md
       - run: make dist sbom image
+        env:
+          OUTBOX_REPOSITORY_URL: ${{ github.server_url }}/${{ github.repository }}
       - run: docker save --output dist/image.tar "outbox-pipeline:$(scripts/version)" && gzip dist/image.tar
       - uses: actions/upload-artifact@v5
         with:

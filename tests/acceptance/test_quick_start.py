@@ -40,11 +40,9 @@ def test_the_page_shows_these_commands_and_this_program(page: str) -> None:
 
 def install_wheel(venv: Path) -> None:
     """Make a virtual environment with the wheel and its dependencies alone."""
-    for command in (
-        [sys.executable, "-m", "venv", "--without-pip", venv],
-        [sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={venv}"],
-    ):
-        subprocess.run(command, cwd=ROOT, check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
+    build = [sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={venv}"]
+    subprocess.run(build, cwd=ROOT, check=True)
     (wheel,) = venv.glob("*.whl")
     pip = [sys.executable, "-m", "pip", "--python", str(venv / "bin" / "python")]
     install = ["install", "--quiet", "--no-compile", "--constraint=constraints.txt", f"{wheel}[binary]"]

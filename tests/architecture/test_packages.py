@@ -1,0 +1,93 @@
+"""What the source archive and the wheel hold, and what they say of themselves."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import tarfile
+import tomllib
+from email import message_from_bytes
+from pathlib import Path
+from zipfile import ZipFile
+
+import pytest
+
+from outbox_consumers.handlers.versions import SUPPORTED
+from supply_chain.package_links import description
+from support import pages
+from support.pages import ROOT
+
+REPOSITORY = "https://example.org/owner/name"
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+
+
+def build(target: str, source: Path, into: Path, **variables: str) -> Path:
+    command = [sys.executable, "-m", "hatchling", "build", f"--target={target}", f"--directory={into}"]
+    subprocess.run(command, cwd=source, env=os.environ | variables, check=True, capture_output=True)
+    (built,) = into.iterdir()
+    return built
+
+
+def files_of_git() -> set[str]:
+    listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
+    names = subprocess.check_output(listing, cwd=ROOT, text=True).splitlines()
+    return {name for name in names if (ROOT / name).exists()}
+
+
+@pytest.fixture(scope="module")
+def source_archive(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build("sdist", ROOT, tmp_path_factory.mktemp("sdist"), OUTBOX_REPOSITORY_URL=REPOSITORY)
+
+
+@pytest.fixture(scope="module")
+def wheel(source_archive: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Built from the archive alone, as pip does."""
+    unpacked = tmp_path_factory.mktemp("unpacked")
+    subprocess.run(["tar", "-xf", source_archive, "--strip-components=1"], cwd=unpacked, check=True)
+    return build("wheel", unpacked, tmp_path_factory.mktemp("wheel"))
+
+
+@pytest.mark.slow
+def test_the_source_archive_is_the_repository_without_its_hosting(source_archive: Path) -> None:
+    with tarfile.open(source_archive) as archive:
+        archived = {name.partition("/")[2] for name in archive.getnames()}
+    hosting = (".ci/", ".github/", ".gitattributes")
+    assert archived - {"PKG-INFO"} == {name for name in files_of_git() if not name.startswith(hosting)}
+
+
+@pytest.mark.slow
+def test_the_wheel_has_every_file_of_the_three_packages(wheel: Path) -> None:
+    with ZipFile(wheel) as archive:
+        packed = {name for name in archive.namelist() if ".dist-info/" not in name}
+    sources = (re.fullmatch(r"(\w+)/(outbox_\1/.+)", name) for name in files_of_git())
+    assert packed == {source[2] for source in sources if source}
+
+
+@pytest.mark.slow
+def test_every_link_on_pypi_leads_to_a_file_of_the_release(wheel: Path) -> None:
+    with ZipFile(wheel) as archive:
+        metadata = archive.read(f"outbox_pipeline-{PROJECT['version']}.dist-info/METADATA")
+    assert f"Source, {REPOSITORY}" in message_from_bytes(metadata).get_all("Project-URL", [])
+    targets = re.findall(r'(?:\]\(|src="|href="|srcset="|^\[.+\]: )([^)"\s]+)', metadata.decode(), re.M)
+    assert [target for target in targets if not target.startswith(("https://", "#"))] == []
+    paths = re.findall(rf'{REPOSITORY}/(?:blob|raw)/v{PROJECT["version"]}/([^)"#\s]+)', metadata.decode())
+    assert len(paths) > 5
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_without_an_address_a_link_becomes_its_text() -> None:
+    code = "```python\nhandlers[name](event)\n```\n"
+    readme = f'[a](docs/a.md#b) [c](https://c.org) ![d](d.png)<img src="e.png" alt="e">\n{code}'
+    assert description(readme, None, "v1") == f"a [c](https://c.org) \n{code}"
+
+
+def test_the_stated_ranges_are_the_tested_ones() -> None:
+    for library, (lowest, newest) in SUPPORTED.items():
+        first = ".".join(map(str, lowest)).removesuffix(".0")
+        assert f"| {library} | {first} | {newest[0]}.{newest[1]} |" in pages.read("reference/versions")
+    lowest, (major, minor) = SUPPORTED["psycopg"]
+    assert f"psycopg>={'.'.join(map(str, lowest))},<{major}.{minor + 1}" in PROJECT["dependencies"]
+    for end in SUPPORTED["Django"]:
+        assert f"Framework :: Django :: {end[0]}.{end[1]}" in PROJECT["classifiers"]
