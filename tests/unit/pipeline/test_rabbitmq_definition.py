@@ -60,6 +60,7 @@ WITHOUT_DEFINITION = {
     "adopt",
     "check",
     "consume",
+    "dashboard",
     "inbox",
     "rewind",
     "schema",
