@@ -36,13 +36,6 @@ GRANT CONNECT ON DATABASE {database} TO {role}
 -- Let the role write events: INSERT only, because the outbox is append-only. Needs ownership of the table.
 GRANT INSERT ON {table} TO {role}
 
--- name: grant_messages
--- Let a role write logical messages (PostgreSQL 14 to 16). Needs ownership of the function.
-GRANT EXECUTE ON FUNCTION
-    pg_catalog.pg_logical_emit_message(boolean, text, text),
-    pg_catalog.pg_logical_emit_message(boolean, text, bytea)
-TO {role}
-
 -- name: grant_rds_replication
 -- Let the role read replication slots on Amazon RDS. Needs ADMIN on rds_replication, as rds_superuser has.
 GRANT rds_replication TO {role}

@@ -428,5 +428,10 @@ def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) ->
     status = pipeline.run("--json", "status").document()
     of_status = {status["verdict"]: status} | {found["code"]: found for found in status["findings"]}
     of_doctor = {found["code"]: found for found in sick.document()["findings"]}
-    for field in ("severity", "cause", "next_step"):
+    for field in ("severity", "cause"):
         assert of_doctor["publication_missing"][field] == of_status["publication_missing"][field]
+    for step in (
+        of_doctor["publication_missing"]["next_step"],
+        of_status["publication_missing"]["next_step"],
+    ):
+        assert [command.split()[-1] for command in step["commands"]] == ["apply", "recover"]

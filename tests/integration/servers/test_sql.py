@@ -64,7 +64,6 @@ EMBEDDED = ("read_slots", "read_transactions", "read_publication_comments", "ide
 WORDS = {
     **{name: sql.SQL(statements.get(name)) for name in EMBEDDED},
     "dedup": sql.SQL("outbox_dedup"),
-    "webhook_status": sql.SQL("inbox_webhook_status"),
     "partition_by": sql.SQL("PARTITION BY RANGE (occurred_at)"),
     "payload_type": sql.SQL("jsonb"),
     "payload_on_the_wire": sql.SQL("payload::text"),
