@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from outbox_consumers.event import Event
     from outbox_consumers.handlers.middleware import Attempt
     from outbox_consumers.handlers.retry import RetryStrategy
+    from outbox_consumers.handlers.settings import DeadLetterLimit, Policies, Timeouts
     from outbox_consumers.inbox.claims import claim, claim_async
     from outbox_consumers.loop.trial import Result
     from outbox_consumers.records.record_layout import RecordLayout
-    from outbox_consumers.settings import DeadLetterLimit, Policies, Timeouts
 
 __all__ = [
     "Attempt",
@@ -67,7 +67,7 @@ __all__ = [
 _MODULES = {
     "Attempt": "handlers.middleware",
     "Consumer": "consumer",
-    "DeadLetterLimit": "settings",
+    "DeadLetterLimit": "handlers.settings",
     "DurableInbox": "durable",
     "Event": "event",
     "Failed": "errors",
@@ -75,7 +75,7 @@ _MODULES = {
     "InboxUnusable": "errors",
     "Job": "durable",
     "OutboxError": "errors",
-    "Policies": "settings",
+    "Policies": "handlers.settings",
     "ReadOnlyDatabase": "errors",
     "RecordLayout": "records.record_layout",
     "Reject": "errors",
@@ -83,7 +83,7 @@ _MODULES = {
     "RetryStrategy": "handlers.retry",
     "Skip": "errors",
     "Stopped": "errors",
-    "Timeouts": "settings",
+    "Timeouts": "handlers.settings",
     "Unreachable": "errors",
     "UnreadablePayload": "errors",
     "UsageError": "errors",

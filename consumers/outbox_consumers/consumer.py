@@ -40,6 +40,7 @@ from outbox_consumers.handlers.routes import (
     U,
     type_name,
 )
+from outbox_consumers.handlers.settings import Policies, Timeouts
 from outbox_consumers.handlers.transaction import NewTransaction
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
@@ -66,7 +67,6 @@ from outbox_consumers.processes.fleet import (
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 from outbox_consumers.records.subscription import Subscription
-from outbox_consumers.settings import Policies, Timeouts
 
 log = logging.getLogger("outbox_consumers")
 

@@ -47,13 +47,13 @@ from outbox_consumers.handlers.routes import (
     U,
     type_name,
 )
+from outbox_consumers.handlers.settings import Policies, Timeouts
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claiming, cursor_of, giving_back
 from outbox_consumers.loop.maintenance import IdRetention
 from outbox_consumers.loop.offsets import Start
 from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
-from outbox_consumers.settings import Policies, Timeouts
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
 

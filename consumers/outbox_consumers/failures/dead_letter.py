@@ -26,11 +26,11 @@ from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.tracebacks import MAX_STORED_CHARACTERS, exc_info, stored_traceback
+from outbox_consumers.handlers.settings import DeadLetterLimit
 from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
-from outbox_consumers.settings import DeadLetterLimit
 
 log = logging.getLogger("outbox_consumers")
 

@@ -19,7 +19,7 @@ from outbox_connectors.event.payload_classes import is_payload_class, reader_of
 from outbox_consumers.errors import Reject, UnknownEventType, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.middleware import Middleware, check_middleware, is_async_middleware, name_of
-from outbox_consumers.settings import Policies
+from outbox_consumers.handlers.settings import Policies
 
 # The first parameter is a connection or a session of any driver or ORM.
 Handler: TypeAlias = Callable[[Any, Event], object]

@@ -19,10 +19,10 @@ from outbox_connectors.shared.clients.watermarks import watermarks
 from outbox_consumers import sql
 from outbox_consumers.errors import Stopped
 from outbox_consumers.handlers.database import BookkeepingConnection, Database
+from outbox_consumers.handlers.settings import Expired, require_choice
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.processes.counters import ConsumerCounters
-from outbox_consumers.settings import Expired, require_choice
 
 log = logging.getLogger("outbox_consumers")
 

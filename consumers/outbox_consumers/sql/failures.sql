@@ -123,7 +123,7 @@ WHERE (%(consumer)s::text IS NULL OR consumer = %(consumer)s)
 ORDER BY CASE WHEN %(kind)s = 'job' THEN last_failed_at END, position
 LIMIT %(limit)s
 
--- name: redrive_dead_letters
+-- name: retry_dead_letters
 -- Park dead letters again. Their positions are below those of all other parked events, and in the order of the letters.
 WITH taken AS (
     DELETE FROM {dead_letter} WHERE position = ANY(%(positions)s) RETURNING *

@@ -24,12 +24,12 @@ from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.database import Database, Dsn, Status, located, secret_of
 from outbox_consumers.handlers.routes import Route
+from outbox_consumers.handlers.settings import Expired, Policies
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
 from outbox_consumers.loop.maintenance import IdRetention
 from outbox_consumers.loop.offsets import Start
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
-from outbox_consumers.settings import Expired, Policies
 from outbox_consumers.webhooks.addresses import Resolve, resolve_host
 from outbox_consumers.webhooks.delivery_policy import AttemptResult, DeliveryPolicy
 from outbox_consumers.webhooks.delivery_worker import DeliveryCounts, DeliveryWorker, MonitoredDeliveries

@@ -20,8 +20,8 @@ from outbox_connectors.errors import ExitCode
 from outbox_consumers import Consumer, DurableInbox, Event, Policies, RecordLayout
 from outbox_consumers.durable import steps
 from outbox_consumers.errors import UnknownEventType, UntypedRecords, UsageError
+from outbox_consumers.handlers.settings import Untyped
 from outbox_consumers.inbox.schema import apply
-from outbox_consumers.settings import Untyped
 from support.waiting import PATIENCE_SECONDS, until
 
 APP = """
