@@ -265,6 +265,8 @@ class Outbox:
     prune_expired: bool = key(FLAG, "false",
         "Let prune delete rows whose records have expired if the checkpoint says that they were delivered. "
         "Whoever may write the checkpoint, as the monitoring role may, can then have old rows deleted.")
+    header_columns: tuple[str, ...] = key(types.HEADER_COLUMNS, "",
+        "Further text columns that apply adds, such as tenant_id. Each becomes a header of the same name.")
     columns: OutboxColumns | None = none_if_absent(key(section(OutboxColumns), "",
         "Column names of an existing table that apply did not create. Omit this for a standard outbox."))
     owner: str = key(TEXT, "",

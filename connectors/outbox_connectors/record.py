@@ -7,8 +7,8 @@ record. This module contains everything they have to agree on, and nothing else.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Final, LiteralString, NamedTuple, Required, TypeAlias, TypedDict
@@ -16,6 +16,8 @@ from uuid import UUID
 
 # Lists and string-keyed mappings of scalars, as `json.dumps` takes them.
 Json: TypeAlias = "bool | int | float | str | Sequence[Json] | Mapping[str, Json] | None"
+# The value of a header column. It is stored and sent as text; None leaves it unset.
+HeaderValue: TypeAlias = str | int | UUID | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,22 @@ class Column:
     place: Place
     meaning: str
 
+    @property
+    def unset(self) -> LiteralString | None:
+        """The text of an optional header that the writer did not set; None for every other column."""
+        if self.place is not Place.HEADER or not self.nullable:
+            return None
+        return "{}" if self.sql_type == "jsonb" else ""
+
+    @property
+    def default(self) -> LiteralString | None:
+        """The DEFAULT of an optional header's column, as PostgreSQL prints it; None for every other column.
+
+        Debezium sends the default in place of NULL, also for rows that are older than the default (measured
+        on 2.7.4 and 3.7.1). So no writer can make a null header.
+        """
+        return None if self.unset is None else f"'{self.unset}'::{self.sql_type}"
+
 
 COLUMNS: Final = (
     Column("id", "uuid", False, Place.HEADER, "UUIDv7 set by the writer; the deduplication key"),
@@ -63,10 +81,48 @@ COLUMNS: Final = (
 
 # The columns that a writer sets, in their order; the server generates `position`.
 WRITTEN: Final = tuple(c for c in COLUMNS if c.name != "position")
-# Every record has all of these in this order; a NULL column is a header with a null value.
+# Every record begins with these headers, in this order. None has a null value, on which many readers fail.
+# Kafka Connect has no transformation that leaves out a header for its value, so an unset one is empty.
 HEADERS: Final[tuple[str, ...]] = tuple(c.name for c in COLUMNS if c.place is Place.HEADER)
+# After HEADERS come this one, the columns of `outbox.header_columns`, and the content type.
+AGGREGATE_TYPE_HEADER: Final = "aggregate_type"
+# A tombstone has none: a reader would try to parse its missing value.
+CONTENT_TYPE_HEADER: Final = "content-type"
+JSON_CONTENT: Final = "application/json"
+BINARY_CONTENT: Final = "application/octet-stream"
 # The optional texts: each is a header of its own, with one limit for all.
 TRACE_TEXTS: Final = tuple(c.name for c in COLUMNS if c.nullable and c.sql_type == "text")
+
+# The length leaves room for the name of the column's CHECK constraint.
+HEADER_COLUMN_PATTERN: Final = r"[a-z][a-z0-9_]{0,47}"
+_TAKEN_NAMES: Final = frozenset(
+    (
+        *(column.name for column in COLUMNS),
+        *("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"),  # PostgreSQL's system columns
+        # What the relay's tables and statements have beside the columns of the outbox.
+        *("attempts", "blocks", "bytes_before", "cause", "failed_at", "microseconds", "relayed_at"),
+    )
+)
+
+
+def header_column(name: LiteralString) -> Column:
+    """Describe a column of `outbox.header_columns`."""
+    return Column(name, "text", True, Place.HEADER, "a header of the application")
+
+
+def is_header_column(name: str) -> bool:
+    """Return whether `name` can be declared in `outbox.header_columns`."""
+    return name not in _TAKEN_NAMES and re.fullmatch(HEADER_COLUMN_PATTERN, name) is not None
+
+
+def header_column_texts(headers: Iterable[tuple[str, str | bytes | None]]) -> dict[str, str]:
+    """Return the headers of a record that are set and named like a header column. Never raises."""
+    return {
+        name: value if isinstance(value, str) else value.decode(errors="backslashreplace")
+        for name, value in headers
+        if value and is_header_column(name)
+    }
+
 
 # -- Limits ------------------------------------------------------------------------------------------
 # A row that Kafka rejects stops the connector permanently, and later rows may already have overtaken it
@@ -80,12 +136,13 @@ AGGREGATE_TYPE_PATTERN: Final = r"^[a-zA-Z0-9._-]+$"
 MAX_AGGREGATE_TYPE: Final = 200
 MAX_AGGREGATE_ID: Final = 1024
 MAX_EVENT_TYPE: Final = 255
-# Each of TRACE_TEXTS.
+# Each of TRACE_TEXTS and of the header columns.
 MAX_TRACE_TEXT: Final = 255
+MAX_HEADER_COLUMNS: Final = 16
 MAX_HEADERS_BYTES: Final = 16_384
 # Producer's max.request.size (1,048,576, counted before compression) and the topic's max.message.bytes
 # (1,048,588, counted after it) both bound key, value, headers and framing together. The fields above
-# and the framing take less than 20,000 of the 48,576 bytes that a payload of this size leaves.
+# and the framing take less than 26,000 of the 48,576 bytes that a payload of this size leaves.
 MAX_PAYLOAD_BYTES: Final = 1_000_000
 # The broker's default for a topic's max.message.bytes. With a lower limit, a valid event may be refused.
 DEFAULT_TOPIC_LIMIT_BYTES: Final = 1_048_588
@@ -113,6 +170,7 @@ class OutboxEvent:
     correlation_id: str | None = None
     causation_id: str | None = None
     headers: Json | JsonText = None
+    header_columns: Mapping[str, HeaderValue] = field(default_factory=dict)
 
 
 class EventFields(TypedDict, total=False):
@@ -126,6 +184,7 @@ class EventFields(TypedDict, total=False):
     event_type: str
     event_version: int
     headers: Json | JsonText
+    header_columns: Mapping[str, HeaderValue]
     correlation_id: str | None
     causation_id: str | None
     traceparent: str | None
@@ -146,7 +205,8 @@ class Row(NamedTuple):
     """An outbox row as text, as PostgreSQL prints it with `TimeZone=UTC` and `DateStyle=ISO`.
 
     `payload` is a string for a jsonb column and bytes for a bytea column. The table's `position` column is
-    left out, because it does not appear in the Kafka record.
+    left out, because it does not appear in the Kafka record. `header_values` are those of the columns in
+    `outbox.header_columns`, in that order.
     """
 
     id: str
@@ -160,30 +220,37 @@ class Row(NamedTuple):
     correlation_id: str | None
     causation_id: str | None
     headers: str | None
+    header_values: Sequence[str | None] = ()
 
 
-def _bytes(text: str | bytes | None) -> bytes | None:
-    return text.encode() if isinstance(text, str) else text
+_JSON_CONTENT: Final = (CONTENT_TYPE_HEADER, JSON_CONTENT.encode())
+_BINARY_CONTENT: Final = (CONTENT_TYPE_HEADER, BINARY_CONTENT.encode())
 
 
-def row_record(row: Row, topic: str) -> Record:
-    """Build the record of a row, identical byte for byte to what EventRouter produces from it."""
+def row_record(row: Row, topic: str, header_columns: Sequence[str] = ()) -> Record:
+    """Build the record of a row, identical byte for byte to what the connector produces from it."""
     # Spelled out instead of a loop over HEADERS, which is slower: the relay does this for every row.
-    return Record(
-        topic,
-        row.aggregate_id.encode(),
-        _bytes(row.payload),
-        (
-            ("id", row.id.encode()),
-            ("event_type", row.event_type.encode()),
-            ("event_version", row.event_version.encode()),
-            ("occurred_at", wire_time(row.occurred_at).encode()),
-            ("traceparent", _bytes(row.traceparent)),
-            ("correlation_id", _bytes(row.correlation_id)),
-            ("causation_id", _bytes(row.causation_id)),
-            ("headers", _bytes(row.headers)),
-        ),
-    )
+    headers = [
+        ("id", row.id.encode()),
+        ("event_type", row.event_type.encode()),
+        ("event_version", row.event_version.encode()),
+        ("occurred_at", wire_time(row.occurred_at).encode()),
+        ("traceparent", (row.traceparent or "").encode()),
+        ("correlation_id", (row.correlation_id or "").encode()),
+        ("causation_id", (row.causation_id or "").encode()),
+        ("headers", (row.headers or "{}").encode()),
+        (AGGREGATE_TYPE_HEADER, row.aggregate_type.encode()),
+    ]
+    if header_columns:
+        for name, text in zip(header_columns, row.header_values, strict=True):
+            headers.append((name, (text or "").encode()))
+    value = row.payload
+    if isinstance(value, str):
+        value = value.encode()
+        headers.append(_JSON_CONTENT)
+    elif value is not None:
+        headers.append(_BINARY_CONTENT)
+    return Record(topic, row.aggregate_id.encode(), value, tuple(headers))
 
 
 _TIMESTAMP = re.compile(

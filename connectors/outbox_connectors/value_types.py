@@ -155,6 +155,14 @@ def _is_identifier(name: str) -> str:
     return "" if usable else "use at most 63 bytes"
 
 
+def _is_header_column(name: str) -> str:
+    if record.is_header_column(name):
+        return ""
+    if re.fullmatch(record.HEADER_COLUMN_PATTERN, name):
+        return "PostgreSQL or outboxctl uses this name; choose another one"
+    return "use at most 48 lower-case letters, digits and underscores, beginning with a letter"
+
+
 def _is_publication(name: str) -> str:
     # Debezium passes it to pgoutput inside a comma-separated list of names.
     usable = not _is_identifier(name) and re.fullmatch(r"\w[\w-]*", name)
@@ -263,6 +271,9 @@ _IDENTIFIER_SCHEMA: Final = {"minLength": 1, "maxLength": 63}
 IDENTIFIER: Final = ValueType(("string",), {**_IDENTIFIER_SCHEMA}, _is_identifier)
 IDENTIFIERS: Final = ValueType(
     ("array",), {"items": {"type": "string", **_IDENTIFIER_SCHEMA}}, _is_identifier
+)
+HEADER_COLUMNS: Final = ValueType(
+    ("array",), {"items": {"type": "string", **_IDENTIFIER_SCHEMA}}, _is_header_column
 )
 PUBLICATION: Final = ValueType(("string",), {**_IDENTIFIER_SCHEMA}, _is_publication)
 

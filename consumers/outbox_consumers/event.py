@@ -15,8 +15,15 @@ from uuid import UUID
 
 from confluent_kafka import Message
 
+from outbox_connectors.event import header_texts
 from outbox_connectors.event.payload_classes import InvalidPayload, is_payload_class, reader_of, to_json
-from outbox_connectors.record import JsonText, time_text
+from outbox_connectors.record import (
+    AGGREGATE_TYPE_HEADER,
+    HeaderValue,
+    JsonText,
+    header_column_texts,
+    time_text,
+)
 from outbox_connectors.shared.clients.record_headers import Headers, header_value, read_headers
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.errors import UnreadablePayload, UsageError
@@ -40,6 +47,7 @@ else:
 # Marks an event whose type has not been decoded yet. The reader skips that step for our outbox's own records.
 _NOT_READ: Final[Any] = object()
 _SHOWN_TYPE_BYTES: Final = 300
+_DEFAULT_TOPIC_PREFIX: Final = "outbox.event."  # ours, and that of Debezium's Event Router
 
 
 def log_fields(event: Event, attempt: int | None = None) -> dict[str, object]:
@@ -99,15 +107,20 @@ class Event(Generic[Data]):
         *,
         id: UUID | None = None,
         key: str = "",
+        aggregate_id: str | int | UUID | None = None,
+        aggregate_type: str = "",
         version: int = 1,
         occurred_at: datetime | None = None,
         headers: Mapping[str, Any] | None = None,
+        header_columns: Mapping[str, HeaderValue] | None = None,
         traceparent: str | None = None,
+        correlation_id: str | None = None,
+        causation_id: str | None = None,
         topic: str = "test",
         partition: int = 0,
         offset: int = 0,
     ) -> None:
-        """Build an event for a unit test."""
+        """Build an event for a unit test. `aggregate_id` is the writer's name for `key`."""
         type, data = type_and_data(type, data)
         packed = id.bytes if id and id.int else position_id(topic, partition, offset)
         record: Headers = [
@@ -115,10 +128,18 @@ class Event(Generic[Data]):
             (TYPE_HEADER, type.encode()),
             ("event_version", str(version).encode()),
             ("occurred_at", time_text(occurred_at or datetime.now(UTC)).encode()),
-            ("headers", json.dumps(headers).encode() if headers is not None else None),
         ]
-        if traceparent is not None:
-            record.append(("traceparent", traceparent.encode()))
+        optional = {
+            "traceparent": traceparent,
+            "correlation_id": correlation_id,
+            "causation_id": causation_id,
+            "headers": None if headers is None else json.dumps(headers),
+            AGGREGATE_TYPE_HEADER: aggregate_type,
+            **header_texts(header_columns or {}),
+        }
+        record += [(name, text.encode()) for name, text in optional.items() if text]
+        if aggregate_id is not None:
+            key = str(aggregate_id)
         if isinstance(data, JsonText):
             data = data.text.encode()
         elif is_payload_class(data.__class__):
@@ -219,6 +240,22 @@ class Event(Generic[Data]):
             raise UnreadablePayload(f"key is not UTF-8: {key!r}") from None
 
     @property
+    def aggregate_id(self) -> str:
+        """The same as `key`, under the name that the writer uses."""
+        return self.key
+
+    @property
+    def aggregate_type(self) -> str:
+        """The aggregate's type, for example `order`.
+
+        For a record without that header, it is what follows `outbox.event.` in the topic's name, or empty.
+        """
+        if aggregate_type := self._text(AGGREGATE_TYPE_HEADER, 8):
+            return aggregate_type
+        topic = self.position[0]
+        return topic.removeprefix(_DEFAULT_TOPIC_PREFIX) if topic.startswith(_DEFAULT_TOPIC_PREFIX) else ""
+
+    @property
     def data(self) -> Data:
         """The payload, parsed, in the version and class that the handler expects; None for a tombstone.
 
@@ -312,13 +349,18 @@ class Event(Generic[Data]):
 
     @property
     def headers(self) -> Mapping[str, Any]:
-        """The headers that the writer's application added; empty if there are none."""
+        """The JSON object that the writer passed as `headers`; empty if there is none."""
         value = self._header("headers", 7)
         try:
             found = json.loads(value) if value else {}
         except (ValueError, RecursionError) as error:
             raise UnreadablePayload(f"the header 'headers' of {self!r} is not JSON: {error}") from None
         return found if isinstance(found, dict) else {}
+
+    @property
+    def header_columns(self) -> Mapping[str, str]:
+        """The columns of the writer's `outbox.header_columns`, as text, without the unset ones."""
+        return header_column_texts(self.record_headers)
 
     @property
     def record_headers(self) -> Headers:
@@ -335,7 +377,7 @@ class Event(Generic[Data]):
         return header_value(self.record_headers, name, expected_at)
 
     def _text(self, name: str, expected_at: int) -> str | None:
-        return decoded_text(f"header {name}", self._header(name, expected_at))
+        return decoded_text(f"header {name}", self._header(name, expected_at)) or None
 
 
 def type_and_data(type: object, data: object) -> tuple[str, Any]:

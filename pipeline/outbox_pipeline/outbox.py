@@ -40,6 +40,7 @@ from uuid_utils.compat import uuid7
 from outbox_connectors.definition import Payload, TableName
 from outbox_connectors.errors import EventError, UsageError
 from outbox_connectors.event import Encoded, InvalidField, InvalidJson, encode
+from outbox_connectors.event.cause import current_cause
 from outbox_connectors.event.payload_classes import is_encoded, is_payload_class
 from outbox_connectors.event.trace_context import current_traceparent
 from outbox_connectors.record import WRITTEN, EventFields, JsonText, OutboxEvent
@@ -111,6 +112,7 @@ def _shows_event_fields(function: _F) -> _F:
     fields = inspect.signature(OutboxEvent).parameters
     shown = {name: fields[name] for name in EventFields.__annotations__}
     shown["event_type"] = shown["event_type"].replace(default="")
+    shown["header_columns"] = shown["header_columns"].replace(default={})
     shown |= {name: one for name, one in own.parameters.items() if one.kind is not one.VAR_KEYWORD}
     order = sorted(shown.values(), key=lambda one: (one.kind, one.default is not one.empty))
     function.__dict__["__signature__"] = own.replace(parameters=order)
@@ -194,8 +196,13 @@ def add(
     """Write one event in the caller's transaction and return the event's id. Never commits.
 
     `aggregate_type` selects the topic. `aggregate_id`, a str, int or UUID, becomes the key of the Kafka
-    record. The events of one aggregate are delivered in commit order. `traceparent` defaults to
-    OpenTelemetry's current span, if there is one.
+    record. The events of one aggregate are delivered in commit order.
+
+    `traceparent` defaults to OpenTelemetry's current span. Inside the handler of one event, `causation_id`
+    defaults to that event's id, and `correlation_id` to its correlation id or else its id. Pass "" for none.
+
+    `header_columns` has values for the columns of `outbox.header_columns` in the definition, each a str, int
+    or UUID of at most 255 bytes. Each is a Kafka header of its own, while `headers` is one JSON document.
 
     `payload` is an instance of a dataclass, pydantic model or msgspec struct, whose class name is the default
     `event_type`, or a JSON value. Decimal, UUID and datetime become strings. Wrap JSON that is already
@@ -219,7 +226,7 @@ def add(
 
     Raises EventError for an invalid event, before any SQL is sent. Raises UsageError if `conn` is closed,
     not on PostgreSQL or outside a transaction. Also raises UsageError if the payload's type does not match
-    its column, or the table of dedup keys is missing; the transaction is then aborted.
+    its column, or if a header column or the table of dedup keys is missing; the transaction is then aborted.
     """
     steps = _one(event(payload, event_id=event_id, occurred_at=occurred_at, **fields), dedup_key, keep, table)
     transaction = transaction_of(conn, "outbox.add()", allow_autocommit=allow_autocommit, expect_commit=True)
@@ -344,7 +351,7 @@ def statement(
 
         cursor.execute(*outbox.statement(event, "format"))      # pg8000
     """
-    text, values = _insert(_traced(event, table), table)
+    text, values = _insert(_in_context(event, table), table)
     text = " ".join(_COMMENT.sub("", text).split())
     if "id" in values:
         values["id"] = str(event.id)
@@ -364,32 +371,38 @@ def statement(
     return text, values if paramstyle == "named" else tuple(values[name] for name in names)
 
 
-def _parameters(event: OutboxEvent) -> tuple[Payload | None, dict[str, Any]]:
-    """Validate an event and return (payload type, INSERT parameters). The type is None for a tombstone."""
-    encoded = encode(event)
-    values = dict(zip(_COLUMNS, _fields(event), strict=True))
-    values["headers"] = encoded.headers
-    if encoded.payload is None:
-        del values["payload"]
-        return None, values
-    values["payload"] = encoded.payload
-    return (Payload.JSONB if isinstance(encoded.payload, str) else Payload.BYTEA), values
-
-
-def _traced(event: OutboxEvent, table: Table) -> OutboxEvent:
-    if event.traceparent is not None or (
-        isinstance(table, OutboxTable) and "traceparent" not in table.columns
-    ):
-        return event
-    current = current_traceparent()
-    return event if current is None else replace(event, traceparent=current)
+def _in_context(event: OutboxEvent, table: Table) -> OutboxEvent:
+    """Fill in what the event leaves open from the current span, and from the event that is being handled."""
+    inherited: dict[str, Any] = {}
+    if traceparent := current_traceparent():
+        inherited["traceparent"] = traceparent
+    if cause := current_cause():
+        inherited["correlation_id"] = cause.correlation_id
+        inherited["causation_id"] = cause.causation_id
+    for name in tuple(inherited):
+        has_column = not isinstance(table, OutboxTable) or name in table.columns
+        if getattr(event, name) is not None or not has_column:
+            del inherited[name]
+    return replace(event, **inherited) if inherited else event
 
 
 def _insert(event: OutboxEvent, table: Table, once: bool = False) -> _Statement:
+    """Validate an event, and return its INSERT with the parameters."""
     if isinstance(table, OutboxTable):
-        return insertion(table, once), parameters(event, table)
-    payload, values = _parameters(event)
-    return _composed(inserts.add_event(payload, once), table), values
+        values = parameters(event, table)
+        return insertion(table, once, tuple(event.header_columns)), values
+    encoded = encode(event)
+    values = dict(zip(_COLUMNS, _fields(event), strict=True))
+    values["headers"] = encoded.headers
+    for name, text in encoded.header_columns.items():
+        values[inserts.header_parameter(name)] = text
+    if encoded.payload is None:
+        payload = None
+        del values["payload"]
+    else:
+        payload = Payload.JSONB if isinstance(encoded.payload, str) else Payload.BYTEA
+        values["payload"] = encoded.payload
+    return _composed(inserts.add_event(payload, once, tuple(encoded.header_columns)), table), values
 
 
 def _removal(ids: list[UUID], table: Table) -> _Statement:
@@ -402,7 +415,7 @@ def _removal(ids: list[UUID], table: Table) -> _Statement:
 
 def _one(event: OutboxEvent, dedup_key: object, keep: bool, table: Table) -> Steps[UUID | None]:
     """Validate an event at once, and return the steps that write it."""
-    text, values = _insert(_traced(event, table), table, once=dedup_key is not None)
+    text, values = _insert(_in_context(event, table), table, once=dedup_key is not None)
     if dedup_key is not None:
         values["key_hash"] = _key_hash(event, dedup_key)
     removal = None if keep else _removal([event.id], table)
@@ -431,10 +444,12 @@ def _key_hash(event: OutboxEvent, key: object) -> bytes:
 
 def _many(events: Iterable[OutboxEvent], keep: bool, table: Table) -> Steps[list[UUID]]:
     """Validate all events at once, and return the steps that write them."""
-    traced = [_traced(one, table) for one in events]
-    ids = [one.id for one in traced]
+    events = [_in_context(event, table) for event in events]
+    ids = [event.id for event in events]
     inserting = (
-        [_insert(one, table) for one in traced] if isinstance(table, OutboxTable) else _bulk(traced, table)
+        [_insert(event, table) for event in events]
+        if isinstance(table, OutboxTable)
+        else _bulk(events, table)
     )
     removal = None if keep else _removal(ids, table)
 
@@ -458,8 +473,9 @@ def _bulk(events: list[OutboxEvent], table: str | TableName) -> Iterator[_Statem
             remedy="write them with one call for each table",
         )
     payload = Payload.JSONB if has_text else Payload.BYTEA if has_bytes else None
-    query = _composed(inserts.add_events(payload), table)
-    return ((query, _columns(part)) for part in _chunks(checked))
+    header_columns = tuple(sorted({name for _, encoded in checked for name in encoded.header_columns}))
+    query = _composed(inserts.add_events(payload, header_columns), table)
+    return ((query, _columns(part, header_columns)) for part in _chunks(checked))
 
 
 def _chunks(checked: list[tuple[OutboxEvent, Encoded]]) -> Iterator[list[tuple[OutboxEvent, Encoded]]]:
@@ -475,11 +491,13 @@ def _chunks(checked: list[tuple[OutboxEvent, Encoded]]) -> Iterator[list[tuple[O
         yield part
 
 
-def _columns(part: list[tuple[OutboxEvent, Encoded]]) -> dict[str, Any]:
+def _columns(part: list[tuple[OutboxEvent, Encoded]], header_columns: Iterable[str]) -> dict[str, Any]:
     rows = (_fields(event) for event, _ in part)
     columns = dict(zip(_COLUMNS, map(list, zip(*rows, strict=True)), strict=True))
     columns["payload"] = [encoded.payload for _, encoded in part]
     columns["headers"] = [encoded.headers for _, encoded in part]
+    for name in header_columns:
+        columns[inserts.header_parameter(name)] = [encoded.header_columns.get(name) for _, encoded in part]
     return columns
 
 
@@ -488,6 +506,10 @@ def _composed(text: LiteralString, table: str | TableName) -> str:
     """Fill in the tables' names, doubling percent signs so that they are not taken for placeholders."""
     names = {"table": sql.Identifier(*name_parts(table)), "dedup": dedup_table(table)}
     return text.format(**{place: name.as_string(None).replace("%", "%%") for place, name in names.items()})
+
+
+def _has_header_columns(insert: _Statement) -> bool:
+    return any(name.startswith(inserts.header_parameter("")) for name in insert[1])
 
 
 def _explained(insert: _Statement) -> Steps[Rows]:
@@ -501,6 +523,11 @@ def _explained(insert: _Statement) -> Steps[Rows]:
             raise UsageError(
                 "the table of dedup keys does not exist", remedy="run outboxctl apply, or your migrations"
             ) from error
+        if state == errors.UndefinedColumn.sqlstate and _has_header_columns(insert):
+            remedy = (
+                "roll back; declare it in outbox.header_columns, and run outboxctl apply or your migrations"
+            )
+            raise UsageError(f"a header column is missing: {message}", remedy=remedy) from error
         # The server's message names the column's type first, then the value's type.
         types = tuple(re.findall(r"\b(?:bytea|jsonb)\b", message))
         if state != errors.DatatypeMismatch.sqlstate or types not in _MISMATCHES:

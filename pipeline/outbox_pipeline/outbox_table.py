@@ -16,6 +16,7 @@ from outbox_connectors.errors import EventError, UsageError
 from outbox_connectors.event import encode
 from outbox_connectors.record import WRITTEN, OutboxEvent
 from outbox_pipeline import sql as statements
+from outbox_pipeline.sql.inserts import header_parameter
 
 _FIELDS: Final = tuple(column.name for column in WRITTEN)
 _USUAL: Final[Mapping[str, object]] = {"event_version": 1}  # the default values of an event
@@ -26,7 +27,8 @@ class OutboxTable:
     """A description of an outbox table that has custom columns. Pass it as `table` to `outbox.add`.
 
     `columns` maps the field names of `outbox.add` to unquoted column names. Use the key `id` for the event
-    id. Only the mapped fields are written. `constants` maps additional columns to fixed values.
+    id. Only the mapped fields are written. `constants` maps additional columns to fixed values; those
+    whose values vary are filled from the `header_columns` of each event.
 
     PostgreSQL converts each value to its column's type. Times are written in UTC. Raises UsageError for an
     unknown field name.
@@ -83,13 +85,15 @@ def dedup_table(outbox: str | TableName) -> sql.Identifier:
 
 
 @lru_cache(maxsize=64)
-def insertion(table: OutboxTable, once: bool = False) -> LiteralString:
+def insertion(table: OutboxTable, once: bool = False, header_columns: tuple[str, ...] = ()) -> LiteralString:
     """Build the INSERT statement for one event. Call `parameters` to get the values to bind.
 
     With `once`, the statement has the further parameter `key_hash`.
     """
-    names = [*table.columns.values(), *table.constants]
-    places = [f"%({one})t" for one in (*table.columns, *_constants(table))]
+    names = [*table.columns.values(), *table.constants, *header_columns]
+    places = [
+        f"%({one})t" for one in (*table.columns, *_constants(table), *map(header_parameter, header_columns))
+    ]
     text: LiteralString = statements.compose(
         "add_event_once" if once else "add_event_elsewhere",
         table=sql.SQL(_doubled(table.identifier)),
@@ -120,10 +124,11 @@ def parameters(event: OutboxEvent, table: OutboxTable) -> dict[str, Any]:
     values |= {"id": str(event.id), "payload": encoded.payload, "headers": encoded.headers}
     values["occurred_at"] = event.occurred_at.astimezone(UTC).isoformat()
     for name, value in values.items():
-        dropped = name not in table.columns and value is not None and value != _USUAL.get(name)
+        dropped = name not in table.columns and value not in (None, "", _USUAL.get(name))
         if dropped and name not in ("id", "occurred_at"):
             raise EventError(
                 f"{name} is given, but table {table.name} has no column for it",
                 remedy=f"add a column to OutboxTable.columns, or leave out {name}",
             )
-    return {**{name: values[name] for name in table.columns}, **_constants(table)}
+    headers = {header_parameter(name): text or None for name, text in encoded.header_columns.items()}
+    return {name: values[name] for name in table.columns} | _constants(table) | headers

@@ -16,7 +16,7 @@ from uuid import UUID
 from psycopg import errors, sql
 
 from outbox_connectors.errors import UsageError
-from outbox_connectors.record import WRITTEN, OutboxEvent
+from outbox_connectors.record import COLUMNS, TRACE_TEXTS, WRITTEN, OutboxEvent
 from outbox_connectors.shared.clients.drivers import (
     Steps,
     async_transaction_of,
@@ -39,6 +39,7 @@ def written(conn: object, *, table: str = DEFAULT_TABLE) -> list[OutboxEvent]:
     """Return the events that `conn` sees in the outbox, in the order in which they were written.
 
     `conn` is anything that `outbox.add` takes. Payloads are JSON values, or bytes from a bytea column.
+    Header columns are texts, and the unset ones are left out.
     Events written with `keep=False` are not in the table. Raises UsageError if there is no such table.
     """
     if hasattr(conn, "in_nested_transaction") and hasattr(conn, "flush") and not hasattr(conn, "run_sync"):
@@ -78,4 +79,13 @@ def _event(text: str, microseconds: int, binary: bool) -> OutboxEvent:
     fields |= {"id": UUID(row["id"]), "occurred_at": _EPOCH + timedelta(microseconds=microseconds)}
     if binary and row["payload"] is not None:
         fields["payload"] = bytes.fromhex(row["payload"].removeprefix("\\x"))
+    for name in TRACE_TEXTS:
+        fields[name] = row[name] or None
+    if row["headers"] == {}:
+        fields["headers"] = None
+    standard = {column.name for column in COLUMNS}
+    further = {name: value for name, value in row.items() if name not in standard}
+    fields["header_columns"] = {
+        name: text for name, text in further.items() if text and isinstance(text, str)
+    }
     return OutboxEvent(**fields)

@@ -19,6 +19,7 @@ _PLACEMENT = ",".join(
         "correlation_id",
         "causation_id",
         "headers",
+        "aggregate_type",
     )
 )
 

@@ -82,6 +82,7 @@ def rows(rng: random.Random, count: int, *, binary: bool) -> Iterator[Row]:
             correlation_id=_optional(rng),
             causation_id=_optional(rng),
             headers=None if at % 4 == 1 else json_text(rng),
+            header_values=(_optional(rng), _optional(rng)),
         )
 
 
@@ -101,6 +102,7 @@ def largest(rng: random.Random, *, binary: bool) -> Row:
         correlation_id=trace,
         causation_id=trace,
         headers=f'"{_noise(rng, record.MAX_HEADERS_BYTES - 2)}"',
+        header_values=(trace, trace),
     )
 
 

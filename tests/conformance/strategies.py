@@ -124,6 +124,7 @@ def rows(count: int, from_seed: int, *, binary: bool) -> list[Row]:
             traceparent=rng.choice(traces),
             correlation_id=rng.choice(traces),
             causation_id=rng.choice(traces),
+            header_values=(rng.choice(traces), rng.choice(traces)),
             headers=rng.choice((None, rng.choice(json_texts))),
         )
         for at in range(count)

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from conformance import rows
-from conformance.test_wire import insert, stored
+from conformance.test_wire import HEADER_COLUMNS, insert, stored
 from fixtures.rabbitmq import NEEDS_RABBITMQ, ToRabbitMQ
 from outbox_connectors.record import row_record
 
@@ -25,18 +25,22 @@ def test_a_message_has_the_bytes_of_the_record(
     unapplied: ToRabbitMQ, payload: str, content_type: str
 ) -> None:
     site, rng, binary = unapplied, random.Random(17), payload == "bytea"
-    assert site.run("apply", outbox={"payload": payload}).code == 0
+    table = {"payload": payload, "header_columns": list(HEADER_COLUMNS)}
+    assert site.run("apply", outbox=table).code == 0
     site.bind("#")
     with site.connect() as conn:
         insert(conn, [*rows.rows(rng, 300, binary=binary), rows.largest(rng, binary=binary)], payload)
         written = {row.id: row for row in stored(conn, "payload" if binary else "payload::text")}
         seconds: dict[str, int] = dict(conn.execute(SECONDS).fetchall())
-    assert site.run("relay", "--until-empty", outbox={"payload": payload}).code == 0
+    assert site.run("relay", "--until-empty", outbox=table).code == 0
 
     for delivery, properties, body in site.take():
         row = written.pop(properties.message_id)
-        record = row_record(row, "topic")
-        texts = {name: value.decode() for name, value in record.headers if value is not None}
+        record = row_record(row, "topic", HEADER_COLUMNS)
+        texts = {name: value.decode() for name, value in record.headers if value}
+        if texts["headers"] == "{}":
+            del texts["headers"]
+        assert texts.pop("content-type", None) == (None if record.value is None else content_type)
         expected = {
             "message_id": texts.pop("id"),
             "type": texts.pop("event_type"),
@@ -44,7 +48,7 @@ def test_a_message_has_the_bytes_of_the_record(
             "timestamp": seconds.get(row.id),
             "delivery_mode": 2,
             "content_type": None if record.value is None else content_type,
-            "headers": {"aggregate_type": row.aggregate_type, "aggregate_id": row.aggregate_id, **texts},
+            "headers": {"aggregate_id": row.aggregate_id, **texts},
         }
         properties.headers.pop("x-delivery-count", None)  # a quorum queue's own
         assert {name: getattr(properties, name) for name in expected} == expected

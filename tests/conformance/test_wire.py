@@ -39,6 +39,7 @@ SPECIAL = 329
 DRAWN = 2500
 COUNT = SPECIAL + DRAWN + 1
 TYPES = ["uuid", "text", "text", "text", "int4", "PAYLOAD", "timestamptz", "text", "text", "text", "jsonb"]
+HEADER_COLUMNS = ("tenant_id", "order")  # one is a keyword of SQL
 
 
 @pytest.fixture
@@ -50,14 +51,16 @@ def from_seed() -> int:
 
 def insert(conn: psycopg.Connection[TupleRow], made: Sequence[Row], payload: str) -> None:
     values = ", ".join(f"%s::{payload if name == 'PAYLOAD' else name}" for name in TYPES)
-    statement = f"INSERT INTO public.outbox ({', '.join(Row._fields)}) VALUES ({values})"  # noqa: S608
+    columns = ", ".join(f'"{name}"' for name in (*Row._fields[:-1], *HEADER_COLUMNS))
+    statement = f"INSERT INTO public.outbox ({columns}) VALUES ({values}, %s, %s)"  # noqa: S608
     with conn.transaction(), conn.cursor() as cursor:
-        cursor.executemany(statement.encode(), made)
+        cursor.executemany(statement.encode(), [(*row[:-1], *row.header_values) for row in made])
 
 
 STORED: Final[LiteralString] = """
     SELECT id::text, aggregate_type, aggregate_id, event_type, event_version::text, payload,
-           occurred_at::text, traceparent, correlation_id, causation_id, headers::text
+           occurred_at::text, traceparent, correlation_id, causation_id, headers::text,
+           ARRAY[tenant_id, "order"]
     FROM public.outbox
     ORDER BY position
 """
@@ -99,9 +102,12 @@ def check(kafka: Kafka, expected: Sequence[Row], arrived: Sequence[Arrived]) -> 
     order: dict[tuple[str, str], list[int]] = defaultdict(list)
     for row in expected:
         one = found[row.id.encode()]
-        assert one.record == row_record(row, kafka.topic_of(row.aggregate_type)), row
+        assert one.record == row_record(row, kafka.topic_of(row.aggregate_type), HEADER_COLUMNS), row
         assert one.partition == partition_of(row.aggregate_id.encode(), kafka.defaults.partitions)
-        assert tuple(name for name, _ in one.record.headers) == HEADERS
+        names = [*HEADERS, "aggregate_type", *HEADER_COLUMNS]
+        if row.payload is not None:
+            names.append("content-type")
+        assert [name for name, value in one.record.headers if value is not None] == names
         order[row.aggregate_type, row.aggregate_id].append(one.offset)
     assert all(offsets == sorted(offsets) for offsets in order.values()), "an aggregate's order was broken"
     assert {one.record.topic for one in arrived} == {kafka.topic_of(name) for name in AGGREGATE_TYPES}
@@ -131,9 +137,8 @@ def add_without_keeping(conn: psycopg.Connection[TupleRow]) -> Row:
             keep=False,
         )
     moment = "2026-11-30 01:02:03+00"
-    return Row(
-        str(event_id), AGGREGATE_TYPES[0], "gone", "Gone", "1", '{"a": 1.5}', moment, None, None, None, None
-    )
+    unset = (None, None, None, None, (None, None))
+    return Row(str(event_id), AGGREGATE_TYPES[0], "gone", "Gone", "1", '{"a": 1.5}', moment, *unset)
 
 
 def test_jsonb_rows(
@@ -144,10 +149,11 @@ def test_jsonb_rows(
     from_seed: int,
 ) -> None:
     made = rows_of(from_seed, binary=False)
-    relayed = new_relayed(kafka=KAFKA)
+    relayed = new_relayed(outbox={"header_columns": list(HEADER_COLUMNS)}, kafka=KAFKA)
     expected, by_relay = relay(relayed, made, "payload::text")
     check(relayed.definition.kafka, expected, by_relay)
-    with connected_pipeline(stack, new_database(stack), pipeline_name, listed=LISTED) as other:
+    extra = "outbox: {header_columns: [tenant_id, order]}\n"
+    with connected_pipeline(stack, new_database(stack), pipeline_name, extra, LISTED) as other:
         insert(other.conn, made, "jsonb")
         assert stored(other.conn, "payload::text") == expected
         gone = add_without_keeping(other.conn)
@@ -155,7 +161,7 @@ def test_jsonb_rows(
             other.read(COUNT + 1), key=lambda one: one.record.headers[0][1] == gone.id.encode()
         )
         check(other.definition.kafka, expected, by_debezium)
-        assert last.record == row_record(gone, other.definition.kafka.topic_of(gone.aggregate_type))
+        assert last.record == row_record(gone, other.definition.kafka.topic_of(gone.aggregate_type), HEADER_COLUMNS)
         assert len(stored(other.conn, "payload::text")) == COUNT
     compare(by_debezium, by_relay)
 
@@ -168,10 +174,11 @@ def test_bytea_rows_of_a_partitioned_outbox_with_heartbeats(
     from_seed: int,
 ) -> None:
     made = rows_of(from_seed, binary=True)
-    relayed = new_relayed(outbox={"payload": "bytea", "partition": "daily"}, kafka=KAFKA)
+    relayed = new_relayed(outbox={"payload": "bytea", "partition": "daily", "header_columns": list(HEADER_COLUMNS)}, kafka=KAFKA)
     expected, by_relay = relay(relayed, made, "payload")
     check(relayed.definition.kafka, expected, by_relay)
-    extra = "outbox: {payload: bytea, partition: daily}\nwatch: {heartbeat_interval: off}\n"
+    extra = "outbox: {payload: bytea, partition: daily, header_columns: [tenant_id, order]}\n"
+    extra += "watch: {heartbeat_interval: off}\n"
     quick = "  config: {heartbeat.interval.ms: 1000}\n"  # 10 s in the profile, which would be a long test
     with connected_pipeline(stack, new_database(stack), pipeline_name, quick + extra, LISTED) as other:
         insert(other.conn, made, "bytea")

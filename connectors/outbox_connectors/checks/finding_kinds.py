@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.connector.profile import PLACEMENT
+from outbox_connectors.connector.record_format import PLACEMENT
 from outbox_connectors.connector.versions import mode_without_snapshot
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.record import COLUMNS, Place
@@ -290,7 +290,7 @@ def has_standard_columns(view: View) -> bool:
     return (
         view.get(f"{router}table.field.event.key") == "aggregate_id"
         and view.get(f"{router}route.by.field") == "aggregate_type"
-        and view.get(f"{router}table.fields.additional.placement") == PLACEMENT
+        and view.get(f"{router}table.fields.additional.placement").startswith(PLACEMENT)
     )
 
 

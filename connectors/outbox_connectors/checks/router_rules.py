@@ -12,11 +12,11 @@ from typing import Final
 from outbox_connectors.checks.finding_kinds import C, W, mistake
 from outbox_connectors.checks.renamed_rules import CONVERTER, ROUTER_RENAMED
 from outbox_connectors.connector.config_view import View, matches
-from outbox_connectors.connector.profile import PLACEMENT
 from outbox_connectors.connector.record_format import (
     BINARY_CONVERTERS,
     COLUMN_OPTIONS,
     DELEGATING_CONVERTERS,
+    PLACEMENT,
     ROUTER,
     STRING_CONVERTER,
     parse_placement,
@@ -38,6 +38,7 @@ ROUTER_KEYS: Final = frozenset(
         "table.field.event.schema.version",
         "table.fields.additional.placement",
         "table.field.additional.missing",
+        "table.fields.additional.error.on.missing",
         "table.op.invalid.behavior",
         "table.expand.json.payload",
         "table.json.payload.null.behavior",

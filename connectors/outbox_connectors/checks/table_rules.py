@@ -43,8 +43,11 @@ def _defaults(_: View, table: CapturedTable) -> Iterator[Finding]:
         live = table.column(column.name)
         if live is None or column.place is Place.NOWHERE or not (live.nullable and live.default):
             continue
+        if live.default == column.default:
+            continue
         cause = f"column {live.name} is nullable with a DEFAULT: Debezium sends the default instead of NULL"
-        remedy = f"ALTER TABLE ... ALTER COLUMN {live.name} DROP DEFAULT"
+        change = f"SET DEFAULT {column.default}" if column.default else "DROP DEFAULT"
+        remedy = f"ALTER TABLE ... ALTER COLUMN {live.name} {change}"
         yield mistake("default_on_nullable", C, cause, remedy, "Struct.get in Kafka Connect")
 
 

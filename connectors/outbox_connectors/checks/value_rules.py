@@ -99,7 +99,7 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "extended_headers", "extended.headers.enabled", ("false",), "true", W,
-        "adds four Debezium headers before the eight headers of this project's record format",
+        "adds four Debezium headers before the headers of this project's record format",
     ),
     Expectation(
         "tombstones_on_delete", "tombstones.on.delete", ("false",), "true", W,

@@ -5,6 +5,7 @@
 # set_by    the key of the definition file that sets this property; change it there, not in connect.config
 # form      set only if outboxctl watch sends the heartbeats (watch), or only if the connector does (connector)
 # payload   set only if the payload column has this type
+# needs     set only if the records have a content_type, or if the definition has header_columns
 # since     the first Debezium version for which it is set; absent: all. A version ignores what it does not know yet
 # until     the first Debezium version for which it is no longer set; absent: it is set for all later ones
 # protects  overriding it can lose events, or stop the pipeline without an error
@@ -225,7 +226,7 @@
 - key: header.converter
   value: org.apache.kafka.connect.storage.SimpleHeaderConverter
   protects: true
-  why: Writes each header as plain text, and a NULL column as a null header. A JSON converter would wrap each header in a schema.
+  why: Writes each header as plain text. A JSON converter would wrap each header in a schema.
 - key: extended.headers.enabled
   value: "false"
   why: By default Debezium adds four headers of its own to every record.
@@ -235,7 +236,7 @@
 
 # -- the router --
 - key: predicates
-  value: isOutbox
+  value: "{predicates}"
   protects: true
   routes: true
   why: The predicate limits the router to outbox rows. The router would fail on the rows of any other table.
@@ -251,7 +252,7 @@
   routes: true
   why: Matches the original topic, which Debezium names after the outbox table. If the pattern does not match, rows go to that topic instead of the event topics.
 - key: transforms
-  value: outbox
+  value: "{transforms}"
   protects: true
   routes: true
   why: Without the router, rows go to a topic named after the table instead of the event topics, while the connector stays RUNNING.
@@ -287,4 +288,46 @@
 - key: transforms.outbox.table.fields.additional.placement
   value: "{placement}"
   protects: true
-  why: The standard headers, in their standard order. The router itself adds the `id` header before them.
+  why: The standard headers in their standard order, then outbox.header_columns. The router itself adds the `id` header before them.
+- key: transforms.outbox.table.field.additional.missing
+  value: ignore
+  needs: header_columns
+  protects: true
+  why: A row that was written before a header column was added lacks that column in the WAL. By default it fails the task.
+- key: transforms.outbox.table.fields.additional.error.on.missing
+  value: "false"
+  needs: header_columns
+  protects: true
+  why: The same setting under the name that Debezium 2.7 and 3.0 know.
+
+# -- the content type --
+- key: transforms.contentType.type
+  value: org.apache.kafka.connect.transforms.InsertHeader
+  needs: content_type
+  why: Kafka's own transformation that adds a constant header.
+- key: transforms.contentType.header
+  value: content-type
+  needs: content_type
+  why: The name that FastStream and the Kafka binding of CloudEvents read.
+- key: transforms.contentType.value.literal
+  value: application/json
+  needs: content_type
+  payload: jsonb
+  why: Tells other frameworks to parse the value.
+- key: transforms.contentType.value.literal
+  value: application/octet-stream
+  needs: content_type
+  payload: bytea
+  why: Tells other frameworks to leave the value as it is.
+- key: transforms.contentType.predicate
+  value: isTombstone
+  needs: content_type
+  why: A tombstone has no content type, because a reader would try to parse its missing value.
+- key: transforms.contentType.negate
+  value: "true"
+  needs: content_type
+  why: Applies the transformation to the records that are no tombstones.
+- key: predicates.isTombstone.type
+  value: org.apache.kafka.connect.transforms.predicates.RecordIsTombstone
+  needs: content_type
+  why: Recognises a record without a value.

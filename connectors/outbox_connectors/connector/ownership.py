@@ -13,7 +13,7 @@ from typing import Final
 
 from outbox_connectors.connector.config_view import View, matches, passes_filters
 from outbox_connectors.connector.profile import render_for_oldest
-from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, TOPIC_MATCHES
+from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, TOPIC_MATCHES, adds_content_type
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import shown
 
@@ -131,7 +131,7 @@ def _reasons_against(definition: Definition, view: View) -> Iterator[str]:
         if view.config.get(key):
             yield f"{key} of connector {name} is set, which may change the topic or the record of a heartbeat"
     for alias in view.names("transforms"):
-        if _transforms(view, alias, definition.heartbeat_topic):
+        if not adds_content_type(view.config, alias) and _transforms(view, alias, definition.heartbeat_topic):
             yield f"transformation {alias} of connector {name} may fail on the rows of table {table}"
     for part in ("key", "value"):
         converter = view.get(f"{part}.converter")

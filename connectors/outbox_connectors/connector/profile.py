@@ -11,8 +11,14 @@ from typing import Final
 
 import yaml
 
-from outbox_connectors import record
-from outbox_connectors.connector.record_format import DEFAULT_ROUTE, ROUTER, format_properties, router_alias
+from outbox_connectors.connector.record_format import (
+    DEFAULT_ROUTE,
+    ROUTER,
+    format_properties,
+    headers_of,
+    placement_of,
+    router_alias,
+)
 from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS, OLDEST_POSTGRES, PROVISIONING, Version
 from outbox_connectors.definition import Definition, TableName, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
@@ -44,6 +50,7 @@ class Property:
     set_by: str = ""
     form: str = ""
     payload: str = ""
+    needs: str = ""
     since: str = ""
     until: str = ""
     protects: bool = False
@@ -135,8 +142,24 @@ def _chosen(
     values = _values(definition, postgres_major, captured)
     form = "connector" if definition.watch.heartbeat_interval is None else "watch"
     applying = (prop for prop in properties() if prop.applies(form, definition.outbox.payload, debezium))
+    has = {
+        "": True,
+        "content_type": _has_content_type(definition),
+        "header_columns": bool(definition.outbox.header_columns),
+    }
+    applying = (prop for prop in applying if has[prop.needs])
     # An empty value means that the definition does not have this optional setting.
     return [(prop, value) for prop in applying if (value := _filled(prop.value, values))]
+
+
+def _has_content_type(definition: Definition) -> bool:
+    """Return False for a format of one's own, and if `connect.config` leaves out the transformation."""
+    overrides = definition.connect.config
+    return (
+        definition.ownership.all_ours
+        and "contentType" in overrides.get("transforms", "contentType")
+        and "isTombstone" in overrides.get("predicates", "isTombstone")
+    )
 
 
 def _filled(value: str, values: Mapping[str, str]) -> str:
@@ -164,13 +187,11 @@ def _values(definition: Definition, postgres_major: int, captured: Sequence[Tabl
         "partitions": str(definition.kafka.defaults.partitions),
         "replication_factor": str(definition.kafka.defaults.replication_factor),
         "topic_replacement": definition.kafka.topic_of("${routedByValue}"),
-        "placement": PLACEMENT,
+        "placement": placement_of(headers_of(definition)),
+        "transforms": "outbox,contentType" if _has_content_type(definition) else "outbox",
+        "predicates": "isOutbox,isTombstone" if _has_content_type(definition) else "isOutbox",
         "exactly_once": "required" if definition.connect.exactly_once else "",
     }
-
-
-# The router itself adds `id` as the first header.
-PLACEMENT: Final = ",".join(f"{name}:header:{name}" for name in record.HEADERS if name != "id")
 
 
 def _flag(value: bool) -> str:

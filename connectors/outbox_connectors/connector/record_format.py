@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from outbox_connectors.definition import Definition, Encoding, Payload, Placement
-from outbox_connectors.record import HEADERS
+from outbox_connectors.record import AGGREGATE_TYPE_HEADER, CONTENT_TYPE_HEADER, HEADERS
 
 DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
 TOPIC_MATCHES: Final = "org.apache.kafka.connect.transforms.predicates.TopicNameMatches"
+IS_TOMBSTONE: Final = "org.apache.kafka.connect.transforms.predicates.RecordIsTombstone"
+INSERT_HEADER: Final = "org.apache.kafka.connect.transforms.InsertHeader"
 ROUTER: Final = "io.debezium.transforms.outbox.EventRouter"
 STRING_CONVERTER: Final = "org.apache.kafka.connect.storage.StringConverter"
 JSON_CONVERTER: Final = "org.apache.kafka.connect.json.JsonConverter"
@@ -27,6 +29,8 @@ COLUMN_OPTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "aggregate_type": ("route.by.field", "aggregatetype"),
 }
 DEFAULT_ROUTE: Final = "outbox.event.${routedByValue}"
+# How the placement of every standard connector begins. The router itself adds `id` as the first header.
+PLACEMENT: Final = ",".join(f"{name}:header:{name}" for name in HEADERS[1:])
 
 
 def headers_of(definition: Definition) -> tuple[Placement, ...]:
@@ -37,11 +41,43 @@ def headers_of(definition: Definition) -> tuple[Placement, ...]:
 
     The `id` header is not included, because the EventRouter always adds it.
     """
-    if definition.record.headers is not None:
-        return definition.record.headers
-    outbox = definition.outbox
-    named = (name for name in HEADERS[1:] if outbox.columns is None or getattr(outbox.columns, name))
-    return tuple(Placement(outbox.column(name), name) for name in named)
+    outbox, placed = definition.outbox, definition.record.headers
+    if placed is None:
+        named = (name for name in HEADERS[1:] if outbox.columns is None or getattr(outbox.columns, name))
+        placed = tuple(Placement(outbox.column(name), name) for name in named)
+    return placed + tuple(header for header in later_headers(definition) if header not in placed)
+
+
+def later_headers(definition: Definition) -> tuple[Placement, ...]:
+    """Return the headers that a connector lacks, and its records too, until `apply` has added them."""
+    names = definition.outbox.header_columns
+    if definition.ownership.all_ours:
+        names = (AGGREGATE_TYPE_HEADER, *names)
+    return tuple(Placement(name, name) for name in names)
+
+
+def placement_of(headers: Iterable[Placement]) -> str:
+    """Write headers as the value of the router's option `table.fields.additional.placement`."""
+    return ",".join(f"{header.column}:header:{header.name}" for header in headers)
+
+
+def adds_content_type(config: Mapping[str, str], alias: str) -> bool:
+    """Return whether the transformation `alias` gives every record but a tombstone a content type."""
+    prefix = f"transforms.{alias}."
+    return (
+        config.get(f"{prefix}type") == INSERT_HEADER
+        and config.get(f"{prefix}header") == CONTENT_TYPE_HEADER
+        and config.get(f"predicates.{config.get(f'{prefix}predicate')}.type") == IS_TOMBSTONE
+        and config.get(f"{prefix}negate") == "true"
+    )
+
+
+def content_type_of(config: Mapping[str, str]) -> str | None:
+    """Return the content type that a connector adds to its records, or None if it adds none."""
+    for alias in map(str.strip, config.get("transforms", "").split(",")):
+        if adds_content_type(config, alias):
+            return config.get(f"transforms.{alias}.value.literal")
+    return None
 
 
 def format_properties(definition: Definition) -> dict[str, str]:

@@ -22,7 +22,7 @@ from typing import Any, Final, NoReturn
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition, Encoding, Payload
-from outbox_connectors.record import Record, wire_time
+from outbox_connectors.record import COLUMNS, CONTENT_TYPE_HEADER, Record, wire_time
 
 ConnectSchema = dict[str, Any]  # as JsonConverter prints it; the order of the members matters
 
@@ -152,6 +152,8 @@ _ZONED: Final = "timestamp with time zone"
 _LOCAL: Final = "timestamp without time zone"
 _EPOCH: Final = datetime(1970, 1, 1)
 _BLANK: Final = "".join(map(chr, range(33)))  # what Java's String.trim removes
+# The defaults of the standard table's optional headers, with the text that Debezium sends for NULL.
+_EMPTY_DEFAULTS: Final = {column.default: column.unset for column in COLUMNS if column.default}
 # The column types that can be a key or a payload: type and name of their schema in Kafka Connect.
 _SCHEMAS: Final[Mapping[str, tuple[str, str]]] = {
     "text": ("string", ""),
@@ -203,12 +205,14 @@ class RouterRecords:
     """Converts the rows of one table to the Kafka records that Debezium's Event Router would write.
 
     Call `unsupported_parts()` first to check that the table is supported. `run_id` identifies one run of the
-    publishing process. It is written to the header `__debezium.context.runId`.
+    publishing process. It is written to the header `__debezium.context.runId`. `content_type` is the
+    one that the connector adds, if any.
     """
 
     definition: Definition
     columns: Mapping[str, TableColumn]
     run_id: str
+    content_type: str | None = None
 
     def record(self, texts: Mapping[str, str | None], payload: str | bytes | None) -> Record:
         """Build the Kafka record for a row.
@@ -220,11 +224,14 @@ class RouterRecords:
         try:
             values = {name: _converted(self.columns[name], text) for name, text in texts.items()}
             key = self.columns[outbox.column("aggregate_id")]
+            headers = [(name, _plain(value)) for name, value in self._headers(values)]
+            if self.content_type and not self._is_tombstone(payload):
+                headers.append((CONTENT_TYPE_HEADER, self.content_type.encode()))
             return Record(
                 self.definition.kafka.topic_of(values[outbox.column("aggregate_type")]),
                 _encoded(values[key.name], _schema(key), self.definition.record.key),
                 self._value(payload, values),
-                tuple((name, _plain(value)) for name, value in self._headers(values)),
+                tuple(headers),
                 self._timestamp_ms(values),
             )
         except (ValueError, RecursionError) as error:  # also a date or a number that Python cannot parse
@@ -240,11 +247,17 @@ class RouterRecords:
         for placed in headers_of(self.definition):
             yield placed.name, values[placed.column]
 
+    def _is_tombstone(self, payload: str | bytes | None) -> bool:
+        """Return whether the router leaves the record without a value, before a converter sees it."""
+        record = self.definition.record
+        if record.tombstone_on_empty:
+            return payload is None or (isinstance(payload, str) and not payload.strip(_BLANK))
+        return payload is None and not record.envelope
+
     def _value(self, payload: str | bytes | None, values: Mapping[str, Any]) -> bytes | None:
         record, column = self.definition.record, self.columns[self.definition.outbox.column("payload")]
         value, schema = _converted(column, payload), _schema(column)
-        blank = value is None or (isinstance(value, str) and not value.strip(_BLANK))
-        if blank and record.tombstone_on_empty:
+        if record.tombstone_on_empty and self._is_tombstone(payload):
             return None
         if record.expand_json and isinstance(value, str):
             value, schema = expand(value, column.name) or (value, schema)
@@ -262,6 +275,8 @@ class RouterRecords:
 
 
 def _converted(column: TableColumn, text: str | bytes | None) -> Any:
+    if text is None and column.default in _EMPTY_DEFAULTS:
+        return _EMPTY_DEFAULTS[column.default]
     if text is None and column.default:
         raise NoRecord(f"column {column.name} is NULL, which Debezium replaces by the column's default")
     if not isinstance(text, str):

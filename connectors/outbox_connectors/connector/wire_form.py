@@ -23,8 +23,10 @@ from outbox_connectors.connector.record_format import (
     DEFAULT_ROUTE,
     STRING_CONVERTER,
     TOPIC_MATCHES,
+    adds_content_type,
     encoding_of,
     headers_of,
+    later_headers,
     parse_placement,
 )
 from outbox_connectors.definition import Definition, Encoding, Payload, Placement
@@ -52,7 +54,8 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     """Return the properties that make a connector's records differ from the format in the definition.
 
     The value behind a `${provider:...}` reference is unknown here. A property with such a value is therefore
-    reported if it could affect the records. Performs no I/O.
+    reported if it could affect the records. A connector may lack the content type and the `later_headers`,
+    since no reader can rely on these in older records either. Performs no I/O.
     """
     view = View(config)
     found = {
@@ -167,7 +170,7 @@ def _chain(view: View, _: Definition) -> _Found:
     if len(view.routers) != 1:
         yield "transforms", f"there are {len(view.routers)} EventRouters instead of one"
     for alias in view.names("transforms"):
-        if alias not in view.routers:
+        if alias not in view.routers and not adds_content_type(view.config, alias):
             yield f"transforms.{alias}.type", "another transformation changes records or their headers"
 
 
@@ -230,8 +233,10 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
 
 def _placed(view: View, alias: str, definition: Definition) -> _Found:
     key = f"transforms.{alias}.table.fields.additional.placement"
+    placed, later = placed_in(view, alias, "header"), later_headers(definition)
+    headers = tuple(header for header in headers_of(definition) if header in placed or header not in later)
     for place, wanted, changes in (
-        ("header", headers_of(definition), "the headers or their order differ"),
+        ("header", headers, "the headers or their order differ"),
         ("envelope", definition.record.envelope, "the value has a different envelope"),
         ("partition", (), "a column chooses the partition"),
     ):

@@ -26,6 +26,7 @@ from outbox_connectors.definition import (
 )
 from outbox_connectors.definition_file.nodes import Members, Section
 from outbox_connectors.definition_file.preserved_properties import ABSENT, SECRET
+from outbox_connectors.record import MAX_HEADER_COLUMNS
 from outbox_connectors.shared.clients import kafka_refusals, secret_reference
 from outbox_connectors.shared.text.masking import Secret, holds_reference, refers_to_provider
 
@@ -146,8 +147,20 @@ def _login(postgres: Section, adopted: bool) -> ConnectorLogin:
 
 
 def _outbox(section: Section) -> Outbox:
-    found = section.read(Outbox)
-    return replace(found, columns=None) if found.columns == OutboxColumns() else found
+    outbox = section.read(Outbox)
+    if outbox.columns == OutboxColumns():
+        outbox = replace(outbox, columns=None)
+    names = outbox.header_columns
+    if names and outbox.columns is not None:
+        problem = "is for the table that apply creates"
+        raise section.fault("header_columns", problem, "list the columns of your table in record.headers")
+    if len(names) > MAX_HEADER_COLUMNS:
+        problem = f"has {len(names)} names, the limit is {MAX_HEADER_COLUMNS}"
+        raise section.fault("header_columns", problem, "pass what no filter needs in headers=")
+    for name in names:
+        if names.count(name) > 1:
+            raise section.fault("header_columns", f"has {name} twice", "remove one")
+    return outbox
 
 
 def _record(section: Section) -> RecordFormat:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from datetime import MAXYEAR, MINYEAR, UTC, datetime
 from decimal import Decimal, InvalidOperation
 from typing import Final, TypeAlias
@@ -20,7 +20,7 @@ from outbox_connectors import record
 from outbox_connectors.definition import Payload
 from outbox_connectors.errors import EventError
 from outbox_connectors.event.payload_classes import InvalidPayload, check_round_trip, to_json
-from outbox_connectors.record import Json, JsonText, OutboxEvent, Record
+from outbox_connectors.record import Json, JsonText, OutboxEvent, Record, Row
 
 _AGGREGATE_TYPE = re.compile(record.AGGREGATE_TYPE_PATTERN)
 # Python's json module prints the same blanks and escapes as jsonb. Only exponents differ: jsonb prints
@@ -59,6 +59,7 @@ class Encoded:
 
     payload: str | bytes | None
     headers: str | None
+    header_columns: Mapping[str, str] = field(default_factory=dict)  # an unset one is empty
 
 
 def validate(event: OutboxEvent, payload: Payload | None = None) -> None:
@@ -88,7 +89,29 @@ def encode(event: OutboxEvent, payload: Payload | None = None) -> Encoded:
     headers = None
     if event.headers is not None:
         headers = json_text("headers", event.headers, record.MAX_HEADERS_BYTES)
-    return Encoded(_payload(event.payload, payload), headers)
+    return Encoded(_payload(event.payload, payload), headers, header_texts(event.header_columns))
+
+
+def header_texts(header_columns: object) -> dict[str, str]:
+    """Validate the `header_columns` of an event and return each value as text. Raises EventError."""
+    if not isinstance(header_columns, Mapping):
+        raise InvalidField(f"header_columns must be a mapping, not {type(header_columns).__name__}")
+    texts = {}
+    for name, value in header_columns.items():
+        if not isinstance(name, str) or not record.is_header_column(name):
+            raise InvalidField(
+                f"{name!r} cannot be the name of a header column", remedy="use one of outbox.header_columns"
+            )
+        if value is None:
+            texts[name] = ""
+        elif isinstance(value, str):
+            texts[name] = value
+        elif isinstance(value, int | UUID) and not isinstance(value, bool):
+            texts[name] = str(value)
+        else:
+            raise InvalidField(f"header column {name} must be str, int or UUID, not {type(value).__name__}")
+        _check_text(f"header column {name}", texts[name], record.MAX_TRACE_TEXT, empty=True)
+    return texts
 
 
 def _payload(value: object, kind: Payload | None) -> str | bytes | None:
@@ -284,20 +307,23 @@ def _number(value: Decimal) -> str:
 def record_of(event: OutboxEvent, topic: str, payload: Payload | None = None) -> Record:
     """Build the record that an event becomes once its row is committed. Raises EventError.
 
+    Of the header columns, it has those that the event names.
     `payload` is the type of the outbox's payload column. If it is None, both JSON and bytes are accepted.
     """
     encoded = encode(event, payload)
     body = encoded.payload
-    printed = {
-        "id": str(event.id),
-        "event_version": str(event.event_version),
-        "occurred_at": record.time_text(event.occurred_at),
-        "headers": None if encoded.headers is None else jsonb_text(encoded.headers),
-    }
-    texts = ((name, printed[name] if name in printed else getattr(event, name)) for name in record.HEADERS)
-    return Record(
-        topic,
-        event.aggregate_id.encode(),
-        jsonb_text(body).encode() if isinstance(body, str) else body,
-        tuple((name, None if text is None else text.encode()) for name, text in texts),
+    row = Row(
+        id=str(event.id),
+        aggregate_type=event.aggregate_type,
+        aggregate_id=event.aggregate_id,
+        event_type=event.event_type,
+        event_version=str(event.event_version),
+        payload=jsonb_text(body) if isinstance(body, str) else body,
+        occurred_at=event.occurred_at.astimezone(UTC).isoformat(" ").removesuffix(":00"),
+        traceparent=event.traceparent,
+        correlation_id=event.correlation_id,
+        causation_id=event.causation_id,
+        headers=None if encoded.headers is None else jsonb_text(encoded.headers),
+        header_values=tuple(encoded.header_columns.values()),
     )
+    return record.row_record(row, topic, tuple(encoded.header_columns))

@@ -14,6 +14,7 @@ from psycopg import errors
 from psycopg.rows import tuple_row
 from uuid_utils.compat import uuid7
 
+from outbox_connectors.event.cause import current_cause
 from outbox_connectors.event.payload_classes import check_round_trip, is_encoded, is_payload_class, to_json
 from outbox_connectors.event.trace_context import current_traceparent
 from outbox_connectors.shared.clients.drivers import (
@@ -80,6 +81,7 @@ class Job:
                 f"the data of job {self.type} is a string that holds JSON, which would be encoded twice",
                 remedy="pass the value itself, or the string as bytes",
             )
+        cause = current_cause()
         try:
             if is_payload_class(type(self.data)):
                 check_round_trip(self.data, to_json(self.data))
@@ -91,6 +93,8 @@ class Job:
                 version=self.version,
                 headers=self.headers,
                 traceparent=current_traceparent(),
+                correlation_id=cause.correlation_id if cause else None,
+                causation_id=cause.causation_id if cause else None,
                 topic="",
             )
         except (TypeError, ValueError) as error:

@@ -14,6 +14,7 @@ import contextvars
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TypeAlias
 
+from outbox_connectors.event.cause import handled_event
 from outbox_consumers.errors import HandlerInterrupted, Skip
 from outbox_consumers.event import Event
 from outbox_consumers.handlers import other_connections
@@ -57,6 +58,7 @@ class Attempts:
         have happened, and HandlerCancelled if the call was cancelled.
         """
         context = self._context.copy()
+        context.run(handled_event.set, None if route.batch_of else events[0])
         if call.asynchronous:
             attempt = _returning_errors(self._in_middleware(call, route, events, record, before))
             if error := await asyncio.create_task(attempt, name="outbox handler", context=context):

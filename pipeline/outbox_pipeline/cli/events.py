@@ -100,6 +100,7 @@ def _route(definition: Definition, event: OutboxEvent, dry_run: bool) -> Command
 
 def _record(definition: Definition, event: OutboxEvent, dry_run: bool) -> CommandResult:
     topic = definition.kafka.topic_of(event.aggregate_type)
+    event = replace(event, header_columns=dict.fromkeys(definition.outbox.header_columns))
     record = contract.record_of(event, topic, definition.outbox.payload)
     fields = {"topic": topic, "key": topic_reader.text(record.key), "value": topic_reader.text(record.value)}
     headers = {name: topic_reader.text(value) for name, value in record.headers}

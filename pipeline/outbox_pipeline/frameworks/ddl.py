@@ -12,13 +12,13 @@ from collections.abc import Iterable, Iterator
 
 from psycopg import sql
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, Outbox
 from outbox_consumers import sql as inbox_statements
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import sql as statements
-from outbox_pipeline.provision import dotted_types, indexes, tables
+from outbox_pipeline.provision import dotted_types, header_columns, indexes, tables
 from outbox_pipeline.servers.plan import text_of
 from outbox_pipeline.servers.postgres import auxiliary_tables
 
@@ -33,6 +33,7 @@ def outbox_script(definition: Definition) -> str:
         indexed = (one for index in indexes.outbox_indexes(outbox) for one in index.on_new_table())
         created = (*tables.ddl(outbox, None), *dotted_types.first_check(definition), *indexed)
         parts.append(_when(_missing(table), text_of(created)))
+        parts += _header_column_upgrades(outbox)
     for suffix in auxiliary_tables.CREATED:
         name = tables.identifier(auxiliary_tables.name(outbox.table, suffix))
         parts.append(_when(_missing(name), text_of(auxiliary_tables.ddl(outbox.table, suffix))))
@@ -69,6 +70,16 @@ def inbox_names(table: str) -> re.Pattern[str]:
     """Return a pattern for the name of an inbox and of every table that we ever create beside it."""
     names = (re.escape(step.name) for step in _inbox_steps(table, webhooks=True))
     return re.compile("|".join((*names, rf"{re.escape(table)}_p\d{{8}}")))
+
+
+def _header_column_upgrades(outbox: Outbox) -> Iterator[str]:
+    template, table = statements.get("migration_of_header_column"), _literal(tables.identifier(outbox.table))
+    for column in (*header_columns.STANDARD, *header_columns.declared(outbox)):
+        if column in header_columns.STANDARD:
+            upgrade = [header_columns.set_default(outbox.table, column)]
+        else:
+            upgrade = header_columns.add(outbox.table, column)
+        yield template.format(name=table, column=sql.quote(column.name), statements=text_of(upgrade))
 
 
 def _inbox_steps(table: str, *, webhooks: bool) -> tuple[schema.Step, ...]:

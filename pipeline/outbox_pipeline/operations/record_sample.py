@@ -14,10 +14,11 @@ from typing import Final
 from psycopg import sql
 from psycopg.rows import args_row
 
+from outbox_connectors.connector.record_format import later_headers
 from outbox_connectors.connector.router_records import RUN_ID, NoRecord
-from outbox_connectors.definition import Kafka
+from outbox_connectors.definition import Definition, Kafka
 from outbox_connectors.errors import UsageError
-from outbox_connectors.record import Row
+from outbox_connectors.record import COLUMNS, CONTENT_TYPE_HEADER, Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader
@@ -27,6 +28,7 @@ PER_PARTITION: Final = 5
 MAX_RECORDS: Final = 100
 READ_SECONDS: Final = 10.0
 PRUNED_AFTER: Final = timedelta(hours=1)  # an older record may have lost its row to a cleanup job
+_UNSET: Final = {column.unset.encode() for column in COLUMNS if column.unset is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +119,6 @@ def _differing_part(arrived: Arrival, row: Row, rows: RowFormat) -> str:
         ours = rows.record(row)
     except NoRecord:
         return "content"
-    headers = [[one for one in found if one[0] != RUN_ID] for found in (ours.headers, arrived.headers)]
     same_value = ours.value == arrived.value
     if not same_value and rows.definition.record.expand_json:
         with suppress(ValueError, RecursionError):  # Debezium's order of members can be arbitrary
@@ -125,7 +126,25 @@ def _differing_part(arrived: Arrival, row: Row, rows: RowFormat) -> str:
     same = {
         "topic": ours.topic == arrived.topic,
         "key": ours.key == arrived.key,
-        "list of headers": headers[0] == headers[1],
+        "list of headers": _same_headers(ours.headers, arrived.headers, rows.definition),
         "value": same_value,
     }
     return next((part for part, is_same in same.items() if not is_same), "")
+
+
+def _same_headers(
+    ours: Sequence[tuple[str, bytes | None]],
+    arrived: Sequence[tuple[str, bytes | None]],
+    definition: Definition,
+) -> bool:
+    """Compare headers in order. A record from before `apply` may lack later ones, and be null where unset."""
+    later = {CONTENT_TYPE_HEADER, *(header.name for header in later_headers(definition))}
+    lacking = later - {name for name, _ in arrived}
+    expected = [(name, value) for name, value in ours if name not in lacking]
+    if [name for name, _ in expected] != [name for name, _ in arrived]:
+        return False
+    for (name, our_value), (_, value) in zip(expected, arrived, strict=True):
+        was_null = value is None and our_value in _UNSET
+        if value != our_value and not was_null and name != RUN_ID:
+            return False
+    return True

@@ -2,7 +2,7 @@
 
 A change is safe if it does not affect applications that write to the table:
 
-- adding a nullable column;
+- adding the column of an optional header, or its default;
 - adding the outbox's row trigger;
 - setting storage parameters;
 - adding a partition.
@@ -26,6 +26,7 @@ from outbox_connectors.definition import Definition, Outbox, Partitioning, Paylo
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
+from outbox_pipeline.provision import header_columns
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.postgres import read_rows
@@ -170,7 +171,8 @@ def plan_changes(
     """Plan the changes to an existing object, which only its owner may make."""
     if not safe:
         return ObjectPlan(kind, name, State.PRESENT)
-    changes, found = zip(*safe, strict=True)
+    changes = tuple(dict.fromkeys(change for change, _ in safe))  # one may take several statements
+    found = tuple(statement for _, statement in safe)
     if not live.ours:
         why = f"belongs to {live.owner}, so {rights.role} cannot change it"
         remedy = f"GRANT {quoted(live.owner)} TO {quoted(rights.role)}, or run as {live.owner}"
@@ -192,14 +194,19 @@ def ddl(outbox: Outbox, today: date | None) -> tuple[sql.Composed, ...]:
     """
     created = _create(outbox)
     trigger = statements.compose("create_copy_trigger", table=outbox.table)
+    declared = [
+        statement
+        for column in header_columns.declared(outbox)
+        for statement in header_columns.add(outbox.table, column)
+    ]
     if outbox.partition is Partitioning.NONE:
-        return created, trigger, _autovacuum(outbox.table)
+        return created, *declared, trigger, _autovacuum(outbox.table)
     partitions = [
         statement
         for name in (expected_partitions(outbox, today) if today else [f"{outbox.table.name}_default"])
         for statement in (_partition(outbox, name), _autovacuum(TableName(outbox.table.schema, name)))
     ]
-    return created, trigger, *partitions, *(() if today else [_coming_days(outbox)])
+    return created, *declared, trigger, *partitions, *(() if today else [_coming_days(outbox)])
 
 
 def _coming_days(outbox: Outbox) -> sql.Composed:
@@ -284,7 +291,7 @@ def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str
     def differs(name: str, have: str, want: str, remedy: str) -> tuple[FieldChange, str]:
         return FieldChange(f"column {name}", have, want), f"ALTER TABLE {table} ALTER COLUMN {remedy}"
 
-    for name, sql_type, nullable in _wanted_columns(outbox):
+    for name, sql_type, nullable, default in _wanted_columns(outbox):
         column = found.pop(name, None)
         if column is None:
             if not nullable or name == "payload":
@@ -296,9 +303,11 @@ def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str
             yield differs(name, "NOT NULL", "nullable", f"{name} DROP NOT NULL")
         if not nullable and not column["not_null"]:
             yield differs(name, "nullable", "NOT NULL", f"{name} SET NOT NULL")
-        if nullable and column["default"] is not None:
+        if nullable and column["default"] not in (None, default):
             # Debezium emits the default instead of NULL (measured on 3.7.0.Final).
-            yield differs(name, f"DEFAULT {column['default']}", "no default", f"{name} DROP DEFAULT")
+            change = f"SET DEFAULT {default}" if default else "DROP DEFAULT"
+            want = f"DEFAULT {default}" if default else "no default"
+            yield differs(name, f"DEFAULT {column['default']}", want, f"{name} {change}")
         if name == "position" and not column["identity"]:
             identity = "GENERATED ALWAYS AS IDENTITY"
             yield differs(name, "no identity", identity, f"{name} ADD {identity}")
@@ -326,7 +335,7 @@ def _checks(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]
 
 
 def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset[str]) -> Iterator[Change]:
-    yield from _missing_columns(live, outbox)
+    yield from _header_columns(live, outbox)
     yield from _trigger(live, outbox)
     if outbox.partition is Partitioning.NONE:
         yield from _options(live.options, outbox.table)
@@ -364,20 +373,20 @@ def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
             yield FieldChange(f"check {check}", "missing", "NOT VALID"), added
 
 
-def _missing_columns(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
-    found = {column["name"] for column in live.columns}
-    for name, sql_type, nullable in _wanted_columns(outbox):
-        if name not in found and nullable and name != "payload":
-            text = name != "headers"
-            statement = statements.compose(
-                "add_outbox_column",
-                table=outbox.table,
-                column=sql.Identifier(name),
-                type=sql.SQL("text") if text else sql.SQL("jsonb"),
-                check=sql.Identifier(f"{name}_fits_a_header" if text else "headers_fit_a_header"),
-                limit=record.MAX_TRACE_TEXT if text else record.MAX_HEADERS_BYTES,
-            )
-            yield _missing_column(name, sql_type), statement
+def _header_columns(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
+    defaults = {column["name"]: column["default"] for column in live.columns}
+    declared = header_columns.declared(outbox)
+    for column in (*header_columns.STANDARD, *declared):
+        check = header_columns.check_name(column)
+        if column.name not in defaults:
+            change = _missing_column(column.name, column.sql_type)
+            yield from ((change, statement) for statement in header_columns.add(outbox.table, column))
+        elif column in declared and check not in live.checks:  # the application has added it
+            change = FieldChange(f"check {check}", "missing", "NOT VALID")
+            yield from ((change, statement) for statement in header_columns.add(outbox.table, column))
+        elif defaults[column.name] is None:
+            change = FieldChange(f"column {column.name}", "no default", f"DEFAULT '{column.unset}'")
+            yield change, header_columns.set_default(outbox.table, column)
 
 
 def _missing_column(name: str, sql_type: str) -> FieldChange:
@@ -408,10 +417,10 @@ def _options(options: Sequence[str], table: TableName) -> Iterator[Change]:
 # -- the structure of the definition -----------------------------------------------------------------
 
 
-def _wanted_columns(outbox: Outbox) -> Iterator[tuple[str, str, bool]]:
-    for column in record.COLUMNS:
+def _wanted_columns(outbox: Outbox) -> Iterator[tuple[str, str, bool, str | None]]:
+    for column in (*record.COLUMNS, *header_columns.declared(outbox)):
         sql_type = outbox.payload.value if column.name == "payload" else column.sql_type
-        yield column.name, _TYPE_NAMES.get(sql_type, sql_type), column.nullable
+        yield column.name, _TYPE_NAMES.get(sql_type, sql_type), column.nullable, column.default
 
 
 def _primary_key(outbox: Outbox) -> list[str]:

@@ -210,6 +210,10 @@ def _check_table(conn: Connection, definition: Definition) -> None:
     column_missing = any(change.kind is ChangeKind.MISSING_COLUMN for change in planned.changes)
     if planned.state is State.BLOCKED and column_missing:
         raise Failed(planned.why, where=f"table {planned.name}", remedy=planned.remedy)
+    for change in planned.changes:
+        if change.kind is ChangeKind.MISSING_COLUMN:
+            problem = f"there is no column {change.subject}"
+            raise Failed(problem, where=f"table {planned.name}", remedy="run outboxctl relay --init")
 
 
 def admit_relay(conn: Connection, definition: Definition, *, restored: bool = False) -> None:

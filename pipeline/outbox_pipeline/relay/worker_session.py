@@ -266,12 +266,18 @@ def index_key(rows: RowFormat, stripes: int) -> sql.Composed:
     return without_parameters(key)
 
 
+def _each(template: LiteralString, columns: Sequence[str]) -> sql.Composed:
+    return sql.Composed([sql.SQL(template).format(sql.Identifier(name)) for name in columns])
+
+
 def _column_lists(shape: OutboxShape) -> dict[str, sql.Composable]:
     insertable = [column for column in shape.live.values() if not column.generated]
     restored = sql.SQL("CAST(original ->> {} AS {})")
     values = (restored.format(column.name, sql.SQL(column.sql_type)) for column in insertable)
     return {
         "columns": column_list(shape.names),
+        "header_columns": _each(", {}", shape.header_columns),
+        "header_column_definitions": _each(" {} text,", shape.header_columns),
         "column_names": beside_parameters(sql.SQL(", ").join(map(sql.Literal, shape.names))),
         "insertable_columns": column_list(column.name for column in insertable),
         "original_values": beside_parameters(sql.SQL(", ").join(values)),

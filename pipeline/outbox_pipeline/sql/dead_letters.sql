@@ -7,11 +7,11 @@ WITH gone AS (
 )
 INSERT INTO {dead_letter} AS d (
     id, aggregate_type, aggregate_id, event_type, event_version, payload, occurred_at, position,
-    traceparent, correlation_id, causation_id, headers, cause, attempts, blocks
+    traceparent, correlation_id, causation_id, headers{header_columns}, cause, attempts, blocks
 )
 SELECT
     id, aggregate_type, aggregate_id, event_type, event_version, payload, occurred_at, position,
-    traceparent, correlation_id, causation_id, headers, %(cause)s, %(attempts)s, %(blocks)s
+    traceparent, correlation_id, causation_id, headers{header_columns}, %(cause)s, %(attempts)s, %(blocks)s
 FROM gone
 ON CONFLICT (id) DO UPDATE SET
     cause = excluded.cause, attempts = d.attempts + excluded.attempts, failed_at = now(), blocks = excluded.blocks
@@ -70,7 +70,7 @@ CREATE TABLE {dead_letter} (
     traceparent text,
     correlation_id text,
     causation_id text,
-    headers jsonb,
+    headers jsonb,{header_column_definitions}
     cause text NOT NULL,
     attempts integer NOT NULL,
     failed_at timestamptz NOT NULL DEFAULT now(),
@@ -128,12 +128,12 @@ WITH gone AS (
 back AS (
     INSERT INTO {table} (
         id, aggregate_type, aggregate_id, event_type, event_version, payload, occurred_at, position,
-        traceparent, correlation_id, causation_id, headers
+        traceparent, correlation_id, causation_id, headers{header_columns}
     )
     OVERRIDING SYSTEM VALUE
     SELECT
         id, aggregate_type, aggregate_id, event_type, event_version, payload, occurred_at, position,
-        traceparent, correlation_id, causation_id, headers
+        traceparent, correlation_id, causation_id, headers{header_columns}
     FROM gone
     RETURNING id
 )

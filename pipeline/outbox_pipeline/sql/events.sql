@@ -73,7 +73,7 @@ WHERE id = ANY (CAST(%(ids)s AS uuid[])) AND to_regclass(%(relay_settings)s) IS 
 
 -- name: written_events
 -- Read all events of an outbox for a test, in forms that every driver returns alike.
-SELECT CAST(to_jsonb(event) AS text), CAST(extract(epoch FROM occurred_at) * 1000000 AS bigint),
+SELECT CAST(to_jsonb(event.*) AS text), CAST(extract(epoch FROM occurred_at) * 1000000 AS bigint),
        pg_typeof(payload) = CAST('bytea' AS regtype)
 FROM {table} AS event
 ORDER BY position

@@ -6,42 +6,61 @@ parameter for each column that the application sets.
 
 from __future__ import annotations
 
-from functools import cache
+from functools import lru_cache
 from typing import LiteralString
 
 from outbox_connectors.definition import Payload
-from outbox_connectors.record import WRITTEN, Column
+from outbox_connectors.record import WRITTEN, Column, header_column
 from outbox_pipeline import sql as statements
 
 
-@cache
-def add_event(payload: Payload | None, once: bool = False) -> LiteralString:
+@lru_cache(maxsize=256)
+def add_event(
+    payload: Payload | None, once: bool = False, header_columns: tuple[str, ...] = ()
+) -> LiteralString:
     """Build the INSERT statement for one event.
 
     `payload` is the type of the payload column, jsonb or bytea. Pass None for a tombstone. That statement
     works with both column types. With `once`, it also has the placeholder `{dedup}` and the parameter
-    `key_hash`.
+    `key_hash`. `header_columns` must have been validated; see `header_parameter` for their parameters.
     """
+    columns = (*WRITTEN, *map(header_column, header_columns))
     return statements.get("add_event_once" if once else "add_event").format(
         table="{table}",
         dedup="{dedup}",
-        columns=", ".join(column.name for column in WRITTEN),
-        values=", ".join(_value(column, payload) for column in WRITTEN),
+        columns=", ".join(map(_identifier, columns)),
+        values=", ".join(_value(column, payload) for column in columns),
     )
 
 
-@cache
-def add_events(payload: Payload | None) -> LiteralString:
-    """Build a multi-event INSERT that takes one list parameter per column. See `add_event` for `payload`."""
+@lru_cache(maxsize=256)
+def add_events(payload: Payload | None, header_columns: tuple[str, ...] = ()) -> LiteralString:
+    """Build a multi-event INSERT that takes one list parameter per column. See `add_event`."""
+    columns = (*WRITTEN, *map(header_column, header_columns))
     # A NULL cast to jsonb does not fit a bytea column, nor vice versa: a tombstone has no payload parameter.
-    sent = [column for column in WRITTEN if payload or column.name != "payload"]
+    sent = [column for column in columns if payload or column.name != "payload"]
     return statements.get("add_events").format(
         table="{table}",
-        columns=", ".join(column.name for column in WRITTEN),
-        values=", ".join(_element(column, payload) for column in WRITTEN),
-        arrays=", ".join(f"CAST(%({column.name})b AS {_sent_as(column, payload)}[])" for column in sent),
-        elements=", ".join(column.name for column in sent),
+        columns=", ".join(map(_identifier, columns)),
+        values=", ".join(_element(column, payload) for column in columns),
+        arrays=", ".join(
+            f"CAST(%({_parameter(column)})b AS {_sent_as(column, payload)}[])" for column in sent
+        ),
+        elements=", ".join(map(_parameter, sent)),
     )
+
+
+def header_parameter(name: str) -> str:
+    """Return the name of the parameter for a header column, which no other parameter has."""
+    return f"header_{name}"
+
+
+def _parameter(column: Column) -> str:
+    return column.name if column in WRITTEN else header_parameter(column.name)
+
+
+def _identifier(column: Column) -> str:
+    return column.name if column in WRITTEN else f'"{column.name}"'  # it may be a keyword
 
 
 def _type(column: Column, payload: Payload | None) -> LiteralString | None:
@@ -64,12 +83,21 @@ def _value(column: Column, payload: Payload | None) -> LiteralString:
     name = _type(column, payload)
     if name is None:
         return "NULL"
-    value = f"CAST(%({column.name})s AS {_sent_as(column, payload)})"
-    return f"CAST({value} AS jsonb)" if name == "jsonb" else value
+    value = f"CAST(%({_parameter(column)})s AS {_sent_as(column, payload)})"
+    return _stored(column, name, value)
 
 
 def _element(column: Column, payload: Payload | None) -> LiteralString:
     name = _type(column, payload)
     if name is None:
         return "NULL"
-    return f"CAST(e.{column.name} AS jsonb)" if name == "jsonb" else f"e.{column.name}"
+    return _stored(column, name, f"e.{_parameter(column)}")
+
+
+def _stored(column: Column, sql_type: LiteralString, value: LiteralString) -> LiteralString:
+    """An unset header is stored as the record has it, whatever the table's default is."""
+    if column.unset == "":
+        return f"coalesce({value}, '')"
+    if column.unset is not None:
+        return f"coalesce(CAST({value} AS jsonb), jsonb_build_object())"
+    return f"CAST({value} AS jsonb)" if sql_type == "jsonb" else value

@@ -46,7 +46,7 @@ SELECT n FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1
 -- Read the rows of a stripe's last batch in flight, to publish exactly those again.
 SELECT
     id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
-    occurred_at::text, traceparent, correlation_id, causation_id, headers::text
+    occurred_at::text, traceparent, correlation_id, causation_id, headers::text{header_values}
 FROM {rows} AS o
 WHERE id = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1)::{id_type}[])
 ORDER BY position
@@ -123,7 +123,7 @@ gone AS (
 ){archived}
 SELECT
     id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
-    occurred_at::text, traceparent, correlation_id, causation_id, headers::text
+    occurred_at::text, traceparent, correlation_id, causation_id, headers::text{header_values}
 FROM next
 ORDER BY position
 

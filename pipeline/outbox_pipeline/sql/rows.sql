@@ -110,7 +110,7 @@ UPDATE {replay_log} SET events = %(events)s WHERE id = %(id)s
 -- Read the rows of a selection in the order of their positions, or of their times; reads the whole table unless ids are given.
 SELECT
     id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
-    occurred_at::text, traceparent, correlation_id, causation_id, headers::text
+    occurred_at::text, traceparent, correlation_id, causation_id, headers::text{header_values}
 FROM {rows} AS o
 WHERE (%(ids)s::{id_type}[] IS NULL OR id = ANY (%(ids)s::{id_type}[]))
     AND (%(since)s::timestamptz IS NULL OR occurred_at >= %(since)s)

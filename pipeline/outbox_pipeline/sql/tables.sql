@@ -7,10 +7,18 @@ ALTER TABLE {table} DROP CONSTRAINT IF EXISTS {check}, ADD CONSTRAINT {check} CH
     OR (strpos(aggregate_type, '.') = 0 AND aggregate_type <> ALL ({underscored}::text[]))
 ) NOT VALID
 
+-- name: add_header_check
+-- Reject new rows with a value that is too large for a header. Takes an ACCESS EXCLUSIVE lock for a moment; existing rows are not read.
+ALTER TABLE {table} DROP CONSTRAINT IF EXISTS {check},
+    ADD CONSTRAINT {check} CHECK (octet_length({column}::text) <= {limit}) NOT VALID
+
+-- name: add_header_column_beside
+-- Add a header column to a table into which the relay moves rows, if there is that table.
+ALTER TABLE IF EXISTS {table} ADD COLUMN IF NOT EXISTS {column} text
+
 -- name: add_outbox_column
--- Add a nullable column without a default, with its length limit. Does not rewrite the table; holds ACCESS EXCLUSIVE during a scan. Needs ownership.
-ALTER TABLE {table} ADD COLUMN {column} {type}
-    CONSTRAINT {check} CHECK (octet_length({column}::text) <= {limit})
+-- Add the column of an optional header. Takes an ACCESS EXCLUSIVE lock for a moment; existing rows are not read. Needs ownership.
+ALTER TABLE {table} ADD COLUMN IF NOT EXISTS {column} {type} DEFAULT {default}
 
 -- name: add_position
 -- Add the column that orders the rows. Rewrites the table under an ACCESS EXCLUSIVE lock: readers and writers wait until it is done.
@@ -55,10 +63,10 @@ CREATE TABLE {table} (
     payload {payload_type},
     occurred_at timestamptz NOT NULL,
     position bigint NOT NULL GENERATED ALWAYS AS IDENTITY,
-    traceparent text,
-    correlation_id text,
-    causation_id text,
-    headers jsonb,
+    traceparent text DEFAULT '',
+    correlation_id text DEFAULT '',
+    causation_id text DEFAULT '',
+    headers jsonb DEFAULT '{{}}',
     PRIMARY KEY ({primary_key}),
     CONSTRAINT aggregate_type_fits_a_topic CHECK (
         aggregate_type ~ {aggregate_type_pattern}
@@ -135,6 +143,18 @@ BEGIN
             '<next day>', to_char(day + 1, 'YYYY-MM-DD'));
     END LOOP;
 END $days$
+
+-- name: migration_of_header_column
+-- Change an outbox that is in use unless its column has a default. Writers queue behind this for at most a second, or it fails.
+IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({name}) AND attname = {column} AND atthasdef) THEN
+    DECLARE
+        former_timeout text := current_setting('lock_timeout');
+    BEGIN
+        PERFORM set_config('lock_timeout', '1s', true);
+        {statements}
+        PERFORM set_config('lock_timeout', former_timeout, true);
+    END;
+END IF;
 
 -- name: migration_of_tables
 -- Create what is missing of these tables. If another role owns them, that role keeps them up to date with outboxctl.
@@ -305,6 +325,10 @@ WHERE attname = 'aggregate_id' AND attrelid IN (
 )
 ORDER BY 1
 LIMIT 1
+
+-- name: set_column_default
+-- Set the default of a column. Takes an ACCESS EXCLUSIVE lock for a moment; existing rows are not read.
+ALTER TABLE {table} ALTER COLUMN {column} SET DEFAULT {default}
 
 -- name: set_outbox_autovacuum
 -- Make autovacuum run early: rows are inserted and deleted all the time. Holds SHARE UPDATE EXCLUSIVE briefly.

@@ -10,7 +10,7 @@ from confluent_kafka import Message
 
 from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
-from outbox_connectors.connector.profile import PLACEMENT
+from outbox_connectors.connector.record_format import PLACEMENT
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline import handle, outbox
 from outbox_pipeline.operations import audit, replay

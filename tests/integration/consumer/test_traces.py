@@ -237,7 +237,7 @@ def test_request_event_and_handler_are_one_trace(jobs_db: JobDatabase, spans: In
             outbox.add(conn, None, **fields, table=theirs)  # has no column for it
             durable.put(conn, "Work", {"n": 1})
     written = [row[0] for row in jobs_db.query("SELECT traceparent FROM outbox ORDER BY position")]
-    assert written == [None, current["traceparent"], current["traceparent"], "own"]
+    assert written == ["", current["traceparent"], current["traceparent"], "own"]
     finish(jobs_db, durable)
     (handled,) = (span for span in spans.get_finished_spans() if span.name == "process Work")
     assert handled.parent is not None

@@ -129,10 +129,10 @@ def test_everything_commits_and_rolls_back_with_the_transaction(shop: Database, 
         "SELECT id, aggregate_id, payload, payload IS NULL, headers, causation_id, occurred_at "
         "FROM outbox ORDER BY position",
     ) == [
-        (ids[0], "1", {"n": UGLY}, False, {"h": UGLY}, None, WHEN),
-        (ids[1], "1", [UGLY], False, None, UGLY, WHEN),
-        (ids[2], "1", None, True, None, None, WHEN),
-        (ids[3], "1", None, True, None, None, WHEN),
+        (ids[0], "1", {"n": UGLY}, False, {"h": UGLY}, "", WHEN),
+        (ids[1], "1", [UGLY], False, {}, UGLY, WHEN),
+        (ids[2], "1", None, True, {}, "", WHEN),
+        (ids[3], "1", None, True, {}, "", WHEN),
     ]
     assert counts(shop) == [4, 1, 3, 3]
     jobs = query(

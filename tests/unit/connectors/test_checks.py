@@ -261,7 +261,7 @@ TABLE_CASES = [
     ("missing_column", replace(TABLE, columns=TABLE.columns[1:])),
     ("column_type", replace(TABLE, columns=with_column("occurred_at", sql_type="timestamp"))),
     ("column_type", replace(TABLE, columns=with_column("payload", sql_type="text"))),
-    ("default_on_nullable", replace(TABLE, columns=with_column("headers", default="'{}'::jsonb"))),
+    ("default_on_nullable", replace(TABLE, columns=with_column("headers", default="'[]'::jsonb"))),
     ("nullable_column", replace(TABLE, columns=with_column("aggregate_id", nullable=True))),
     ("no_row_trigger", replace(TABLE, has_row_trigger=False)),
     ("partition_root", replace(TABLE, partitioned=True, publishes_via_root=False)),

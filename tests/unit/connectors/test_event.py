@@ -92,6 +92,12 @@ def deep(levels: int) -> Any:
         ({"payload": b"x" * (record.MAX_PAYLOAD_BYTES + 1)}, TooLarge),
         ({"headers": {"a": "x" * record.MAX_HEADERS_BYTES}}, TooLarge),
         ({"headers": {"a": float("inf")}}, InvalidJson),
+        ({"header_columns": ["tenant_id"]}, InvalidField),
+        ({"header_columns": {'a") --': "x"}}, InvalidField),
+        ({"header_columns": {"event_type": "x"}}, InvalidField),
+        ({"header_columns": {"tenant_id": True}}, InvalidField),
+        ({"header_columns": {"tenant_id": "\0"}}, InvalidText),
+        ({"header_columns": {"tenant_id": "é" * 128}}, TooLarge),
     ],
 )
 def test_what_could_never_be_delivered_is_refused(change: dict[str, Any], error: type[EventError]) -> None:
@@ -226,17 +232,19 @@ def test_an_event_becomes_a_record() -> None:
         ("event_type", b"OrderPlaced"),
         ("event_version", b"1"),
         ("occurred_at", b"2026-11-29T00:00:00.000000Z"),
-        ("traceparent", None),
-        ("correlation_id", None),
-        ("causation_id", None),
+        ("traceparent", b""),
+        ("correlation_id", b""),
+        ("causation_id", b""),
         ("headers", b'{"tenant": "acme"}'),
+        ("aggregate_type", b"order"),
+        ("content-type", b"application/json"),
     )
 
 
-def test_a_tombstone_has_all_its_headers() -> None:
+def test_a_tombstone_has_no_content_type() -> None:
     made = record_of(replace(GOOD, payload=None, headers=None), "t")
     assert made.value is None
-    assert len(made.headers) == len(record.HEADERS)
+    assert [name for name, _ in made.headers] == [*record.HEADERS, "aggregate_type"]
 
 
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False)))

@@ -64,11 +64,21 @@ def test_the_router_is_told_of_other_columns() -> None:
     }
     assert {key: theirs.get(key) for key in told} == told
     changed = {key for key in {*ours, *theirs} if ours.get(key) != theirs.get(key)}
-    assert changed - told.keys() == {
+    content_type = {key for key in ours if "contentType" in key or "isTombstone" in key}
+    assert not content_type & theirs.keys()
+    assert changed - told.keys() - content_type == {
+        "predicates",
+        "transforms",
         "table.include.list",
         "predicates.isOutbox.pattern",
         "topic.creation.heartbeats.include",
     }
+
+
+@pytest.mark.parametrize("override", ["transforms: outbox", "predicates: isOutbox"])
+def test_a_list_of_one_s_own_leaves_out_the_content_type(override: str) -> None:
+    config = rendered(f"connect: {{config: {{{override}}}}}\n")
+    assert not re.search("contentType|isTombstone", str(config))
 
 
 def test_a_header_is_made_of_named_columns_only() -> None:

@@ -38,9 +38,9 @@ def test_headers_stand_in_the_order_of_the_columns() -> None:
 
 def test_row_event_and_keyword_arguments_have_the_columns() -> None:
     written = [column.name for column in WRITTEN]
-    assert list(Row._fields) == written
-    assert {field.name for field in fields(OutboxEvent)} == set(written)
-    assert EventFields.__annotations__.keys() == set(written) - {"id", "occurred_at", "payload"}
+    assert list(Row._fields) == [*written, "header_values"]
+    assert {field.name for field in fields(OutboxEvent)} == {*written, "header_columns"}
+    assert EventFields.__annotations__.keys() == {*written, "header_columns"} - {"id", "occurred_at", "payload"}
 
 
 def test_one_column_each_becomes_topic_key_and_value() -> None:
@@ -103,21 +103,34 @@ def test_a_row_becomes_a_record_with_all_headers() -> None:
     row = Row("0190…", "order", "42", "OrderPlaced", "1", None, "infinity", None, "", None, None)
     made = row_record(row, "outbox.event.order")
     assert (made.topic, made.key, made.value) == ("outbox.event.order", b"42", None)
-    assert tuple(name for name, _ in made.headers) == HEADERS
-    assert dict(made.headers)["traceparent"] is None
-    assert dict(made.headers)["correlation_id"] == b""
+    assert tuple(name for name, _ in made.headers) == (*HEADERS, "aggregate_type")
+    assert [value for _, value in made.headers[4:]] == [b"", b"", b"", b"{}", b"order"]
+
+
+def test_header_columns_come_before_the_content_type() -> None:
+    row = Row("x", "order", "42", "T", "1", "{}", "infinity", None, None, None, None, ("é", None))
+    assert row_record(row, "t", ("tenant_id", "region")).headers[9:] == (
+        ("tenant_id", "é".encode()),
+        ("region", b""),
+        ("content-type", b"application/json"),
+    )
 
 
 def test_payload_bytes_pass_untouched() -> None:
     row = Row("x", "order", "42", "T", "1", b"\xff\0", "infinity", None, None, None, None)
     assert row_record(row, "t").value == b"\xff\0"
+    assert row_record(row, "t").headers[-1] == ("content-type", b"application/octet-stream")
 
 
 def test_the_largest_row_fits_a_record() -> None:
     names = sum(len(name) for name in HEADERS)
     fixed = 36 + len(str(record.MIN_EVENT_VERSION)) + len("+294276-12-31T23:59:59.999999Z")
     texts = record.MAX_EVENT_TYPE + 3 * record.MAX_TRACE_TEXT + record.MAX_HEADERS_BYTES
-    framing = 61 + 21 + 10 * len(HEADERS) + 20  # batch header, record header, varints: upper bounds
+    names += len("aggregate_type") + len("content-type") + 48 * record.MAX_HEADER_COLUMNS
+    texts += record.MAX_AGGREGATE_TYPE + len(record.BINARY_CONTENT)
+    texts += record.MAX_HEADER_COLUMNS * record.MAX_TRACE_TEXT
+    count = len(HEADERS) + 2 + record.MAX_HEADER_COLUMNS
+    framing = 61 + 21 + 10 * count + 20  # batch header, record header, varints: upper bounds
     largest = record.MAX_AGGREGATE_ID + record.MAX_PAYLOAD_BYTES + names + fixed + texts + framing
     assert largest < 1_048_576, "the producer's default max.request.size"
     assert record.MAX_AGGREGATE_TYPE + len("outbox.event.") <= record.MAX_TOPIC

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from outbox_connectors.connector import profile
+from outbox_connectors.connector import profile, record_format
 from outbox_connectors.connector.profile import render
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.connector.wire_form import deviations, header_names
@@ -68,8 +68,8 @@ DECIDE: list[tuple[str, Change]] = [
     (ROUTER + "tracing.span.context.field", {ROUTER + "tracing.span.context.field": "headers"}),
     (PLACEMENT, {PLACEMENT: None}),
     (PLACEMENT, {PLACEMENT: "event_type:header:eventType"}),
-    (PLACEMENT, {PLACEMENT: profile.PLACEMENT + ",id:header:event_id"}),
-    (PLACEMENT, {PLACEMENT: profile.PLACEMENT.replace("headers:header", "headers:envelope")}),
+    (PLACEMENT, {PLACEMENT: record_format.PLACEMENT + ",id:header:event_id"}),
+    (PLACEMENT, {PLACEMENT: record_format.PLACEMENT.replace("headers:header", "headers:envelope")}),
     ("time.precision.mode", {"time.precision.mode": "connect"}),
     ("topic.naming.strategy", {"topic.naming.strategy": "x.Y"}),
     ("topic.delimiter", {"topic.delimiter": "-"}),
@@ -118,7 +118,7 @@ HARMLESS: list[Change] = [
     {ROUTER + "route.tombstone.on.empty.payload": "true", ROUTER + "table.op.invalid.behavior": "warn"},
     {ROUTER + "table.field.event.type": "anything", ROUTER + "table.json.payload.null.behavior": "ignore"},
     {"transforms.unlisted.type": "x.Y", "predicates.unused.pattern": "${file:/x:y}"},
-    {PLACEMENT: ", ".join(entry.rpartition(":")[0] for entry in profile.PLACEMENT.split(","))},
+    {PLACEMENT: ", ".join(entry.rpartition(":")[0] for entry in record_format.PLACEMENT.split(","))},
 ]
 
 

@@ -372,8 +372,8 @@ def live_columns(outbox: Outbox) -> list[dict[str, Any]]:
             "name": name,
             "type": sql_type,
             "not_null": not nullable,
-            "default": None,
+            "default": default,
             "identity": name == "position",
         }
-        for name, sql_type, nullable in tables._wanted_columns(outbox)
+        for name, sql_type, nullable, default in tables._wanted_columns(outbox)
     ]

@@ -74,7 +74,7 @@ class RabbitMQDestination(Destination):
         from outbox_pipeline.destinations.rabbitmq.producer import ExchangeProducer, SharedExchange
 
         with closing(SharedExchange(self._broker, self.definition.pipeline, on_progress)) as exchange:
-            yield lambda stripe, _: ExchangeProducer(exchange, stripe)
+            yield lambda stripe, _: ExchangeProducer(exchange, stripe, self.definition.outbox.header_columns)
 
     def route(self, event: OutboxEvent) -> dict[str, str]:
         return {

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from outbox_connectors.record import OutboxEvent, Row, wire_time
+from outbox_connectors.record import BINARY_CONTENT, JSON_CONTENT, OutboxEvent, Row, wire_time
 
 MAX_SHORT_STRING: Final = 255  # bytes of a routing key or a property (AMQP 0-9-1, section 4.2.5.3)
 # Properties have to fit into one frame, 131,072 bytes by default; a character takes up to four bytes.
@@ -33,10 +33,11 @@ def routing_key_of(event: Row | OutboxEvent, template: str) -> str:
     )
 
 
-def row_message(row: Row, template: str) -> AmqpMessage:
+def row_message(row: Row, template: str, header_columns: Sequence[str] = ()) -> AmqpMessage:
     """Build the AMQP message for an outbox row, using `template` for the routing key.
 
-    The body and the header values are encoded exactly as in the row's Kafka record.
+    The body and the header values are encoded exactly as in the row's Kafka record. An unset header is left
+    out.
     """
     headers = {
         "aggregate_type": row.aggregate_type,
@@ -44,23 +45,26 @@ def row_message(row: Row, template: str) -> AmqpMessage:
         "event_version": row.event_version,
         "occurred_at": wire_time(row.occurred_at),
     }
-    if row.traceparent is not None:
+    if row.traceparent:
         headers["traceparent"] = row.traceparent
-    if row.causation_id is not None:
+    if row.causation_id:
         headers["causation_id"] = row.causation_id
-    if row.headers is not None:
+    if row.headers and row.headers != "{}":
         headers["headers"] = row.headers
+    for name, text in zip(header_columns, row.header_values, strict=True):
+        if text:
+            headers[name] = text
     body, content_type = _content(row.payload)
     key, timestamp = routing_key_of(row, template), _timestamp(row.occurred_at)
     return AmqpMessage(
-        key, body, row.id, row.event_type, timestamp, content_type, row.correlation_id, headers
+        key, body, row.id, row.event_type, timestamp, content_type, row.correlation_id or None, headers
     )
 
 
 def _content(payload: str | bytes | None) -> tuple[bytes, str | None]:
     if isinstance(payload, str):
-        return payload.encode(), "application/json"
-    return (b"", None) if payload is None else (payload, "application/octet-stream")
+        return payload.encode(), JSON_CONTENT
+    return (b"", None) if payload is None else (payload, BINARY_CONTENT)
 
 
 def _timestamp(printed: str) -> int | None:

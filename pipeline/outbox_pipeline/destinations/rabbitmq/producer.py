@@ -336,8 +336,9 @@ class ExchangeProducer(Producer):
 
     hands_over_unsent = True
 
-    def __init__(self, exchange: SharedExchange, stripe: int) -> None:
+    def __init__(self, exchange: SharedExchange, stripe: int, header_columns: Sequence[str]) -> None:
         super().__init__()
+        self._header_columns = header_columns
         self._exchange, self._stripe = exchange, stripe
         self._batch = 0
         self._delivered: set[str] = set()  # ids already delivered from the current batch
@@ -363,7 +364,8 @@ class ExchangeProducer(Producer):
             raise self._unconfirmed(error) from error
         before = len(self._delivered)
         for waiting in rounds(row for row in rows if row.id not in self._delivered):
-            messages = [row_message(row, self._exchange.broker.routing_key) for row in waiting]
+            routing_key = self._exchange.broker.routing_key
+            messages = [row_message(row, routing_key, self._header_columns) for row in waiting]
             _refuse(rows, {one.message_id: cause for one in messages if (cause := why_unsendable(one))})
             while messages:
                 if self.abandoned.is_set():

@@ -29,7 +29,7 @@ from confluent_kafka import (
 
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import Unreachable
-from outbox_connectors.record import HEADERS
+from outbox_connectors.record import HEADERS, header_column_texts
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_connectors.shared.clients.watermarks import watermarks
@@ -115,8 +115,10 @@ def document(arrived: Arrival) -> dict[str, Any]:
         "written_at": arrived.written_at.isoformat() if arrived.written_at else None,
         "key": text(arrived.key),
     }
-    shown.update({name: arrived.header(name) for name in HEADERS})
-    shown["headers"] = _json_or_text(shown["headers"])
+    shown.update({name: arrived.header(name) or None for name in HEADERS})
+    shown["headers"] = None if shown["headers"] == "{}" else _json_or_text(shown["headers"])
+    if header_columns := header_column_texts(arrived.headers):
+        shown["header_columns"] = header_columns
     shown["payload"] = _payload(arrived.value)
     if arrived.unreadable_headers:
         shown["note"] = UNREADABLE

@@ -17,7 +17,7 @@ import json
 import re
 from binascii import unhexlify
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from hashlib import sha256
 from typing import Final, LiteralString, Self
@@ -85,17 +85,18 @@ class OutboxShape:
     to "type". Columns that the table lacks are left out.
 
     `live` describes every column of the table, keyed by the column's actual name. It is empty if the
-    table has the standard layout.
+    table has the standard layout. `header_columns` are those of the definition.
     """
 
     table: TableName
     columns: Mapping[str, str] = field(default_factory=lambda: {one.name: one.name for one in COLUMNS})
     live: Mapping[str, TableColumn] = field(default_factory=dict)
+    header_columns: tuple[str, ...] = ()
 
     @property
     def names(self) -> list[str]:
         """The actual names of all columns, in order."""
-        return list(self.live or self.columns)
+        return [*(self.live or self.columns), *self.header_columns]
 
     @property
     def id_kind(self) -> IdKind:
@@ -236,7 +237,7 @@ def read(conn: Connection, outbox: Outbox) -> OutboxShape:
 
     Raises Refused if the custom table or a configured column does not exist.
     """
-    return read_table(conn, outbox.table, outbox.columns)
+    return replace(read_table(conn, outbox.table, outbox.columns), header_columns=outbox.header_columns)
 
 
 def read_planned(conn: Connection, outbox: Outbox) -> OutboxShape:

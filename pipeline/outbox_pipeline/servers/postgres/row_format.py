@@ -11,6 +11,8 @@ from psycopg import sql
 from uuid_utils import uuid7
 
 from outbox_connectors.connector import router_records
+from outbox_connectors.connector.profile import render_for_oldest
+from outbox_connectors.connector.record_format import content_type_of
 from outbox_connectors.connector.router_records import RouterRecords
 from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.errors import Refused
@@ -38,9 +40,14 @@ class RowFormat:
         - `{id}`, `{aggregate_id}` and so on: the columns of the outbox (see `OutboxShape.places`).
         - `{rows}`: the source for the FROM clause. The rows come from `table`, by default the outbox.
         - `{payload_on_the_wire}`: the payload as bytes if its column has type bytea, otherwise as text.
+        - `{header_values}`: the end of a select list for a Row; nothing without header columns.
         """
         binary = self.definition.outbox.payload is Payload.BYTEA
+        header_values: sql.Composable = sql.SQL("")
+        if self.shape.header_columns and not self.texts:
+            header_values = sql.SQL(", ARRAY[{}]").format(outbox_shape.column_list(self.shape.header_columns))
         return self.shape.places() | {
+            "header_values": header_values,
             "rows": self.shape.rows(self.texts, table),
             "payload_on_the_wire": sql.SQL("payload" if binary else "payload::text"),
         }
@@ -50,7 +57,7 @@ class RowFormat:
 
         Raises NoRecord if the row cannot be converted. This never happens with the standard format.
         """
-        return row_record(row, self.definition.kafka.topic_of(row.aggregate_type))
+        return row_record(row, self.definition.kafka.topic_of(row.aggregate_type), self.shape.header_columns)
 
     @staticmethod
     def why_undeliverable(row: Row) -> str:
@@ -94,11 +101,14 @@ def read(conn: Connection, definition: Definition) -> RowFormat:
     Raises Refused if the connector's records cannot be reproduced byte for byte.
     """
     shape = outbox_shape.read(conn, definition.outbox)
-    if definition.ownership.our_format:
+    if not definition.has_kafka:
+        return RowFormat(definition, shape)
+    content_type = content_type_of(render_for_oldest(definition))
+    if definition.ownership.all_ours and content_type:
         return RowFormat(definition, shape)
     columns = outbox_shape.read_columns(conn, shape.table)
     for obstacle in router_records.unsupported_parts(definition, columns):
         problem = f"the connector's records cannot be reproduced: {obstacle}"
         raise Refused(problem, where=f"table {shape.table}", remedy=ONLY_THE_CONNECTOR)
-    router = RouterRecords(definition, columns, str(uuid7()))
+    router = RouterRecords(definition, columns, str(uuid7()), content_type)
     return _CustomFormat(definition, shape, router_records.used_columns(definition), router=router)

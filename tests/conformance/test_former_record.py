@@ -1,0 +1,107 @@
+"""A pipeline whose records had null headers is brought up to date while its writers and its backlog stay."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+import pytest
+from psycopg import sql
+
+from conformance.publishers import ConnectedPipeline, connected_pipeline
+from fixtures.stack import Database, Stack
+from outbox_connectors import checks
+from outbox_connectors.connector.drift import drift
+from outbox_connectors.connector.record_format import PLACEMENT
+from outbox_connectors.connector.wire_form import deviations
+from outbox_pipeline import outbox, provision
+from outbox_pipeline.connect import canary
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.operations import audit
+from outbox_pipeline.operations.adopt import record_sample
+from outbox_pipeline.servers.postgres import row_format
+from support.waiting import PATIENCE_SECONDS, until
+
+pytestmark = pytest.mark.slow
+
+OPTIONAL: Final = ("traceparent", "correlation_id", "causation_id", "headers")
+WRITE_NULLS: Final = """
+    INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, payload, occurred_at,
+                        traceparent, correlation_id, causation_id, headers)
+    VALUES (gen_random_uuid(), 'order', '1', %s, 1, '{}', now(), NULL, NULL, NULL, NULL)
+"""
+
+
+def make_former(made: ConnectedPipeline) -> dict[str, str]:
+    """Give table and connector the former record, and return the connector's configuration."""
+    for name in OPTIONAL:
+        made.conn.execute(sql.SQL("ALTER TABLE outbox ALTER {} DROP DEFAULT").format(sql.Identifier(name)))
+    name = made.definition.connect.connector
+    live = made.client.config(name) or {}
+    former = {key: value for key, value in live.items() if "contentType" not in key and "isTomb" not in key}
+    former["transforms"] = "outbox"
+    former["predicates"] = "isOutbox"
+    former["transforms.outbox.table.fields.additional.placement"] = PLACEMENT
+    made.client.stop(name)
+    await_stopped(made)
+    made.client.put_config(name, former)
+    made.client.resume(name)
+    canary.send_and_wait(made.conn, made.definition, timeout_seconds=PATIENCE_SECONDS)
+    return former
+
+
+def await_stopped(made: ConnectedPipeline) -> None:
+    active = "SELECT active FROM pg_replication_slots WHERE slot_name = %s"
+    slot = made.definition.postgres.slot
+    until(lambda: made.conn.execute(active, (slot,)).fetchone() == (False,), "the end of the task")
+
+
+@pytest.mark.parametrize("partition", ["none", "daily"])
+def test_apply_ends_null_headers_and_adds_a_column_behind_a_backlog(
+    stack: Stack, new_database: Callable[[Stack], Database], pipeline_name: str, partition: str
+) -> None:
+    extra = f"outbox: {{partition: {partition}}}\n"
+    with connected_pipeline(stack, new_database(stack), pipeline_name, extra, "order: {}") as made:
+        conn, name = made.conn, made.definition.connect.connector
+        former = make_former(made)
+        conn.execute(WRITE_NULLS, ("Former",))
+        made.read(1)
+        assert drift(made.definition, former, 18) == ()
+        assert deviations(former, made.definition) == ()
+        assert "contract_headers" not in {finding.code for finding in checks.check(former)}
+
+        provision.apply_postgres(Pipeline(conn, made.definition))
+        conn.execute(WRITE_NULLS, ("AfterTheTable",))  # the task has not restarted
+        made.read(2)
+
+        made.client.stop(name)
+        await_stopped(made)
+        conn.execute(WRITE_NULLS, ("Backlog",))
+        table = replace(made.definition.outbox, header_columns=("tenant_id",))
+        pipeline = Pipeline(conn, replace(made.definition, captured=table), print, lambda: made.client)
+        provision.apply(pipeline)
+        made.client.resume(name)
+        conn.execute(WRITE_NULLS, ("FormerWriter",))
+        with conn.transaction():
+            tenant = {"tenant_id": "acme"}
+            outbox.add(conn, {}, aggregate_type="order", aggregate_id=1, event_type="New", header_columns=tenant)
+
+        report = audit.audit(pipeline, settle_seconds=PATIENCE_SECONDS)
+        assert (report.delivered, report.missing, report.unexpected) == (5, 0, 0)
+        headers: dict[bytes | None, object] = {}
+        for arrived in made.read(5 + report.duplicated):
+            headers.setdefault(arrived.record.headers[1][1], arrived.record.headers[4:])
+        empty = (("traceparent", b""), ("correlation_id", b""), ("causation_id", b""), ("headers", b"{}"))
+        order, content_type = ("aggregate_type", b"order"), ("content-type", b"application/json")
+        assert headers == {
+            b"Former": tuple((header, None) for header in OPTIONAL),
+            b"AfterTheTable": empty,
+            b"Backlog": (*empty, order, content_type),
+            b"FormerWriter": (*empty, order, ("tenant_id", b""), content_type),
+            b"New": (*empty, order, ("tenant_id", b"acme"), content_type),
+        }
+        sample = record_sample.newest(made.definition.kafka, [made.definition.kafka.topic_of("order")])
+        rows = row_format.read(conn, pipeline.definition)
+        comparison = record_sample.compare(conn, rows, sample, [sql.Identifier("outbox")])
+        assert comparison == record_sample.SampleComparison(equal=5)

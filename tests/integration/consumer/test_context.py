@@ -1,0 +1,115 @@
+"""What a handler sees of the writer's names and headers, and what the events that it writes inherit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from uuid import UUID
+
+import psycopg
+import pytest
+from confluent_kafka import Message
+
+from fixtures.stack import Database
+from outbox_connectors.definition_file.loading import loads
+from outbox_consumers import Consumer, DurableInbox, Event
+from outbox_pipeline import outbox
+from outbox_pipeline.frameworks import ddl
+from outbox_pipeline.testing import written
+from support import pages
+from unit.connectors.definitions import MINIMAL
+
+ORDER: Any = {"aggregate_type": "order", "aggregate_id": 42, "event_type": "Placed"}
+INVOICE: Any = {"aggregate_type": "invoice", "aggregate_id": 1, "event_type": "Issued"}
+PAGE = "how-to/headers"
+
+
+@pytest.fixture
+def conn(database: Database) -> Iterator[psycopg.Connection]:
+    definition = loads(f"{MINIMAL}\n{pages.code(PAGE, 'yaml')[0]}", source="", environ={})
+    with psycopg.connect(database.conninfo) as conn:
+        conn.execute(ddl.outbox_script(definition).encode())
+        conn.execute(ddl.inbox_script().encode())
+        conn.commit()
+        yield conn
+
+
+@pytest.fixture
+def app(database: Database) -> Consumer:
+    return Consumer("billing", kafka={"bootstrap.servers": "nowhere"}, topics=["t"], dsn=database.conninfo)
+
+
+def context(conn: psycopg.Connection) -> list[tuple[str | None, str | None]]:
+    return [(event.correlation_id, event.causation_id) for event in written(conn)]
+
+
+def test_written_events_inherit_unless_told_otherwise(app: Consumer, conn: psycopg.Connection) -> None:
+    @app.handler("Placed")
+    def placed(conn: psycopg.Connection, event: Event) -> None:
+        assert (event.aggregate_type, event.aggregate_id) == ("order", "42")
+        outbox.add(conn, {}, **INVOICE)
+        outbox.add_many(conn, [outbox.event({}, correlation_id="own", **INVOICE)])
+        outbox.add(conn, {}, correlation_id="", causation_id="", **INVOICE)
+
+    cause = outbox.event({}, correlation_id="checkout-7", **ORDER)
+    assert app.test([cause], conn).processed == 1
+    outbox.add(conn, {}, **INVOICE)
+    assert context(conn) == [("checkout-7", str(cause.id)), ("own", str(cause.id)), (None, None), (None, None)]
+
+
+@pytest.mark.parametrize("correlation_id", [None, b"", b"\xff", b"\0", b"x" * 256])
+def test_without_a_usable_correlation_id_the_cause_begins_the_chain(
+    app: Consumer, conn: psycopg.Connection, correlation_id: bytes | None
+) -> None:
+    @app.handler("Placed")
+    def placed(conn: psycopg.Connection, event: Event) -> None:
+        assert event.aggregate_type == "order"  # from the topic, since the record is of the former form
+        outbox.add(conn, {}, **INVOICE)
+
+    cause = str(outbox.new_id())
+    headers: Any = [("id", cause.encode()), ("event_type", b"Placed"), ("correlation_id", correlation_id)]
+    event = Event._from_message(Message("outbox.event.order", 0, 0, b"42", b"{}", headers))
+    assert app.test([event], conn).processed == 1
+    assert context(conn) == [(cause, cause)]
+
+
+def test_a_batch_has_no_single_cause(app: Consumer, conn: psycopg.Connection) -> None:
+    @app.batch_handler("Placed")
+    def placed(conn: psycopg.Connection, events: list[Event]) -> None:
+        outbox.add(conn, {}, **INVOICE)
+
+    assert app.test([Event("Placed", {}, correlation_id="c")], conn).processed == 1
+    assert context(conn) == [(None, None)]
+
+
+def test_the_chain_goes_on_through_a_job_and_an_asynchronous_handler(
+    app: Consumer, conn: psycopg.Connection, database: Database
+) -> None:
+    jobs, job_id = DurableInbox("mail", dsn=database.conninfo), UUID(int=5)
+
+    @app.handler("Placed")
+    def placed(conn: psycopg.Connection, event: Event) -> None:
+        jobs.put(conn, "Mail", {}, id=job_id)
+
+    @jobs.handler("Mail")
+    async def mail(conn: psycopg.AsyncConnection, event: Event) -> None:
+        await outbox.add_async(conn, {}, **INVOICE)
+
+    assert app.test([Event("Placed", {}, correlation_id="c")], conn).processed == 1
+    conn.commit()
+    jobs.run(until_empty=True)
+    assert context(conn) == [("c", str(job_id))]
+
+
+def test_the_guide_s_handler_notices_an_event_that_comes_after_a_newer_one(
+    app: Consumer, conn: psycopg.Connection
+) -> None:
+    conn.execute(pages.code(PAGE, "sql")[0].encode())
+    write, handle = pages.code(PAGE, "python")[:2]
+    conn.execute("CREATE TABLE orders (id int, status text, version int)")
+    conn.execute("INSERT INTO orders VALUES (42, 'new', 8)")
+    for status in ("paid", "shipped"):
+        exec(write, {"conn": conn, "outbox": outbox, "status": status})
+    exec(handle, {"app": app})
+    assert app.test(written(conn)[::-1], conn).processed == 2
+    assert conn.execute("SELECT * FROM order_status").fetchall() == [("acme", "42", "shipped", 10)]
