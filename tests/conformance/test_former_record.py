@@ -85,7 +85,9 @@ def test_apply_ends_null_headers_and_adds_a_column_behind_a_backlog(
         conn.execute(WRITE_NULLS, ("FormerWriter",))
         with conn.transaction():
             tenant = {"tenant_id": "acme"}
-            outbox.add(conn, {}, aggregate_type="order", aggregate_id=1, event_type="New", header_columns=tenant)
+            outbox.add(
+                conn, {}, aggregate_type="order", aggregate_id=1, event_type="New", header_columns=tenant
+            )
 
         report = audit.audit(pipeline, settle_seconds=PATIENCE_SECONDS)
         assert (report.delivered, report.missing, report.unexpected) == (5, 0, 0)

@@ -33,8 +33,8 @@ def write(conn: Any) -> None:
         outbox.add(conn, {"total": 2}, header_columns={"tenant_id": "acme"}, **fields)
         outbox.add(conn, None, **fields)
         conn.execute(
-            "INSERT INTO outbox VALUES"
-            " (gen_random_uuid(), 'order', '42', 'Placed', 1, '[]', now(), DEFAULT, NULL, NULL, NULL, NULL, NULL)"
+            "INSERT INTO outbox VALUES (gen_random_uuid(), 'order', '42', 'Placed', 1, '[]', now(), DEFAULT,"
+            " NULL, NULL, NULL, NULL, NULL)"
         )
 
 

@@ -161,7 +161,9 @@ def test_jsonb_rows(
             other.read(COUNT + 1), key=lambda one: one.record.headers[0][1] == gone.id.encode()
         )
         check(other.definition.kafka, expected, by_debezium)
-        assert last.record == row_record(gone, other.definition.kafka.topic_of(gone.aggregate_type), HEADER_COLUMNS)
+        assert last.record == row_record(
+            gone, other.definition.kafka.topic_of(gone.aggregate_type), HEADER_COLUMNS
+        )
         assert len(stored(other.conn, "payload::text")) == COUNT
     compare(by_debezium, by_relay)
 
@@ -174,7 +176,9 @@ def test_bytea_rows_of_a_partitioned_outbox_with_heartbeats(
     from_seed: int,
 ) -> None:
     made = rows_of(from_seed, binary=True)
-    relayed = new_relayed(outbox={"payload": "bytea", "partition": "daily", "header_columns": list(HEADER_COLUMNS)}, kafka=KAFKA)
+    relayed = new_relayed(
+        outbox={"payload": "bytea", "partition": "daily", "header_columns": list(HEADER_COLUMNS)}, kafka=KAFKA
+    )
     expected, by_relay = relay(relayed, made, "payload")
     check(relayed.definition.kafka, expected, by_relay)
     extra = "outbox: {payload: bytea, partition: daily, header_columns: [tenant_id, order]}\n"

@@ -54,7 +54,12 @@ def test_written_events_inherit_unless_told_otherwise(app: Consumer, conn: psyco
     cause = outbox.event({}, correlation_id="checkout-7", **ORDER)
     assert app.test([cause], conn).processed == 1
     outbox.add(conn, {}, **INVOICE)
-    assert context(conn) == [("checkout-7", str(cause.id)), ("own", str(cause.id)), (None, None), (None, None)]
+    assert context(conn) == [
+        ("checkout-7", str(cause.id)),
+        ("own", str(cause.id)),
+        (None, None),
+        (None, None),
+    ]
 
 
 @pytest.mark.parametrize("correlation_id", [None, b"", b"\xff", b"\0", b"x" * 256])

@@ -40,7 +40,11 @@ def test_row_event_and_keyword_arguments_have_the_columns() -> None:
     written = [column.name for column in WRITTEN]
     assert list(Row._fields) == [*written, "header_values"]
     assert {field.name for field in fields(OutboxEvent)} == {*written, "header_columns"}
-    assert EventFields.__annotations__.keys() == {*written, "header_columns"} - {"id", "occurred_at", "payload"}
+    assert EventFields.__annotations__.keys() == {*written, "header_columns"} - {
+        "id",
+        "occurred_at",
+        "payload",
+    }
 
 
 def test_one_column_each_becomes_topic_key_and_value() -> None:
