@@ -61,8 +61,12 @@ def await_stopped(made: ConnectedPipeline) -> None:
 def test_apply_ends_null_headers_and_adds_a_column_behind_a_backlog(
     stack: Stack, new_database: Callable[[Stack], Database], pipeline_name: str, partition: str
 ) -> None:
+    upgrade(stack, new_database(stack), pipeline_name, partition)
+
+
+def upgrade(stack: Stack, database: Database, pipeline_name: str, partition: str) -> None:
     extra = f"outbox: {{partition: {partition}}}\n"
-    with connected_pipeline(stack, new_database(stack), pipeline_name, extra, "order: {}") as made:
+    with connected_pipeline(stack, database, pipeline_name, extra, "order: {}") as made:
         conn, name = made.conn, made.definition.connect.connector
         former = make_former(made)
         conn.execute(WRITE_NULLS, ("Former",))

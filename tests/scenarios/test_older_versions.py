@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
 
+from conformance.test_former_record import upgrade
 from fixtures.pipeline_under_watch import QUICK, Scene, applied
-from fixtures.stack import OlderStack
+from fixtures.stack import Database, OlderStack, Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
 from support.version_matrix import selected
@@ -158,3 +159,9 @@ def test_a_deleted_connector_is_recovered(scene: Scene) -> None:
     scene.write()
     recover(scene)
     scene.succeed("plan")
+
+
+def test_the_record_has_the_same_bytes(
+    tour: Scene, new_database: Callable[[Stack], Database], pipeline_name: str
+) -> None:
+    upgrade(tour.stack, new_database(tour.stack), pipeline_name, partition="none")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 from uuid import UUID
@@ -17,6 +18,7 @@ from outbox_pipeline import outbox
 from outbox_pipeline.frameworks import ddl
 from outbox_pipeline.testing import written
 from support import pages
+from support.waiting import until
 from unit.connectors.definitions import MINIMAL
 
 ORDER: Any = {"aggregate_type": "order", "aggregate_id": 42, "event_type": "Placed"}
@@ -102,7 +104,12 @@ def test_the_chain_goes_on_through_a_job_and_an_asynchronous_handler(
 
     assert app.test([Event("Placed", {}, correlation_id="c")], conn).processed == 1
     conn.commit()
-    jobs.run(until_empty=True)
+
+    async def work() -> None:
+        async with jobs.running():
+            await asyncio.to_thread(until, lambda: context(conn), "the job's event")
+
+    asyncio.run(work())
     assert context(conn) == [("c", str(job_id))]
 
 

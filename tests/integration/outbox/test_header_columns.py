@@ -106,9 +106,7 @@ def with_tenant(relayed: Relayed) -> Relayed:
     document = dict(relayed.site.document)
     document["outbox"] = {**document.get("outbox", {}), "header_columns": ["tenant_id"]}
     relayed.path.write_text(json.dumps(document))
-    table = replace(relayed.definition.outbox, header_columns=("tenant_id",))
-    site = replace(relayed.site, definition=replace(relayed.definition, captured=table))
-    return replace(relayed, site=site)
+    return replace(relayed, site=replace(relayed.site, document=document))
 
 
 @pytest.mark.parametrize("declared", ["at first", "later"])
