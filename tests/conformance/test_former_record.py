@@ -20,6 +20,7 @@ from outbox_pipeline.connect import canary
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.adopt import record_sample
+from outbox_pipeline.provision import debezium_connector
 from outbox_pipeline.servers.postgres import row_format
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -78,13 +79,18 @@ def upgrade(stack: Stack, database: Database, pipeline_name: str, partition: str
         provision.apply_postgres(Pipeline(conn, made.definition))
         conn.execute(WRITE_NULLS, ("AfterTheTable",))  # the task has not restarted
         made.read(2)
+        provision.apply(Pipeline(conn, made.definition, print, lambda: made.client))
+        assert (made.client.config(name) or {})["transforms"] == "outbox,contentType"
 
+        canary.send_and_wait(conn, made.definition, timeout_seconds=PATIENCE_SECONDS)
         made.client.stop(name)
         await_stopped(made)
         conn.execute(WRITE_NULLS, ("Backlog",))
         table = replace(made.definition.outbox, header_columns=("tenant_id",))
         pipeline = Pipeline(conn, replace(made.definition, captured=table), print, lambda: made.client)
-        provision.apply(pipeline)
+        assert deviations(made.client.config(name) or {}, pipeline.definition) == ()
+        provision.apply_postgres(pipeline)
+        made.client.put_config(name, debezium_connector.wanted_config(pipeline))
         made.client.resume(name)
         conn.execute(WRITE_NULLS, ("FormerWriter",))
         with conn.transaction():
