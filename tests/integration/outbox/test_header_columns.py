@@ -118,7 +118,7 @@ def test_a_row_keeps_them_in_the_dead_letters_and_the_history(new_relayed: NewRe
         with pytest.raises(Failed, match="no column tenant_id"):
             relayed.carry(Mode.ARCHIVE)
         with relayed.site.admin() as conn:
-            relay_objects.init(conn, relayed.definition, relay_objects.SetUpOptions(4), say=print)
+            relay_objects.init(conn, relayed.definition, relay_objects.SetUpOptions(4), on_progress=print)
     with relayed.connect() as conn:
         event_id = outbox.add(conn, {}, header_columns={"tenant_id": "a"}, allow_autocommit=True, **ORDER)
         conn.execute("ALTER TABLE outbox DROP CONSTRAINT aggregate_type_fits_a_topic")
