@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import click
 from click.shell_completion import CompletionItem
 
-from outbox_connectors.errors import ExitCode, Failed, OutboxError, UsageError
+from outbox_connectors.errors import ExitCode, Failed, OutboxError, Unreachable, UsageError
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_connectors.shared.text.masking import without_passwords
@@ -397,7 +397,12 @@ def as_own_error(error: Exception) -> Exception:
     if "confluent_kafka" in sys.modules:
         from confluent_kafka import KafkaException
 
+        from outbox_pipeline.servers.kafka.offset_reader import LEADER_MOVED
+
         if isinstance(error, KafkaException):
+            if error.args[0].code() in LEADER_MOVED:
+                problem = f"a partition's leader is changing: {error.args[0].str()}"
+                return Unreachable(problem, where="Kafka", remedy="run it again")
             return Failed(error.args[0].str(), where="Kafka", remedy=_DEBUG)
     return error
 
