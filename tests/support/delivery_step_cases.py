@@ -13,9 +13,10 @@ __all__ = ["CASES"]
 def expire_before_a_look(p: OperatedPipeline) -> list[str]:
     """Let the records expire that there are, and return their ids. Each key gets a newer record."""
     group_offsets.expire(p.definition.kafka, p.topic)
-    expired = list(p.written)
     newer = p.write()
     until(lambda: not p.missing(newer), "the newer events")
+    expired = p.missing(list(p.written))  # an earlier event may have been in flight, or sent again
+    assert expired
     return expired
 
 
@@ -25,7 +26,7 @@ def rows_older_than_the_first_look(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("DELETE FROM {table}_checkpoint")
     assert "written off" in follow()
     assert p.missing(expired) == expired
-    del p.written[: len(expired)]
+    p.written[:] = [event_id for event_id in p.written if event_id not in expired]
 
 
 @case("events_unknown", ALL, Mode.CONNECTOR, last=True)
