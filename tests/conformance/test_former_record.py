@@ -18,8 +18,7 @@ from outbox_connectors.connector.wire_form import deviations
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import canary
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit
-from outbox_pipeline.operations.adopt import record_sample
+from outbox_pipeline.operations import audit, record_sample
 from outbox_pipeline.provision import debezium_connector
 from outbox_pipeline.servers.postgres import row_format
 from support.waiting import PATIENCE_SECONDS, until

@@ -79,7 +79,8 @@ def _header_column_upgrades(outbox: Outbox) -> Iterator[str]:
             upgrade = [header_columns.set_default(outbox.table, column)]
         else:
             upgrade = header_columns.add(outbox.table, column)
-        yield template.format(name=table, column=sql.quote(column.name), statements=text_of(upgrade))
+        block = template.format(name=table, column=sql.quote(column.name), statements=text_of(upgrade))
+        yield f"{block.strip()};"
 
 
 def _inbox_steps(table: str, *, webhooks: bool) -> tuple[schema.Step, ...]:

@@ -146,15 +146,16 @@ END $days$
 
 -- name: migration_of_header_column
 -- Change an outbox that is in use unless its column has a default. Writers queue behind this for at most a second, or it fails.
-IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({name}) AND attname = {column} AND atthasdef) THEN
-    DECLARE
-        former_timeout text := current_setting('lock_timeout');
-    BEGIN
+DO $header$
+DECLARE
+    former_timeout text := current_setting('lock_timeout');
+BEGIN
+    IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({name}) AND attname = {column} AND atthasdef) THEN
         PERFORM set_config('lock_timeout', '1s', true);
         {statements}
         PERFORM set_config('lock_timeout', former_timeout, true);
-    END;
-END IF;
+    END IF;
+END $header$
 
 -- name: migration_of_tables
 -- Create what is missing of these tables. If another role owns them, that role keeps them up to date with outboxctl.
