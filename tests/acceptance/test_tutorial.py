@@ -1,5 +1,6 @@
 """The tutorial, followed from top to bottom in an empty folder.
 
+A local stack stands in for Docker's servers; soak_tutorial_on_docker.py follows the page without that change.
 The long form repeats it on each Python with nothing but the wheel installed, and continues with the guides
 that change the tutorial's pipeline.
 """
@@ -21,9 +22,8 @@ from support.run_length import LONG, sized
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect]
 
-STACK = "test-tutorial"  # not the stack of somebody who is following the tutorial
-TUTORIAL = pages.read("tutorial").replace("=tutorial", f"={STACK}").replace("name tutorial", f"name {STACK}")
-_, _, START, *STEPS, CLEAN_UP, _ = TUTORIAL.split("\n## ")
+STACK = "test-tutorial"
+_, _, _, *STEPS, _, _ = pages.read("tutorial").split("\n## ")  # between starting and removing the servers
 
 
 def pythons() -> list[str]:
@@ -40,14 +40,24 @@ def reader(tmp_path: Path) -> Iterator[ReaderTerminal]:
 @pytest.mark.timeout(sized(900, 1800))
 @pytest.mark.parametrize("python", ["clone", *(pythons() if LONG else ())], ids=lambda path: Path(path).name)
 def test_tutorial(reader: ReaderTerminal, python: str) -> None:
-    reader.follow(START)
+    start_servers(reader)
     if python != "clone":
         install_wheel(reader, python)
+    reader.run("outboxctl init shop")
     for step in STEPS:
         reader.follow(step)
     if LONG and python == "clone":
         follow_guides(reader)
-    reader.follow(CLEAN_UP)
+
+
+def start_servers(reader: ReaderTerminal) -> None:
+    """Leave the reader in an empty folder, with servers as the tutorial's first step makes them."""
+    reader.run(f'export OUTBOX_STACK={STACK} CLONE="$PWD"')
+    reader.run("scripts/stack up")
+    reader.run('eval "$(scripts/stack env)"')
+    reader.run("mkdir ~/outbox-tutorial && cd ~/outbox-tutorial")
+    with psycopg.connect(running_stack(STACK).conninfo(), autocommit=True) as conn:
+        conn.execute("DROP DATABASE billing")
 
 
 def install_wheel(reader: ReaderTerminal, python: str) -> None:
