@@ -31,7 +31,7 @@ def commands_of(page: str) -> list[str]:
     return [command.partition("#")[0].strip() for block in marked for command in block.commands()]
 
 
-@pytest.mark.parametrize("page", ["docs/quick-start.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/quick-start.md"])
 def test_the_page_shows_these_commands_and_this_program(page: str) -> None:
     assert commands_of(page)[:4] == [*START, RUN]
     assert f"```python\n{PROGRAM}```" in (ROOT / page).read_text("utf-8")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -77,11 +76,10 @@ def test_commands_run_as_written(shell_environment: dict[str, str], tmp_path: Pa
     assert run.returncode == 0, f"{run.stdout[-1500:]}\n{run.stderr[-3000:]}"
 
 
-def test_first_screen() -> None:
-    """One sentence, the picture, three snippets, the two commands: before the first heading."""
-    first = (ROOT / "README.md").read_text("utf-8").split("\n## ")[0]
-    assert first.count("\n") < 70
-    assert len(re.findall(r"^```python", first, re.M)) == 2
-    assert len(re.findall(r"^```sh", first, re.M)) == 1
-    for sign in ("┌", "make demo", "make test"):
-        assert sign in first
+def test_the_case_is_made_in_a_screen_and_a_half() -> None:
+    """The promise with its limit, the quick start, a slot's output, the comparison and the figures."""
+    case = (ROOT / "README.md").read_text("utf-8").split("\n## What is in it")[0]
+    assert case.count("\n") < 110
+    assert [block.language for block in pages.blocks(case)] == ["sh", "python", "sh", "sh", "text"]
+    for part in ("exactly once", "its PostgreSQL", "your own code", "<!-- measured: readme -->"):
+        assert part in case

@@ -20,7 +20,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
 from outbox_pipeline.cli import status
 from support.free_port import free_port
-from support.pages import blocks, read
+from support.pages import ROOT, blocks, read
 from support.served_watch import served_watch
 from support.waiting import until
 
@@ -93,6 +93,13 @@ def follow(existing: ExistingOutbox, step: str) -> None:
             conn.execute(statement.encode())
 
 
+def first_commands() -> list[str]:
+    """Return what the README and the guide suggest to somebody who only runs Debezium."""
+    readme = blocks((ROOT / "README.md").read_text("utf-8"))
+    (suggestion,) = (block for block in readme if block.mark.endswith(Path(__file__).name))
+    return [*suggestion.commands(), *blocks(read("how-to/watch-debezium"))[0].commands()]
+
+
 def test_verdicts(existing: ExistingOutbox) -> None:
     name, stack = existing.name, existing.database.server
     existing.sql(TUTORIAL)
@@ -113,7 +120,7 @@ def test_verdicts(existing: ExistingOutbox) -> None:
     catalog = existing.sql(CATALOG)
     expect(existing, "unverified", meanwhile=write)
     expect(existing, "unverified", "--slot", name, meanwhile=write)
-    for line in blocks(read("how-to/watch-debezium"))[0].commands():
+    for line in first_commands():
         words = shlex.split(os.path.expandvars(line).replace("inventory", name), comments=True)
         said = existing.run(*words[1:], exits=None).out
         assert ("no_heartbeat" if "doctor" in words else name) in said
@@ -146,7 +153,7 @@ def test_verdicts(existing: ExistingOutbox) -> None:
 
 def take_a_new_snapshot(existing: ExistingOutbox, config: dict[str, str]) -> None:
     name = existing.name
-    stop, *others = blocks(read("how-to/watch-debezium").replace("inventory", name))[1].commands()
+    stop, *others = blocks(read("how-to/watch-debezium").replace("inventory", name))[2].commands()
     existing.run(*stop.split()[1:])
     existing.client.put_config(name, config)
     refused = existing.run("--connector", name, "connectors", "resume", exits=ExitCode.REFUSED).err
@@ -167,7 +174,7 @@ def take_a_new_snapshot(existing: ExistingOutbox, config: dict[str, str]) -> Non
 
     until(arrived, "the row that was written in the gap")
     assert "did not exist" in expect(existing, "events_missing")["cause"]
-    (accept,) = blocks(read("how-to/watch-debezium").replace("inventory", name))[2].commands()
+    (accept,) = blocks(read("how-to/watch-debezium").replace("inventory", name))[3].commands()
     existing.run(*shlex.split(accept)[1:])
     assert "events_missing" not in json.dumps(look(existing, "status"))
 
