@@ -141,7 +141,7 @@ def test_a_loss_stays_until_it_is_accepted(tutorial: TutorialConnector) -> None:
 
     def take_a_new_snapshot() -> None:
         stop, *others = blocks(read("how-to/watch-debezium").replace("inventory", tutorial.name))[
-            1
+            2
         ].commands()[:3]
         tutorial.paste(stop)
         tutorial.drop_slot()
