@@ -97,6 +97,19 @@ def test_links_work_in_the_repository() -> None:
     ] == []
 
 
+def test_no_page_for_users_needs_a_clone() -> None:
+    """A link to a file of the repository is allowed: the site offers it as a download."""
+    path_of_a_clone = re.compile(
+        r"(?<![\w/.-])(?:scripts|tests|examples|connectors|consumers|pipeline)/[\w./-]*"
+    )
+    assert [
+        (page.name, path)
+        for page in (*pages.SITE, *pages.RUNBOOKS)
+        if page.parent.name != "project"
+        for path in path_of_a_clone.findall(re.sub(r"<!--.*?-->", "", page.read_text("utf-8")))
+    ] == []
+
+
 def test_every_guide_is_in_one_group() -> None:
     """Give a new guide a line in docs/how-to/index.md."""
     listed = [page for group in guide_groups.groups().values() for page in group]
