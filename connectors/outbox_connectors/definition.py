@@ -117,8 +117,8 @@ class CaptureShard:
         if name == base:
             return cls(1, 1)
         match = re.fullmatch(rf"{re.escape(base)}_([1-9]\d?)of([1-9]\d?)", name)
-        found = match and cls(int(match[1]), int(match[2]))
-        return found if found and max(2, found.number) <= found.count <= MAX_SHARDS else None
+        shard = match and cls(int(match[1]), int(match[2]))
+        return shard if shard and max(2, shard.number) <= shard.count <= MAX_SHARDS else None
 
 
 class Capture(StrEnum):
@@ -543,8 +543,10 @@ class Definition:
             base = name.removesuffix(separator + self.shard.suffix) if self.shard else name
             return base + separator + shard.suffix if shard else base
 
-        slot, publication = renamed(self.postgres.slot, "_"), renamed(self.postgres.publication, "_")
-        connector, prefix = renamed(self.connect.connector, "-"), renamed(self.connect.topic_prefix, "-")
+        slot = renamed(self.postgres.slot, "_")
+        publication = renamed(self.postgres.publication, "_")
+        connector = renamed(self.connect.connector, "-")
+        prefix = renamed(self.connect.topic_prefix, "-")
         return replace(
             self,
             shard=shard,

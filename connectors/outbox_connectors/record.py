@@ -301,7 +301,8 @@ def partition_of(key: bytes, partitions: int) -> int:
 
 def murmur2(data: bytes) -> int:
     """Compute the hash of `org.apache.kafka.common.utils.Utils.murmur2`, as an unsigned 32-bit number."""
-    m, mask = 0x5BD1E995, 0xFFFFFFFF
+    m = 0x5BD1E995
+    mask = 0xFFFFFFFF
     h = (0x9747B28C ^ len(data)) & mask
     whole = len(data) & ~3
     for at in range(0, whole, 4):

@@ -31,13 +31,13 @@ class BadValue(Exception):
 class ValueType:
     """The type of a value, or of each entry of a list.
 
-    `types` and `schema` describe it in JSON Schema. `check` returns a hint for an invalid text, else "".
+    `types` and `schema` describe it in JSON Schema. `check` returns a hint for an invalid text, else None.
     `remedy` is the hint for a ValueError of `parse`; only a type that has one takes numbers and flags.
     """
 
     types: tuple[str, ...]
     schema: Mapping[str, object]
-    check: Callable[[str], str] = lambda _: ""
+    check: Callable[[str], str | None] = lambda _: None
     remedy: str = ""
     parse: Callable[[str], Any] = str
     section: type | None = None  # the dataclass that a mapping is read into
@@ -82,35 +82,44 @@ def key(
         return field(metadata={Key: declared}, **options)
     if "object" in kind.types:
         return field(default_factory=dict if kind.named else kind.section or dict, metadata={Key: declared})
-    value = () if "array" in kind.types else "" if "<" in default else kind.parse(default.strip('"'))
+    value: object
+    if "array" in kind.types:
+        value = ()
+    elif "<" in default:  # a placeholder: the default is derived from other keys
+        value = ""
+    else:
+        value = kind.parse(default.strip('"'))
     return field(default=value, metadata={Key: declared}, **options)
 
 
 def none_if_absent(declared: Any) -> Any:
     """Make None the value of a key that the file does not set."""
-    declared.default, declared.default_factory = None, MISSING
+    declared.default = None
+    declared.default_factory = MISSING
     return declared
 
 
 def keys_of(cls: type) -> dict[str, Key]:
     """Return the keys that a dataclass declares, by the names of their fields."""
-    found = {
-        name: one.metadata[Key] for name, one in vars(cls)["__dataclass_fields__"].items() if one.metadata
+    keys = {
+        name: declared.metadata[Key]
+        for name, declared in vars(cls)["__dataclass_fields__"].items()
+        if declared.metadata
     }
-    return {name: replace(one, name=one.name or name) for name, one in found.items()}
+    return {name: replace(declared, name=declared.name or name) for name, declared in keys.items()}
 
 
 def section(*classes: type) -> ValueType:
     """Build the type of a mapping with the keys of `classes`, which is read into the first of them."""
-    keys = {one.name: one for cls in classes for one in keys_of(cls).values()}
+    keys = {declared.name: declared for cls in classes for declared in keys_of(cls).values()}
     return ValueType(("object",), {}, section=next(iter(classes), None), keys=keys)
 
 
 def by_aggregate_type(cls: type, defaults: str) -> ValueType:
     """Build the type of one section for each aggregate type, with defaults from the section `defaults`."""
     keys = {
-        name: replace(one, default=one.default and f"<{defaults}.{name}>")
-        for name, one in keys_of(cls).items()
+        name: replace(declared, default=declared.default and f"<{defaults}.{name}>")
+        for name, declared in keys_of(cls).items()
     }
     names = {"pattern": rf"^[a-zA-Z0-9._-]{{1,{record.MAX_AGGREGATE_TYPE}}}$"}
     return ValueType(("object",), {"propertyNames": names}, section=cls, keys=keys, named=True)
@@ -126,7 +135,7 @@ def _text(pattern: str, **rules: Any) -> ValueType:
 
 def matching(pattern: str, usable: str) -> ValueType:
     """Build a string type that must match `pattern`. `usable` is the hint shown for an invalid value."""
-    return _text(pattern, check=lambda text: "" if re.fullmatch(pattern, text) else usable)
+    return _text(pattern, check=lambda text: None if re.fullmatch(pattern, text) else usable)
 
 
 def _enum_or_variable(words: Iterable[str]) -> Mapping[str, object]:
@@ -150,52 +159,52 @@ def whole_number(low: int, high: int) -> ValueType:
     return ValueType(("integer", "string"), schema, remedy="write a whole number", parse=parse)
 
 
-def _is_identifier(name: str) -> str:
+def _check_identifier(name: str) -> str | None:
     usable = 0 < len(name.encode()) <= 63 and "\0" not in name
-    return "" if usable else "use at most 63 bytes"
+    return None if usable else "use at most 63 bytes"
 
 
-def _is_header_column(name: str) -> str:
+def _check_header_column(name: str) -> str | None:
     if record.is_header_column(name):
-        return ""
+        return None
     if re.fullmatch(record.HEADER_COLUMN_PATTERN, name):
         return "PostgreSQL or outboxctl uses this name; choose another one"
     return "use at most 48 lower-case letters, digits and underscores, beginning with a letter"
 
 
-def _is_publication(name: str) -> str:
+def _check_publication(name: str) -> str | None:
     # Debezium passes it to pgoutput inside a comma-separated list of names.
-    usable = not _is_identifier(name) and re.fullmatch(r"\w[\w-]*", name)
-    return "" if usable else "use at most 63 bytes of letters, digits, '_' and '-'"
+    usable = _check_identifier(name) is None and re.fullmatch(r"\w[\w-]*", name)
+    return None if usable else "use at most 63 bytes of letters, digits, '_' and '-'"
 
 
-def is_aggregate_type(name: str) -> str:
-    """Return "" for a valid aggregate type, otherwise a hint."""
+def check_aggregate_type(name: str) -> str | None:
+    """Return a hint for an invalid aggregate type, or None."""
     usable = re.fullmatch(record.AGGREGATE_TYPE_PATTERN, name) and name not in (".", "..")
     if usable and len(name) <= record.MAX_AGGREGATE_TYPE:
-        return ""
+        return None
     return f"use at most {record.MAX_AGGREGATE_TYPE} letters, digits, '.', '_' and '-'"
 
 
-def _is_topic_template(template: str) -> str:
+def _check_topic_template(template: str) -> str | None:
     before, placeholder, after = template.partition(TOPIC_PLACEHOLDER)
     rest = before + after
     room = record.MAX_TOPIC - (record.MAX_AGGREGATE_TYPE if placeholder else 0)
     if rest and not re.fullmatch(r"[a-zA-Z0-9._-]+", rest):
         return "besides the placeholder use letters, digits, '.', '_' and '-'"
-    return "" if len(rest) <= room else f"use at most {room} characters besides the placeholder"
+    return None if len(rest) <= room else f"use at most {room} characters besides the placeholder"
 
 
-def _is_placement(entry: str) -> str:
-    return "" if re.fullmatch(r"[^:,]+(:[^:,]+)?", entry) else "write column or column:name"
+def _check_placement(entry: str) -> str | None:
+    return None if re.fullmatch(r"[^:,]+(:[^:,]+)?", entry) else "write column or column:name"
 
 
-def _is_ssl_mode(mode: str) -> str:
-    return "" if mode in SSL_MODES else nearest(mode, SSL_MODES)
+def _check_ssl_mode(mode: str) -> str | None:
+    return None if mode in SSL_MODES else nearest(mode, SSL_MODES)
 
 
-def is_base_url(url: str) -> str:
-    """Validate a REST API base URL, returning "" if it is valid or a hint describing the expected format."""
+def check_base_url(url: str) -> str | None:
+    """Return a hint for an invalid base URL of a REST API, or None."""
     try:
         parts = urlsplit(url)
         port_ok = parts.port is None or parts.port > 0
@@ -203,13 +212,13 @@ def is_base_url(url: str) -> str:
         return "write http://host:8083 or https://host/path"
     usable = parts.scheme in ("http", "https") and parts.hostname and port_ok
     usable = usable and not parts.query and not parts.fragment and not re.search(r"\s", url)
-    return "" if usable else "write http://host:8083 or https://host/path"
+    return None if usable else "write http://host:8083 or https://host/path"
 
 
 def _connect_url(text: str) -> str:
     if "@" in text:
         raise BadValue("contains a login", "put it under connect.auth")
-    if remedy := is_base_url(text.rstrip("/")):
+    if remedy := check_base_url(text.rstrip("/")):
         raise BadValue("is not usable: {}", remedy)
     return text.rstrip("/")
 
@@ -228,17 +237,17 @@ def _flag(text: str) -> bool:
 
 
 def _some_time(text: str) -> timedelta:
-    if not (found := quantities.duration(text)):
+    if not (duration := quantities.duration(text)):
         raise BadValue("must be longer than 0", DURATION.remedy)
-    return found
+    return duration
 
 
 def _heartbeat_interval(text: str) -> timedelta | None:
     if text.lower() in ("off", "no", "false"):
         return None
-    if not timedelta(seconds=1) <= (found := quantities.duration(text)) <= timedelta(hours=1):
+    if not timedelta(seconds=1) <= (interval := quantities.duration(text)) <= timedelta(hours=1):
         raise BadValue("is out of range", "1s to 1h, or off")
-    return found
+    return interval
 
 
 def _free_from(text: str) -> str:
@@ -268,14 +277,14 @@ SECRET: Final = replace(TEXT, parse=Secret)
 SOME_TEXT: Final = ValueType(("string",), {"minLength": 1})
 TEXTS: Final = ValueType(("array",), {"items": {"type": "string", "minLength": 1}})
 _IDENTIFIER_SCHEMA: Final = {"minLength": 1, "maxLength": 63}
-IDENTIFIER: Final = ValueType(("string",), {**_IDENTIFIER_SCHEMA}, _is_identifier)
+IDENTIFIER: Final = ValueType(("string",), {**_IDENTIFIER_SCHEMA}, _check_identifier)
 IDENTIFIERS: Final = ValueType(
-    ("array",), {"items": {"type": "string", **_IDENTIFIER_SCHEMA}}, _is_identifier
+    ("array",), {"items": {"type": "string", **_IDENTIFIER_SCHEMA}}, _check_identifier
 )
 HEADER_COLUMNS: Final = ValueType(
-    ("array",), {"items": {"type": "string", **_IDENTIFIER_SCHEMA}}, _is_header_column
+    ("array",), {"items": {"type": "string", **_IDENTIFIER_SCHEMA}}, _check_header_column
 )
-PUBLICATION: Final = ValueType(("string",), {**_IDENTIFIER_SCHEMA}, _is_publication)
+PUBLICATION: Final = ValueType(("string",), {**_IDENTIFIER_SCHEMA}, _check_publication)
 
 # The slot's name has `_outbox` appended, and PostgreSQL limits it to 63 of these characters.
 PIPELINE: Final = matching(r"[a-z0-9_]{1,56}", "use at most 56 lower-case letters, digits and underscores")
@@ -288,9 +297,9 @@ TABLE: Final = matching(
 )
 CONNECT_NAME: Final = matching(r"[A-Za-z0-9._-]{1,200}", "use at most 200 letters, digits, '.', '_' and '-'")
 TOPIC_TEMPLATE: Final = _text(
-    r"[a-zA-Z0-9._-]*(\{aggregate_type\})?[a-zA-Z0-9._-]*", check=_is_topic_template
+    r"[a-zA-Z0-9._-]*(\{aggregate_type\})?[a-zA-Z0-9._-]*", check=_check_topic_template
 )
-SSL_MODE: Final = ValueType(("string",), _enum_or_variable(SSL_MODES), _is_ssl_mode)
+SSL_MODE: Final = ValueType(("string",), _enum_or_variable(SSL_MODES), _check_ssl_mode)
 URL: Final = _text(r"https?://[^@\s]+", parse=_connect_url)
 AMQP_URL_PATTERN: Final = r"amqps?://[^\s/?#]+(/[^\s/?#@]{0,255})?"
 EXCHANGE: Final = matching(
@@ -316,7 +325,7 @@ FLAG: Final = ValueType(
     remedy="write true or false",
     parse=_flag,
 )
-PLACEMENTS: Final = ValueType(("array",), TEXTS.schema, _is_placement)
+PLACEMENTS: Final = ValueType(("array",), TEXTS.schema, _check_placement)
 _DURATION_WORDS: Final = (
     r"(\s*(\d+(\.\d+)?\s*(ms|[sS]|[sS]ecs?|[sS]econds?|[mM]|[mM]ins?|[mM]inutes?|[hH]|[hH]ours?"
     r"|[dD]|[dD]ays?|[wW]|[wW]eeks?)\s*)+)"

@@ -406,7 +406,9 @@ class Consumer:
         executor: Executor,
         transactions: NewTransaction,
     ) -> Loop:
-        name, table, group = self.name, bookkeeping.database.table, str(self._settings["group.id"])
+        name = self.name
+        table = bookkeeping.database.table
+        group = str(self._settings["group.id"])
         copies = None
         if self._dead_letter_topic:
             copies = DeadLetterTopic(connection_settings(self._settings), self._dead_letter_topic, group)

@@ -161,7 +161,8 @@ class Event(Generic[Data]):
         event.message = message
         headers = read_headers(message) or []
         event._raw_type = type_of(headers)
-        text, position = header_value(headers, ID_HEADER, 0), event.position
+        text = header_value(headers, ID_HEADER, 0)
+        position = event.position
         event._packed_id, hashed = identity_of(
             text, id_rules.scope_of(position[0]), headers, position, id_rules
         )
@@ -213,8 +214,8 @@ class Event(Generic[Data]):
     @property
     def raw_type(self) -> bytes | None:
         """The event type as undecoded bytes, or None if the record has no type."""
-        found = getattr(self, "_raw_type", _NOT_READ)
-        return type_of(self.record_headers) if found is _NOT_READ else found
+        raw_type = getattr(self, "_raw_type", _NOT_READ)
+        return type_of(self.record_headers) if raw_type is _NOT_READ else raw_type
 
     @property
     def version(self) -> int:
@@ -352,10 +353,10 @@ class Event(Generic[Data]):
         """The JSON object that the writer passed as `headers`; empty if there is none."""
         value = self._header("headers", 7)
         try:
-            found = json.loads(value) if value else {}
+            parsed = json.loads(value) if value else {}
         except (ValueError, RecursionError) as error:
             raise UnreadablePayload(f"the header 'headers' of {self!r} is not JSON: {error}") from None
-        return found if isinstance(found, dict) else {}
+        return parsed if isinstance(parsed, dict) else {}
 
     @property
     def header_columns(self) -> Mapping[str, str]:

@@ -113,8 +113,14 @@ def _shows_event_fields(function: _F) -> _F:
     shown = {name: fields[name] for name in EventFields.__annotations__}
     shown["event_type"] = shown["event_type"].replace(default="")
     shown["header_columns"] = shown["header_columns"].replace(default={})
-    shown |= {name: one for name, one in own.parameters.items() if one.kind is not one.VAR_KEYWORD}
-    order = sorted(shown.values(), key=lambda one: (one.kind, one.default is not one.empty))
+    shown |= {
+        name: parameter
+        for name, parameter in own.parameters.items()
+        if parameter.kind is not parameter.VAR_KEYWORD
+    }
+    order = sorted(
+        shown.values(), key=lambda parameter: (parameter.kind, parameter.default is not parameter.empty)
+    )
     function.__dict__["__signature__"] = own.replace(parameters=order)
     return function
 
@@ -228,7 +234,8 @@ def add(
     not on PostgreSQL or outside a transaction. Also raises UsageError if the payload's type does not match
     its column, or if a header column or the table of dedup keys is missing; the transaction is then aborted.
     """
-    steps = _one(event(payload, event_id=event_id, occurred_at=occurred_at, **fields), dedup_key, keep, table)
+    new_event = event(payload, event_id=event_id, occurred_at=occurred_at, **fields)
+    steps = _steps_for_one(new_event, dedup_key, keep, table)
     transaction = transaction_of(conn, "outbox.add()", allow_autocommit=allow_autocommit, expect_commit=True)
     return run(transaction, steps)
 
@@ -274,7 +281,8 @@ async def add_async(
     **fields: Unpack[EventFields],
 ) -> UUID | None:
     """Write one event in the transaction of an asynchronous connection or session; see `add`."""
-    steps = _one(event(payload, event_id=event_id, occurred_at=occurred_at, **fields), dedup_key, keep, table)
+    new_event = event(payload, event_id=event_id, occurred_at=occurred_at, **fields)
+    steps = _steps_for_one(new_event, dedup_key, keep, table)
     transaction = await async_transaction_of(
         conn, "outbox.add_async()", allow_autocommit=allow_autocommit, expect_commit=True
     )
@@ -296,7 +304,7 @@ def add_many(
 
     Raises EventError for the first invalid event. Raises UsageError in the same cases as `add`.
     """
-    steps = _many(events, keep, table)
+    steps = _steps_for_many(events, keep, table)
     transaction = transaction_of(
         conn, "outbox.add_many()", allow_autocommit=allow_autocommit, expect_commit=True
     )
@@ -313,7 +321,7 @@ async def add_many_async(
     allow_autocommit: bool = False,
 ) -> list[UUID]:
     """Write events in the transaction of an asynchronous connection or session; see `add_many`."""
-    steps = _many(events, keep, table)
+    steps = _steps_for_many(events, keep, table)
     transaction = await async_transaction_of(
         conn, "outbox.add_many_async()", allow_autocommit=allow_autocommit, expect_commit=True
     )
@@ -367,8 +375,10 @@ def statement(
             f"{paramstyle!r} is not a parameter style", remedy=f"use pyformat, {', '.join(forms)}"
         )
     form = forms[paramstyle]
-    text = _PLACEHOLDER.sub(lambda found: form.format(name=found[1], n=next(numbers)), text)
-    return text, values if paramstyle == "named" else tuple(values[name] for name in names)
+    text = _PLACEHOLDER.sub(lambda match: form.format(name=match[1], n=next(numbers)), text)
+    if paramstyle == "named":
+        return text, values
+    return text, tuple(values[name] for name in names)
 
 
 def _in_context(event: OutboxEvent, table: Table) -> OutboxEvent:
@@ -413,7 +423,7 @@ def _removal(ids: list[UUID], table: Table) -> _Statement:
     return _composed(statements.get("remove_events"), table), {"ids": ids, "relay_settings": settings}
 
 
-def _one(event: OutboxEvent, dedup_key: object, keep: bool, table: Table) -> Steps[UUID | None]:
+def _steps_for_one(event: OutboxEvent, dedup_key: object, keep: bool, table: Table) -> Steps[UUID | None]:
     """Validate an event at once, and return the steps that write it."""
     text, values = _insert(_in_context(event, table), table, once=dedup_key is not None)
     if dedup_key is not None:
@@ -434,28 +444,29 @@ def _one(event: OutboxEvent, dedup_key: object, keep: bool, table: Table) -> Ste
 def _key_hash(event: OutboxEvent, key: object) -> bytes:
     """Return what is stored of a dedup key. The aggregate's id is left out: a retry may get a new one."""
     if not isinstance(key, str | UUID) or not str(key).strip():
+        what = "empty" if isinstance(key, str) else f"a {type(key).__name__}"
         raise InvalidField(
-            f"dedup_key is {'empty' if isinstance(key, str) else f'a {type(key).__name__}'}",
+            f"dedup_key is {what}",
             remedy="pass a string or UUID that only the retries of this request share, or None",
         )
     scoped = f"{event.aggregate_type}\0{event.event_type}\0{key}"
     return hashlib.sha256(scoped.encode(errors="surrogatepass")).digest()
 
 
-def _many(events: Iterable[OutboxEvent], keep: bool, table: Table) -> Steps[list[UUID]]:
+def _steps_for_many(events: Iterable[OutboxEvent], keep: bool, table: Table) -> Steps[list[UUID]]:
     """Validate all events at once, and return the steps that write them."""
     events = [_in_context(event, table) for event in events]
     ids = [event.id for event in events]
-    inserting = (
-        [_insert(event, table) for event in events]
-        if isinstance(table, OutboxTable)
-        else _bulk(events, table)
-    )
+    insertions: Iterable[_Statement]
+    if isinstance(table, OutboxTable):
+        insertions = [_insert(event, table) for event in events]
+    else:
+        insertions = _bulk(events, table)
     removal = None if keep else _removal(ids, table)
 
     def steps() -> Steps[list[UUID]]:
-        for one in inserting:
-            yield from _explained(one)
+        for insert in insertions:
+            yield from _explained(insert)
         if removal:
             yield removal
         return ids
@@ -472,7 +483,11 @@ def _bulk(events: list[OutboxEvent], table: str | TableName) -> Iterator[_Statem
             "some payloads are JSON and some are bytes, but a table holds one kind",
             remedy="write them with one call for each table",
         )
-    payload = Payload.JSONB if has_text else Payload.BYTEA if has_bytes else None
+    payload = None  # only tombstones
+    if has_text:
+        payload = Payload.JSONB
+    elif has_bytes:
+        payload = Payload.BYTEA
     header_columns = tuple(sorted({name for _, encoded in checked for name in encoded.header_columns}))
     query = _composed(inserts.add_events(payload, header_columns), table)
     return ((query, _columns(part, header_columns)) for part in _chunks(checked))
@@ -481,12 +496,13 @@ def _bulk(events: list[OutboxEvent], table: str | TableName) -> Iterator[_Statem
 def _chunks(checked: list[tuple[OutboxEvent, Encoded]]) -> Iterator[list[tuple[OutboxEvent, Encoded]]]:
     part: list[tuple[OutboxEvent, Encoded]] = []
     size = 0
-    for pair in checked:
-        part.append(pair)
-        size += len(pair[1].payload or "") + len(pair[1].headers or "")
+    for event, encoded in checked:
+        part.append((event, encoded))
+        size += len(encoded.payload or "") + len(encoded.headers or "")
         if len(part) == CHUNK_ROWS or size > CHUNK_BYTES:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
     if part:
         yield part
 
@@ -518,7 +534,8 @@ def _explained(insert: _Statement) -> Steps[Rows]:
         return (yield insert)
     except Exception as error:
         # Not an EventError, because that would tell the caller that the transaction is still usable.
-        state, message = sqlstate_of(error), str(error).partition("\n")[0]
+        state = sqlstate_of(error)
+        message = str(error).partition("\n")[0]
         if state == errors.UndefinedTable.sqlstate and "_dedup" in message:
             raise UsageError(
                 "the table of dedup keys does not exist", remedy="run outboxctl apply, or your migrations"

@@ -62,20 +62,29 @@ def check(
     `differs` and the severity `ok`.
     """
     view = View(config, debezium, postgres_major, table)
-    found = [finding for rule in _RULES for finding in rule(view)]
-    found = [finding for finding in found if all(has_property(debezium, key) for key in finding.assumes)]
+    findings = [finding for rule in _RULES for finding in rule(view)]
+    findings = [
+        finding for finding in findings if all(has_property(debezium, key) for key in finding.assumes)
+    ]
     if not view.is_for_outbox:
-        found, table = [finding for finding in found if finding.code in _OF_ANY_CONNECTOR], None
-    if not own_format and has_standard_columns(view):
-        found += [finding for rule in table_rules.RULES if table for finding in rule(view, table)]
-    else:
-        found += [finding for rule in table_rules.FOREIGN_RULES if table for finding in rule(view, table)]
-        found = [adapt_remedy(finding, view) for finding in found]
-    found = [replace(one, severity=Severity.OK) if one.kind is FindingKind.DIFFERS else one for one in found]
-    found = [finding for finding in found if not _about_a_reference(finding, view)] + list(_references(view))
+        findings = [finding for finding in findings if finding.code in _OF_ANY_CONNECTOR]
+        table = None
+    is_standard = not own_format and has_standard_columns(view)
+    if table is not None:
+        rules = table_rules.RULES if is_standard else table_rules.FOREIGN_RULES
+        findings += [finding for rule in rules for finding in rule(view, table)]
+    if not is_standard:
+        findings = [adapt_remedy(finding, view) for finding in findings]
+    findings = [
+        replace(finding, severity=Severity.OK) if finding.kind is FindingKind.DIFFERS else finding
+        for finding in findings
+    ]
+    findings = [finding for finding in findings if not _about_a_reference(finding, view)] + list(
+        _references(view)
+    )
     order = (Severity.CRITICAL, Severity.WARNING, Severity.OK)
     kinds = (*FindingKind, None)
-    return sorted(found, key=lambda finding: (order.index(finding.severity), kinds.index(finding.kind)))
+    return sorted(findings, key=lambda finding: (order.index(finding.severity), kinds.index(finding.kind)))
 
 
 # The findings that also hold for a connector of ordinary tables.
@@ -144,7 +153,8 @@ def _references(view: View) -> Iterator[Finding]:
 
 def releases(*, debezium: Version | None, connect: Version | None, has_outbox: bool) -> list[Finding]:
     """Return at most one warning: that the servers are below a floor, or how this Debezium loses rows."""
-    for floor in (WATCHING, PROVISIONING) if has_outbox else (WATCHING,):
+    floors = (WATCHING, PROVISIONING) if has_outbox else (WATCHING,)
+    for floor in floors:
         if shortfall := floor.shortfall(debezium, connect):
             return [mistake("unsupported_version", W, shortfall, floor.remedy, _VERSIONS)]
     losses = [loss.rows for loss in KNOWN_LOSSES if debezium is not None and debezium < loss.fixed_in]
@@ -169,7 +179,7 @@ def retention(definition: Definition, live: Sequence[TopicSpec] = ()) -> list[Fi
     """
     if definition.outbox.prune_expired:
         return []
-    found = []
+    findings = []
     for spec in live or (definition.kafka.defaults, *definition.kafka.aggregates.values()):
         kept = spec.config.get("retention.ms", "-1")
         outbox_ms = round(definition.outbox.retention.total_seconds() * 1000)
@@ -183,8 +193,8 @@ def retention(definition: Definition, live: Sequence[TopicSpec] = ()) -> list[Fi
                 f"set its retention.ms well above {outbox_ms}, or outbox.retention below it; "
                 "or let prune believe the checkpoint, with outbox.prune_expired: true"
             )
-            found.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
-    return found
+            findings.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
+    return findings
 
 
 def worst(findings: list[Finding]) -> Severity:

@@ -18,7 +18,8 @@ from outbox_connectors.connector.versions import mode_without_snapshot
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.record import COLUMNS, Place
 
-W, C = Severity.WARNING, Severity.CRITICAL
+W = Severity.WARNING
+C = Severity.CRITICAL
 MEASURED: Final = "measured on Debezium 3.7.0.Final"
 _CODES: Final = {
     FindingKind.LOSES_EVENTS: (
@@ -130,7 +131,7 @@ def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple
     Some findings only report a harmless difference between a connector's settings and the ones that
     this project uses. These findings are left out unless `everything` is true.
     """
-    return tuple(found for found in findings if everything or found.kind is not FindingKind.DIFFERS)
+    return tuple(finding for finding in findings if everything or finding.kind is not FindingKind.DIFFERS)
 
 
 EMITS_MESSAGE: Final = re.compile(r"pg_logical_emit_message\s*\(\s*(\w+)", re.IGNORECASE)

@@ -92,7 +92,8 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
 
 
 def _prefixes(view: View) -> Iterator[Finding]:
-    include, exclude = view.get("message.prefix.include.list"), view.get("message.prefix.exclude.list")
+    include = view.get("message.prefix.include.list")
+    exclude = view.get("message.prefix.exclude.list")
     if include and exclude:
         cause = "message.prefix.include.list and .exclude.list are mutually exclusive"
         yield mistake("message_prefixes", C, cause, "keep the include list")

@@ -126,7 +126,8 @@ def _predicate(view: View) -> Iterator[Finding]:
 
 def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
     negated = view.get(f"transforms.{alias}.negate").lower() == "true"
-    pattern, tables = view.get(f"predicates.{name}.pattern"), view.tables
+    pattern = view.get(f"predicates.{name}.pattern")
+    tables = view.tables
     if not pattern or len(tables) != 1:
         return
     topic = f"{view.get('topic.prefix')}.{_ESCAPED.sub(_PLAIN, tables[0])}"
@@ -269,7 +270,8 @@ def _payload_type(view: View) -> str:
 
 
 def _value_converter(view: View) -> Iterator[Finding]:
-    converter, kind = view.get("value.converter"), _payload_type(view)
+    converter = view.get("value.converter")
+    kind = _payload_type(view)
     shown = f"value.converter={converter or '(absent)'}"
     as_text = (view.get("binary.handling.mode") or "bytes") != "bytes"
     if converter == CONVERTER:

@@ -75,7 +75,10 @@ def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
         return
     if any(passes_filters(view.config, name) for name in table.partitions):
         # A name with the next number stands for a future partition, which a list of today's would miss.
-        future = (_LAST_DIGIT.sub(lambda digit: str(int(digit[0]) + 1)[-1], one) for one in table.partitions)
+        future = (
+            _LAST_DIGIT.sub(lambda digit: str(int(digit[0]) + 1)[-1], partition)
+            for partition in table.partitions
+        )
         missed = [name for name in (*table.partitions, *future) if not passes_filters(view.config, name)]
         if not missed:
             return

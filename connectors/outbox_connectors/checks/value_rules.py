@@ -241,7 +241,8 @@ def _limits(view: View) -> Iterator[Finding]:
             f"{key} is {delay}, which is more than the recommended 2000: if the previous connection still "
             "holds the slot at a restart, the connector waits this long before it tries again"
         )
-        remedy, kind = f"set {key}=2000", _slow(delay, 10_000)
+        remedy = f"set {key}=2000"
+        kind = _slow(delay, 10_000)
         yield mistake("slot_retry_delay", W, cause, remedy, kind=kind, assumes=(key,))
     key = "errors.max.retries"
     if view.number(key, -1) < 0:
@@ -250,14 +251,16 @@ def _limits(view: View) -> Iterator[Finding]:
     key = "poll.interval.ms"
     if (interval := view.number(key, 500)) > 50:
         cause = f"{key} is above 50 (the default is 500), which delays events"
-        remedy, kind = f"set {key}=10", _slow(interval, 500)
+        remedy = f"set {key}=10"
+        kind = _slow(interval, 500)
         yield mistake("poll_interval", W, cause, remedy, kind=kind, assumes=(key,))
     key = "max.queue.size.in.bytes"
     if view.number(key, 0) <= 0:
         cause = f"{key} is unlimited: large payloads fill the worker's memory"
         remedy = f"set {key}=67108864"
         yield mistake("queue_bytes", W, cause, remedy, "Debezium documentation", assumes=(key,))
-    queue, batch = "max.queue.size", "max.batch.size"
+    queue = "max.queue.size"
+    batch = "max.batch.size"
     if view.number(queue, 8192) <= view.number(batch, 2048):
         cause = f"{queue} must be above {batch}"
         yield mistake("queue_size", C, cause, f"raise {queue}", assumes=(queue, batch))
@@ -313,7 +316,8 @@ def _secrets(view: View) -> Iterator[Finding]:
 
 
 def _tls(view: View) -> Iterator[Finding]:
-    host, mode = view.get("database.hostname"), view.get("database.sslmode") or "prefer"
+    host = view.get("database.hostname")
+    mode = view.get("database.sslmode") or "prefer"
     return sslmode_findings(host, mode, prefix="database.")
 
 
@@ -394,7 +398,8 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
             "identity"
         )
         remedy = f"change it to verify-full, and set {prefix}sslrootcert"
-        source, key = "libpq documentation", f"{prefix}sslmode"
+        source = "libpq documentation"
+        key = f"{prefix}sslmode"
         yield mistake("no_tls", W, cause, remedy, source, assumes=(key,))
 
 

@@ -187,7 +187,8 @@ def matches(pattern: str, text: str) -> bool | None:
 
 def _is_cheap(pattern: str, length: int) -> bool:
     """Return whether matching the pattern against a text of this length needs only limited backtracking."""
-    repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "?|"))
+    repeats = sum(map(pattern.count, "*+{"))
+    choices = sum(map(pattern.count, "?|"))
     if repeats > 20 or _UNUSUAL.search(pattern):
         return False
     return math.comb(length + repeats, repeats) << choices <= _MAX_STEPS

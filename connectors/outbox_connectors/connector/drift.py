@@ -86,8 +86,8 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
     ]
     if len(differing) > (1 - OURS) * len(protecting):
         return ()
-    found = [*_changed(definition, live, wanted, differing, protecting), *_filters(live, wanted)]
-    return tuple(sorted(found, key=lambda one: not one.routes))
+    differences = [*_changed(definition, live, wanted, differing, protecting), *_filters(live, wanted)]
+    return tuple(sorted(differences, key=lambda difference: not difference.routes))
 
 
 def _former_rendering(definition: Definition, wanted: Mapping[str, str]) -> dict[str, str]:
@@ -107,7 +107,7 @@ def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, 
     router = f"transforms.{router_alias(wanted)}."
     known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}
     defaults = not definition.ownership.all_ours
-    return {key: found for key, found in known.items() if defaults or key in wanted}
+    return {key: protection for key, protection in known.items() if defaults or key in wanted}
 
 
 def _changed(

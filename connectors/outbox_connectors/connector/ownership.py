@@ -50,12 +50,13 @@ def why_foreign(definition: Definition, live: Mapping[str, str]) -> str:
 
     Returns an empty string if the connector's identifying properties match the definition.
     """
-    found = foreign_properties(definition, live)
-    if not found:
+    differing = foreign_properties(definition, live)
+    if not differing:
         return ""
-    key, wanted = found[0], render_for_oldest(definition).get(found[0], "")
+    key = differing[0]
+    wanted = render_for_oldest(definition).get(differing[0], "")
     value = shown(key, live[key]) if live.get(key) else "absent"
-    more = f", and {len(found) - 1} more" if len(found) > 1 else ""
+    more = f", and {len(differing) - 1} more" if len(differing) > 1 else ""
     return (
         f"connector {definition.connect.connector} was not created by outboxctl apply: its {key} is {value}, "
         f"but the definition expects {wanted or 'absent'}{more}"
@@ -74,7 +75,8 @@ def why_no_heartbeat(
     allowed only if the value is True. Without the topic, the connector waits forever and delivers no
     more events, although its state is still RUNNING (measured on Debezium 3.7.0.Final).
     """
-    name, topic = definition.connect.connector, definition.heartbeat_topic
+    name = definition.connect.connector
+    topic = definition.heartbeat_topic
     if live is None:
         return f"there is no connector {name}"
     if reason := next(_reasons_against(definition, View(live)), ""):
@@ -114,11 +116,9 @@ def has_heartbeat_table(definition: Definition) -> bool:
 
 
 def _reasons_against(definition: Definition, view: View) -> Iterator[str]:
-    name, wanted, table = (
-        definition.connect.connector,
-        render_for_oldest(definition),
-        definition.heartbeat_table,
-    )
+    name = definition.connect.connector
+    wanted = render_for_oldest(definition)
+    table = definition.heartbeat_table
     for key in ("connector.class", "database.dbname", "slot.name", "topic.prefix"):
         value = view.config.get(key, "")
         if value != wanted[key]:

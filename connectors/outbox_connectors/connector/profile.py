@@ -121,7 +121,8 @@ class _Parts:
 
 
 def _parts(definition: Definition, debezium: Version, postgres_major: int) -> _Parts:
-    ownership, table = definition.ownership, definition.outbox.table
+    ownership = definition.ownership
+    table = definition.outbox.table
     if ownership.our_connector:
         chosen = _chosen(definition, debezium, postgres_major, (table, definition.heartbeat_table))
         of_format = {} if ownership.our_format else format_properties(definition)
@@ -133,7 +134,7 @@ def _parts(definition: Definition, debezium: Version, postgres_major: int) -> _P
     of_format = {"transforms": alias, f"transforms.{alias}.type": ROUTER} | format_properties(definition)
     if of_format[route := f"transforms.{alias}.route.topic.replacement"] == DEFAULT_ROUTE:
         del of_format[route]
-    return _Parts([one for one in chosen if one[0].key.startswith(_SOURCE)], of_format, {}, guarded=())
+    return _Parts([pair for pair in chosen if pair[0].key.startswith(_SOURCE)], of_format, {}, guarded=())
 
 
 def _chosen(
@@ -167,7 +168,8 @@ def _filled(value: str, values: Mapping[str, str]) -> str:
 
 
 def _values(definition: Definition, postgres_major: int, captured: Sequence[TableName]) -> dict[str, str]:
-    login, table = definition.postgres.connector, definition.outbox.table
+    login = definition.postgres.connector
+    table = definition.outbox.table
     heartbeat = definition.heartbeat_table
     return asdict(login.ssl) | {
         "host": login.host,
@@ -246,9 +248,10 @@ def _group(alias: str, include: str, spec: TopicSpec) -> dict[str, str]:
 def reasons(definition: Definition, *, debezium: Version, postgres_major: int) -> tuple[Reason, ...]:
     """Explain every property that `render` returns, in the same order."""
     parts = _parts(definition, debezium, postgres_major)
-    chosen, creation = {prop.key: prop for prop, _ in parts.chosen}, parts.topic_creation
+    chosen = {prop.key: prop for prop, _ in parts.chosen}
+    creation = parts.topic_creation
     own = definition.connect.config
-    found = []
+    explained = []
     for key, value in render(definition, debezium=debezium, postgres_major=postgres_major).items():
         prop = chosen.get(key)
         overridden = key in own
@@ -265,15 +268,15 @@ def reasons(definition: Definition, *, debezium: Version, postgres_major: int) -
             why = prop.why
         protects = prop.protects if prop else key in creation
         set_by = prop.set_by if prop else ""
-        found.append(Reason(key, shown(key, value), why, protects, overridden, set_by))
-    return tuple(found)
+        explained.append(Reason(key, shown(key, value), why, protects, overridden, set_by))
+    return tuple(explained)
 
 
 def protected_overrides(
     definition: Definition, *, debezium: Version, postgres_major: int
 ) -> tuple[Finding, ...]:
     """Return a warning for each `connect.config` override that is unsafe or contradicts the definition."""
-    found = []
+    overrides = []
     own = definition.connect.config
     for prop, value in _parts(definition, debezium, postgres_major).guarded:
         if prop.key not in own or own[prop.key] == value:
@@ -286,10 +289,10 @@ def protected_overrides(
             remedy = f"remove it: outboxctl then sets {value}"
         else:
             continue
-        found.append(
+        overrides.append(
             Finding("protected_override", Severity.WARNING, cause, NextStep(remedy), "event_router.yaml")
         )
-    return tuple(found)
+    return tuple(overrides)
 
 
 def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding, ...]:

@@ -41,7 +41,8 @@ def headers_of(definition: Definition) -> tuple[Placement, ...]:
 
     The `id` header is not included, because the EventRouter always adds it.
     """
-    outbox, placed = definition.outbox, definition.record.headers
+    outbox = definition.outbox
+    placed = definition.record.headers
     if placed is None:
         named = (name for name in HEADERS[1:] if outbox.columns is None or getattr(outbox.columns, name))
         placed = tuple(Placement(outbox.column(name), name) for name in named)
@@ -85,7 +86,8 @@ def format_properties(definition: Definition) -> dict[str, str]:
 
     An empty value means that the property should be left at its default.
     """
-    record, binary = definition.record, definition.outbox.payload is Payload.BYTEA
+    record = definition.record
+    binary = definition.outbox.payload is Payload.BYTEA
     prefix = f"transforms.{router_alias(definition.connect.config)}."
     return {
         **_converter("key", record.key, STRING_CONVERTER),
@@ -134,10 +136,11 @@ def _converter(part: str, encoding: Encoding, plain: str) -> dict[str, str]:
 
 
 def _router_options(definition: Definition) -> dict[str, str]:
-    record, route = definition.record, definition.kafka.topic_of("${routedByValue}")
+    record = definition.record
+    route = definition.kafka.topic_of("${routedByValue}")
     placed = [
-        *(f"{one.column}:header:{one.name}" for one in headers_of(definition)),
-        *(f"{one.column}:envelope:{one.name}" for one in record.envelope),
+        *(f"{placement.column}:header:{placement.name}" for placement in headers_of(definition)),
+        *(f"{placement.column}:envelope:{placement.name}" for placement in record.envelope),
     ]
     columns = {
         option: "" if definition.outbox.column(name) == default else definition.outbox.column(name)

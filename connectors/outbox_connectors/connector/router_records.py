@@ -108,7 +108,7 @@ def _schema_of(value: Any, path: str) -> ConnectSchema | None:
         return {"type": "array", "items": _item_schema(value, path), "optional": True}
     if not isinstance(value, dict):
         return {"type": _type_of(value), "optional": True}
-    members = {name: _schema_of(one, f"{path}.{name}" if path else name) for name, one in value.items()}
+    members = {name: _schema_of(member, f"{path}.{name}" if path else name) for name, member in value.items()}
     if members.get(""):
         raise _NotExpandable(path)  # a field of a schema needs a name
     fields = [{**schema, "field": name} for name, schema in members.items() if schema]
@@ -170,7 +170,8 @@ _SCHEMAS: Final[Mapping[str, tuple[str, str]]] = {
 
 def used_columns(definition: Definition) -> tuple[str, ...]:
     """Return the names of the columns needed to build a Kafka record, excluding the payload column."""
-    record, outbox = definition.record, definition.outbox
+    record = definition.record
+    outbox = definition.outbox
     names = [outbox.column(name) for name in ("id", "aggregate_type", "aggregate_id")]
     names += [placed.column for placed in (*headers_of(definition), *record.envelope)]
     return tuple(dict.fromkeys(name for name in (*names, record.timestamp) if name))
@@ -178,8 +179,10 @@ def used_columns(definition: Definition) -> tuple[str, ...]:
 
 def unsupported_parts(definition: Definition, columns: Mapping[str, TableColumn]) -> Iterator[str]:
     """Yield the reasons why `RouterRecords` cannot reproduce the records of a table."""
-    record, outbox = definition.record, definition.outbox
-    key, payload = outbox.column("aggregate_id"), outbox.column("payload")
+    record = definition.record
+    outbox = definition.outbox
+    key = outbox.column("aggregate_id")
+    payload = outbox.column("payload")
     supported = {name: {*_SCHEMAS, _ZONED, _LOCAL} for name in used_columns(definition)}
     supported[key] = set(_SCHEMAS)
     supported[payload] = {"bytea"} if outbox.payload is Payload.BYTEA else set(_SCHEMAS)
@@ -255,8 +258,10 @@ class RouterRecords:
         return payload is None and not record.envelope
 
     def _value(self, payload: str | bytes | None, values: Mapping[str, Any]) -> bytes | None:
-        record, column = self.definition.record, self.columns[self.definition.outbox.column("payload")]
-        value, schema = _converted(column, payload), _schema(column)
+        record = self.definition.record
+        column = self.columns[self.definition.outbox.column("payload")]
+        value = _converted(column, payload)
+        schema = _schema(column)
         if record.tombstone_on_empty and self._is_tombstone(payload):
             return None
         if record.expand_json and isinstance(value, str):

@@ -76,17 +76,19 @@ def read_connector(text: str, source: str, name: str | None) -> dict[str, Any]:
     except (yaml.YAMLError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         raise UsageError("is not YAML", where=f"{source}:{mark.line + 1}" if mark else source) from None
-    found = [one for one in documents if isinstance(one, dict) and one.get("kind") == KIND]
-    if len(found) > 1:
-        found = [one for one in found if _mapping(one, "metadata").get("name") == name]
-    if len(found) != 1:
+    resources = [
+        document for document in documents if isinstance(document, dict) and document.get("kind") == KIND
+    ]
+    if len(resources) > 1:
+        resources = [document for document in resources if _mapping(document, "metadata").get("name") == name]
+    if len(resources) != 1:
         remedy = "if there are several, give the name of one"
         raise UsageError(f"does not hold exactly one {KIND}", where=source, remedy=remedy)
-    spec = _mapping(found[0], "spec")
+    spec = _mapping(resources[0], "spec")
     config = {key: spec[field] for field, key in _IN_SPEC.items() if field in spec} | _mapping(spec, "config")
-    return {"name": _mapping(found[0], "metadata").get("name"), "config": config}
+    return {"name": _mapping(resources[0], "metadata").get("name"), "config": config}
 
 
 def _mapping(document: Mapping[str, Any], key: str) -> dict[str, Any]:
-    found = document.get(key)
-    return found if isinstance(found, dict) else {}
+    member = document.get(key)
+    return member if isinstance(member, dict) else {}

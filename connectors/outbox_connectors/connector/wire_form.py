@@ -58,15 +58,15 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     since no reader can rely on these in older records either. Performs no I/O.
     """
     view = View(config)
-    found = {
+    by_key = {
         key: _deviation(view, key, "only the worker knows its value")
         for key, value in config.items()
         if holds_reference(value) and _decides(view, key)
     }
     for rule in _RULES:
         for key, changes in rule(view, definition):
-            found.setdefault(key, _deviation(view, key, changes))
-    return tuple(found.values())
+            by_key.setdefault(key, _deviation(view, key, changes))
+    return tuple(by_key.values())
 
 
 # Kafka's transformations that only add to a record, and leave its topic, its key and its headers as they are.
@@ -80,7 +80,7 @@ def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str
     view = View(config)
     types = (f"transforms.{alias}.type" for alias in view.names("transforms"))
     harmless = {key for key in types if view.get(key) in _ADDING}
-    routes = (found for alias in view.routers for found in _routed(view, alias, definition))
+    routes = (route for alias in view.routers for route in _routed(view, alias, definition))
     return next((key for key, _ in (*_chain(view, definition), *routes) if key not in harmless), "")
 
 
@@ -137,7 +137,8 @@ def _connector(view: View, _: Definition) -> _Found:
 
 
 def _converters(view: View, definition: Definition) -> _Found:
-    record, binary = definition.record, definition.outbox.payload is Payload.BYTEA
+    record = definition.record
+    binary = definition.outbox.payload is Payload.BYTEA
     for part, wanted, effect in (
         ("key", record.key, ", which also changes its partition"),
         ("value", record.value, ""),
@@ -216,7 +217,8 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
     yield "table.field.event.schema.version", "", "", "the value has a schema of its own"
     yield "tracing.span.context.field", "", "", "tracing adds headers"
     yield "tracing.with.context.field.only", "true", "true", "tracing adds headers"
-    expand, tombstone = str(record.expand_json).lower(), str(record.tombstone_on_empty).lower()
+    expand = str(record.expand_json).lower()
+    tombstone = str(record.tombstone_on_empty).lower()
     yield "table.expand.json.payload", "false", expand, "JSON expansion does not match record.expand_json"
     if not definition.ownership.our_format:  # in the contract, NULL is a tombstone and no payload is blank
         yield (
@@ -233,7 +235,8 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
 
 def _placed(view: View, alias: str, definition: Definition) -> _Found:
     key = f"transforms.{alias}.table.fields.additional.placement"
-    placed, later = placed_in(view, alias, "header"), later_headers(definition)
+    placed = placed_in(view, alias, "header")
+    later = later_headers(definition)
     headers = tuple(header for header in headers_of(definition) if header in placed or header not in later)
     for place, wanted, changes in (
         ("header", headers, "the headers or their order differ"),

@@ -99,19 +99,20 @@ def _syntax_error(error: yaml.MarkedYAMLError, source: str) -> DefinitionError:
     problem = error.problem or "does not parse"
     remedy = "check indentation, colons and quotes"
     if "\\t" in problem:
-        problem, remedy = "a tab where YAML expects spaces", "indent with spaces"
+        problem = "a tab where YAML expects spaces"
+        remedy = "indent with spaces"
     elif "but got '{'" in problem:
-        problem, remedy = (
-            "an unquoted { inside a {...} mapping or [...] list",
-            "put quotes around any ${...} variable there",
-        )
+        problem = "an unquoted { inside a {...} mapping or [...] list"
+        remedy = "put quotes around any ${...} variable there"
     elif "cannot start any token" in problem:
         remedy = "put the value in quotes"
     elif any(word in problem for word in ("alias", "anchor", "tag")):
         # PyYAML quotes the word here, and an unquoted password may begin with one of these.
-        problem, remedy = "a value begins with *, & or !", "put it in quotes"
+        problem = "a value begins with *, & or !"
+        remedy = "put it in quotes"
     elif isinstance(error, yaml.composer.ComposerError):
-        problem, remedy = "a second document begins here", "one pipeline per file"
+        problem = "a second document begins here"
+        remedy = "one pipeline per file"
     return DefinitionError(f"broken YAML: {problem}", where=where, remedy=remedy)
 
 
@@ -170,16 +171,17 @@ class _Tree:
             members[key.value] = self.node(value)
         for source in merged:
             for name in source.members.keys() - members.keys():
-                members[name], places[name] = source.members[name], source.key_where[name]
+                members[name] = source.members[name]
+                places[name] = source.key_where[name]
         return Members(where, members, places)
 
     def _sources(self, value: yaml.Node) -> list[Members]:
         made = self.node(value)
         sources = list(made.items) if isinstance(made, Items) else [made]
-        found = [source for source in sources if isinstance(source, Members)]
-        if len(found) < len(sources):
+        mappings = [source for source in sources if isinstance(source, Members)]
+        if len(mappings) < len(sources):
             raise DefinitionError("<< merges only mappings", where=made.where)
-        return found
+        return mappings
 
     def _scalar(self, node: yaml.Node, where: str) -> Scalar:
         written: str = node.value
@@ -209,7 +211,8 @@ def load_all(paths: Iterable[Path], environ: Mapping[str, str]) -> DefinitionSet
     rejected: dict[str, DefinitionError] = {}
     for path in paths:
         try:
-            for file in _files_in(path) if os.path.isdir(path) else [path]:
+            in_path = _files_in(path) if os.path.isdir(path) else [path]
+            for file in in_path:
                 files.setdefault(os.path.abspath(file), file)
         except DefinitionError as error:
             rejected[str(path)] = error
@@ -228,13 +231,15 @@ def load_all(paths: Iterable[Path], environ: Mapping[str, str]) -> DefinitionSet
 def _files_in(folder: Path) -> list[Path]:
     """List the YAML files directly in a folder, without hidden ones such as an editor's lock files."""
     try:
-        found = [one for one in folder.iterdir() if one.suffix in SUFFIXES and not one.name.startswith(".")]
+        files = [
+            file for file in folder.iterdir() if file.suffix in SUFFIXES and not file.name.startswith(".")
+        ]
     except OSError as error:
         raise DefinitionError(f"cannot be read: {error.strerror}", where=str(folder)) from None
-    if not found:
+    if not files:
         remedy = "name a definition file, or the folder that holds them"
         raise DefinitionError("has no *.yaml or *.yml file", where=str(folder), remedy=remedy)
-    return sorted(found)
+    return sorted(files)
 
 
 def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> None:
@@ -257,9 +262,9 @@ def _unique_names(definition: Definition) -> Iterator[tuple[str, str]]:
     yield f"pipeline {definition.pipeline}", ""
     if (login := definition.postgres.login) is None:
         return
-    for one in (definition, *definition.shards):
-        yield f"slot {one.postgres.slot}", f"{login.host.lower()}:{login.port}"
-        yield f"connector {one.connect.connector}", definition.connect.url.rstrip("/")
+    for part in (definition, *definition.shards):
+        yield f"slot {part.postgres.slot}", f"{login.host.lower()}:{login.port}"
+        yield f"connector {part.connect.connector}", definition.connect.url.rstrip("/")
 
 
 # Escape, environment variable, reference to one of Connect's config providers, anything else.
@@ -290,7 +295,8 @@ def interpolate(text: str, environ: Mapping[str, str], where: str = "") -> str:
             raise DefinitionError(
                 "'${' does not start a valid variable or reference", where=where, remedy=remedy
             )
-        name, default = match["name"], match["default"]
+        name = match["name"]
+        default = match["default"]
         value = environ.get(name)
         if default is not None:
             return value or default

@@ -81,7 +81,10 @@ class Section:
     ) -> None:
         if not isinstance(node, Members):
             raise DefinitionError(f"{path} must be a mapping, not {_kind_of(node)}", where=node.where)
-        self.keys, self._node, self._path, self._root = keys, node, path, root or self
+        self.keys = keys
+        self._node = node
+        self._path = path
+        self._root = root or self
         for key in node.members:
             if key not in keys:
                 name = self._name(key)
@@ -90,7 +93,8 @@ class Section:
 
     def read(self, cls: type[T], **given: object) -> T:
         """Build a dataclass from the keys that it declares, except for the fields that are `given`."""
-        declared, kind = keys_of(cls), cast(Any, cls)
+        declared = keys_of(cls)
+        kind = cast(Any, cls)
         for field in fields(kind):
             key = declared.get(field.name)
             if key and field.name not in given and (self.has(key.name) or field.default is not None):
@@ -127,7 +131,8 @@ class Section:
 
     def sections(self, key: str) -> Mapping[str, Section]:
         """Return the subsections under `key`, by the names that the user gave them."""
-        outer, keys = self._members(key), self.keys[key].type.keys
+        outer = self._members(key)
+        keys = self.keys[key].type.keys
         nodes = {
             name: _given(node) or Members(outer.key_where[name], {}, {})
             for name, node in outer.members.items()
@@ -165,7 +170,8 @@ class Section:
         return DefinitionError(f"{self._name(key)} is missing", where=self._node.where, remedy="add it")
 
     def _text(self, key: str, required: bool) -> str:
-        node, default = self._get(key), self.keys[key].default
+        node = self._get(key)
+        default = self.keys[key].default
         required = required and default is None
         if node is None:
             if required:
@@ -189,7 +195,8 @@ class Section:
         return scalar.text
 
     def _items(self, key: str) -> Iterator[str]:
-        node, name = self._get(key) or Items("", ()), self._name(key)
+        node = self._get(key) or Items("", ())
+        name = self._name(key)
         if not isinstance(node, Items):
             raise self.fault(key, f"must be a list, not {_kind_of(node)}", "write [a, b]")
         for item in node.items:

@@ -51,7 +51,9 @@ _PER_SHARD: Final = (
 def definition_of(tree: Members, source: str) -> Definition:
     """Build the definition. Raises DefinitionError for the first invalid value."""
     root = Section(tree, value_types.section(Definition).keys)
-    pipeline, postgres, connect = root.value("pipeline"), root.section("postgres"), root.section("connect")
+    pipeline = root.value("pipeline")
+    postgres = root.section("postgres")
+    connect = root.section("connect")
     adopted = connect.value("adopted")
     other = _other_destination(root.section("relay"))
     login = None if other else _login(postgres, adopted)
@@ -67,8 +69,8 @@ def definition_of(tree: Members, source: str) -> Definition:
     )
     if other:
         return _without_connector(root, definition)
-    if found := unshardable_key(definition):
-        raise postgres.fault("shards", f"is not usable: {found[0]}", found[1])
+    if unshardable := unshardable_key(definition):
+        raise postgres.fault("shards", f"is not usable: {unshardable[0]}", unshardable[1])
     return definition
 
 
@@ -76,7 +78,8 @@ def unshardable_key(definition: Definition) -> tuple[str, str] | None:
     """Return a (problem, remedy) pair if `postgres.shards` cannot be used as set; otherwise None."""
     if definition.postgres.shards == 1:
         return None
-    config, last = definition.connect.config, definition.shards[-1].postgres
+    config = definition.connect.config
+    last = definition.shards[-1].postgres
     if not definition.ownership.our_connector:
         return "an adopted connector has only one slot", "keep one shard"
     if definition.record.context_headers:
@@ -92,18 +95,20 @@ def unshardable_key(definition: Definition) -> tuple[str, str] | None:
     return None
 
 
-def _without_connector(root: Section, found: Definition) -> Definition:
+def _without_connector(root: Section, definition: Definition) -> Definition:
     """Validate a definition without Kafka, and return it with its Kafka-only settings cleared."""
-    if found.postgres.shards > 1:
+    if definition.postgres.shards > 1:
         remedy = "remove it; the relay's stripes are set by outboxctl relay --init --stripes"
         raise root.section("postgres").fault("shards", "applies only to connectors", remedy)
-    if not found.ownership.our_format:
-        problem = f"can publish to {found.destination.title} only from the standard table that apply creates"
+    if not definition.ownership.our_format:
+        problem = (
+            f"can publish to {definition.destination.title} only from the standard table that apply creates"
+        )
         raise root.fault("relay", problem, "remove outbox.columns and record")
     return replace(
-        found,
-        connect=replace(found.connect, config={}, preserve={}, adopted=False),
-        watch=replace(found.watch, heartbeat_interval=None, groups=()),
+        definition,
+        connect=replace(definition.connect, config={}, preserve={}, adopted=False),
+        watch=replace(definition.watch, heartbeat_interval=None, groups=()),
     )
 
 
@@ -164,21 +169,21 @@ def _outbox(section: Section) -> Outbox:
 
 
 def _record(section: Section) -> RecordFormat:
-    found = section.read(RecordFormat)
-    if found.value is Encoding.PLAIN and (found.envelope or found.expand_json):
+    record_format = section.read(RecordFormat)
+    if record_format.value is Encoding.PLAIN and (record_format.envelope or record_format.expand_json):
         problem = "produces a structured value, which the plain encoding cannot write"
         raise section.fault(
-            "envelope" if found.envelope else "expand_json", problem, "set record.value: json"
+            "envelope" if record_format.envelope else "expand_json", problem, "set record.value: json"
         )
-    return found
+    return record_format
 
 
 def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
     client = section.value("client")
     if not client.get("bootstrap.servers"):
         raise section.fault("client", "has no bootstrap.servers", 'add bootstrap.servers: "host:9092"')
-    if (found := kafka_refusals.find_problem(client)) is not None:
-        raise section.key_fault("client", found.key, found.problem, found.remedy)
+    if (refusal := kafka_refusals.find_problem(client)) is not None:
+        raise section.key_fault("client", refusal.key, refusal.problem, refusal.remedy)
     template = section.value("topic")
     one_topic = value_types.TOPIC_PLACEHOLDER not in template
     if one_topic and not (may_have_one_topic and template):
@@ -188,7 +193,7 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
     aggregates: dict[str, TopicSpec] = {}
     metrics: dict[str, str] = {}
     for name, part in section.sections("aggregates").items():
-        if remedy := value_types.is_aggregate_type(name):
+        if remedy := value_types.check_aggregate_type(name):
             raise section.key_fault("aggregates", name, "is not usable as an aggregate type", remedy)
         topic = template.replace(value_types.TOPIC_PLACEHOLDER, name)
         # Kafka refuses a topic whose name equals another one's when dots are read as underscores.
@@ -207,36 +212,35 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
 
 
 def _connect(section: Section) -> Connect:
-    found = section.read(Connect)
+    connect = section.read(Connect)
     for key in ("database.password", "database.sslpassword"):
-        if found.config.get(key) and not refers_to_provider(found.config[key]):
+        if connect.config.get(key) and not refers_to_provider(connect.config[key]):
             problem = "would be readable through Connect's REST API"
             raise section.key_fault("config", key, problem, "let Connect resolve it: ${env:VARIABLE}")
-    auth, fault = found.auth, section.section("auth").fault
+    auth = connect.auth
+    fault = section.section("auth").fault
     if auth.bearer and auth.user:
         raise fault("bearer", "and user are both given", "keep one")
     if bool(auth.user) != bool(auth.password):
         raise fault("user" if auth.user else "password", "is given alone", "give user and password")
     if auth.key_file and not auth.cert_file:
         raise fault("key_file", "is given alone", "give cert_file too")
-    if found.preserve and not found.adopted:
+    if connect.preserve and not connect.adopted:
         raise section.fault("preserve", "applies only to an adopted connector", "remove it")
-    for key, preserved in found.preserve.items():
+    for key, preserved in connect.preserve.items():
         if preserved.stored not in (ABSENT, SECRET) and not holds_reference(preserved.stored):
             remedy = f"write {ABSENT}, {SECRET} or a ${{provider:...}} reference"
             raise section.key_fault("preserve", key, "cannot be understood", remedy)
-    return found
+    return connect
 
 
 def _watch(section: Section) -> WatchSection:
-    found = section.read(WatchSection)
-    if found.critical_left > found.warn_left:
-        problem, remedy = (
-            "is longer than watch.warn.seconds_left",
-            "make it shorter, so that the warning comes first",
-        )
+    watch = section.read(WatchSection)
+    if watch.critical_left > watch.warn_left:
+        problem = "is longer than watch.warn.seconds_left"
+        remedy = "make it shorter, so that the warning comes first"
         raise section.section("critical").fault("seconds_left", problem, remedy)
-    return found
+    return watch
 
 
 def _other_destination(section: Section) -> DestinationSettings | None:
@@ -251,7 +255,7 @@ def _other_destination(section: Section) -> DestinationSettings | None:
 
 def _rabbitmq(section: Section) -> RabbitMQ:
     url = _amqp_url(section)
-    found = section.read(
+    rabbitmq = section.read(
         RabbitMQ,
         host=url.hostname or "",
         port=url.port or _AMQP_PORTS[url.scheme],
@@ -260,11 +264,11 @@ def _rabbitmq(section: Section) -> RabbitMQ:
         password=section.value("password") or Secret(unquote(url.password or "")),
         tls=url.scheme == "amqps",
     )
-    if any(len(name.encode()) > _AMQP_NAME_BYTES for name in found.queues):
+    if any(len(name.encode()) > _AMQP_NAME_BYTES for name in rabbitmq.queues):
         raise section.fault("queues", "has a name that is too long", f"AMQP allows {_AMQP_NAME_BYTES} bytes")
-    _check_amqp_login(section, found)
-    _check_management(section, found)
-    return found
+    _check_amqp_login(section, rabbitmq)
+    _check_management(section, rabbitmq)
+    return rabbitmq
 
 
 def _amqp_url(section: Section) -> SplitResult:
@@ -281,21 +285,21 @@ def _amqp_url(section: Section) -> SplitResult:
     raise section.fault("url", "is not usable" if text else "is missing", remedy)
 
 
-def _check_amqp_login(section: Section, found: RabbitMQ) -> None:
-    password = found.password.value
-    if not found.user and (password or not found.cert_file):
+def _check_amqp_login(section: Section, rabbitmq: RabbitMQ) -> None:
+    password = rabbitmq.password.value
+    if not rabbitmq.user and (password or not rabbitmq.cert_file):
         raise section.fault("url", "names no user", "write amqp://user@host, or log in with cert_file alone")
     if refers_to_provider(password) and not secret_reference.REFERENCE.fullmatch(password):
         raise section.fault("password", "cannot be resolved", f"write {secret_reference.FORMS}")
-    if found.key_file and not found.cert_file:
+    if rabbitmq.key_file and not rabbitmq.cert_file:
         raise section.fault("key_file", "is given alone", "give cert_file too")
-    if not found.tls and (found.ca_file or found.cert_file):
+    if not rabbitmq.tls and (rabbitmq.ca_file or rabbitmq.cert_file):
         raise section.fault("url", "does not use TLS, although certificates are set", "write amqps://")
 
 
-def _check_management(section: Section, found: RabbitMQ) -> None:
-    url = found.management_url
-    if url and ("@" in url or value_types.is_base_url(url)):
+def _check_management(section: Section, rabbitmq: RabbitMQ) -> None:
+    url = rabbitmq.management_url
+    if url and ("@" in url or value_types.check_base_url(url)):
         raise section.fault("management_url", "is not usable", "write http://host:15672, without a login")
-    if url and not found.user:
+    if url and not rabbitmq.user:
         raise section.fault("management_url", "needs a login", "put a user name in url, and set a password")

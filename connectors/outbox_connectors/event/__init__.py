@@ -202,7 +202,8 @@ def json_text(name: str, value: object, limit: int) -> str:
     """
     try:
         if isinstance(value, JsonText):
-            text, printed = value.text, jsonb_text(value.text)
+            text = value.text
+            printed = jsonb_text(value.text)
         else:
             text = printed = to_json(value)
             check_round_trip(value, text)

@@ -141,22 +141,26 @@ def _own_reader(cls: type) -> Callable[[str], Any] | None:
         return None
 
 
-def _changed(sent: Any, found: Any, path: str) -> str | None:
+def _changed(sent: Any, read_back: Any, path: str) -> str | None:
     """Return the path of the first value that differs by more than its type, as a UUID and its text do."""
-    if is_payload_class(type(sent)) and is_payload_class(type(found)):
+    if is_payload_class(type(sent)) and is_payload_class(type(read_back)):
         pairs = [
-            (getattr(sent, name, None), getattr(found, name, None), f"{path}.{name}")
+            (getattr(sent, name, None), getattr(read_back, name, None), f"{path}.{name}")
             for name in _written(sent)
         ]
-    elif sent == found or (type(sent) is float and type(found) is Decimal and sent == float(found)):
+    elif sent == read_back or (
+        type(sent) is float and type(read_back) is Decimal and sent == float(read_back)
+    ):
         return None
-    elif isinstance(sent, list | tuple) and isinstance(found, list | tuple) and len(sent) == len(found):
-        pairs = [(one, found[at], f"{path}[{at}]") for at, one in enumerate(sent)]
-    elif isinstance(sent, dict) and isinstance(found, dict) and sent.keys() == found.keys():
-        pairs = [(one, found[key], f"{path}[...]") for key, one in sent.items()]
+    elif (
+        isinstance(sent, list | tuple) and isinstance(read_back, list | tuple) and len(sent) == len(read_back)
+    ):
+        pairs = [(item, read_back[at], f"{path}[{at}]") for at, item in enumerate(sent)]
+    elif isinstance(sent, dict) and isinstance(read_back, dict) and sent.keys() == read_back.keys():
+        pairs = [(item, read_back[key], f"{path}[...]") for key, item in sent.items()]
     else:
         with suppress(TypeError, ValueError):
-            if _encode(sent).replace('+00:00"', 'Z"') == _encode(found).replace('+00:00"', 'Z"'):
+            if _encode(sent).replace('+00:00"', 'Z"') == _encode(read_back).replace('+00:00"', 'Z"'):
                 return None
         return path
     return next(filter(None, starmap(_changed, pairs)), None)
@@ -179,14 +183,15 @@ def _read_foreign(cls: Any, text: str | bytes, path: str = "$") -> Any:
     try:
         return cls.__pydantic_validator__.validate_json(text)
     except import_module("pydantic").ValidationError as error:
-        found = error.errors()[:_SHOWN_ERRORS]
-        lines = (f"{'.'.join([path, *map(str, one['loc'])])}: {one['msg']}" for one in found)
+        details = error.errors()[:_SHOWN_ERRORS]
+        lines = (f"{'.'.join([path, *map(str, detail['loc'])])}: {detail['msg']}" for detail in details)
         raise InvalidPayload("; ".join(lines)) from None
 
 
 def _converter(hint: Any, field: str, known: dict[type, _Convert]) -> _Convert:
     """Build the converter of a type. `known` holds those of dataclasses, which may contain themselves."""
-    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+    origin = typing.get_origin(hint) or hint
+    arguments = typing.get_args(hint)
     if isinstance(hint, typing.NewType) or hasattr(hint, "__value__"):  # or an alias of a `type` statement
         return _converter(getattr(hint, "__supertype__", None) or hint.__value__, field, known)
     if is_payload_class(origin) and not arguments:
@@ -194,12 +199,17 @@ def _converter(hint: Any, field: str, known: dict[type, _Convert]) -> _Convert:
             return lambda value, path: _read_foreign(hint, _encode(_untyped(value, path)), path)
         return known.get(hint) or _dataclass(hint, known)
     if origin is typing.Literal:
-        return partial(_choice, {one.value if isinstance(one, Enum) else one: one for one in arguments})
+        return partial(
+            _choice,
+            {argument.value if isinstance(argument, Enum) else argument: argument for argument in arguments},
+        )
     if simple := _simple(hint):
         return simple
-    inner = [_converter(one, field, known) for one in arguments if one is not Ellipsis]
+    inner = [_converter(argument, field, known) for argument in arguments if argument is not Ellipsis]
     if origin in (typing.Union, types.UnionType):
-        return partial(_union, types.NoneType in arguments, [one for one in inner if one is not _null])
+        return partial(
+            _union, types.NoneType in arguments, [argument for argument in inner if argument is not _null]
+        )
     if origin in (dict, abc.Mapping):
         key_of, member_of = inner or [_untyped, _untyped]
         numbered = arguments[:1] == (int,)  # JSON has only strings as keys
@@ -227,20 +237,26 @@ def _simple(hint: Any) -> _Convert | None:
     }
     if hint in numbers:
         return partial(_parsed, hint, numbers[hint], hint)
-    return _untyped if hint in (Any, object) else _null if hint is types.NoneType else None
+    if hint in (Any, object):
+        return _untyped
+    return _null if hint is types.NoneType else None
 
 
 def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
     fields: dict[str, _Convert] = {}
     given = [field for field in dataclasses.fields(cls) if field.init]
-    required = [one.name for one in given if one.default is one.default_factory is dataclasses.MISSING]
+    required = [
+        member.name for member in given if member.default is member.default_factory is dataclasses.MISSING
+    ]
 
     def convert(value: Any, path: str) -> Any:
         _expect(value, dict, "an object", path)
         for name in required:
             if name not in value:
                 raise InvalidPayload(f"{path}.{name}: is missing")
-        members = {name: one(value[name], f"{path}.{name}") for name, one in fields.items() if name in value}
+        members = {
+            name: member(value[name], f"{path}.{name}") for name, member in fields.items() if name in value
+        }
         try:
             return cls(**members)
         except (ValueError, TypeError, AssertionError) as error:  # of its __post_init__
@@ -315,7 +331,9 @@ def _union(optional: bool, converters: list[_Convert], value: Any, path: str) ->
 
 def _mapping(key_of: _Convert, member_of: _Convert, value: Any, path: str) -> Any:
     _expect(value, dict, "an object", path)
-    return {key_of(key, f"a key of {path}"): member_of(one, f"{path}[...]") for key, one in value.items()}
+    return {
+        key_of(key, f"a key of {path}"): member_of(member, f"{path}[...]") for key, member in value.items()
+    }
 
 
 def _fixed_tuple(converters: list[_Convert], value: Any, path: str) -> Any:
@@ -327,6 +345,6 @@ def _fixed_tuple(converters: list[_Convert], value: Any, path: str) -> Any:
 def _collection(make: Callable[[Iterable[Any]], object], convert: _Convert, value: Any, path: str) -> Any:
     _expect(value, list, "an array", path)
     try:
-        return make([convert(one, f"{path}[{at}]") for at, one in enumerate(value)])
+        return make([convert(item, f"{path}[{at}]") for at, item in enumerate(value)])
     except TypeError:
         raise InvalidPayload(f"{path}: has a member that a set cannot hold") from None

@@ -29,13 +29,13 @@ def load(reference: str) -> Application:
     if not colon or not module_name or not attribute:
         raise UsageError(f"{reference!r} is not module:attribute", remedy="for example, write billing:app")
     module = _module(module_name)
-    found = _attribute(module, attribute)
-    if not isinstance(found, Application):
+    application = _attribute(module, attribute)
+    if not isinstance(application, Application):
         raise UsageError(
-            f"{reference} is a {type(found).__name__}, neither a Consumer nor a DurableInbox",
+            f"{reference} is a {type(application).__name__}, neither a Consumer nor a DurableInbox",
             remedy=_hint(module),
         )
-    return found
+    return application
 
 
 def _module(name: str) -> ModuleType:
@@ -65,12 +65,12 @@ def _set_up_django() -> None:
 
 
 def _attribute(module: ModuleType, path: str) -> object:
-    found: object = module
+    value: object = module
     for name in path.split("."):
-        if not hasattr(found, name):
+        if not hasattr(value, name):
             raise UsageError(f"module {module.__name__} has no {path}", remedy=_hint(module))
-        found = getattr(found, name)
-    return found
+        value = getattr(value, name)
+    return value
 
 
 def _hint(module: ModuleType) -> str:

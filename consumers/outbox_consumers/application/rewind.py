@@ -162,7 +162,8 @@ def _current_offsets(
     starts = recorded[0] if recorded else {}
     current = {}
     for place in committed:
-        topic_id, held = topics.topic_ids[place.topic], topics.offsets[place.topic, place.partition]
+        topic_id = topics.topic_ids[place.topic]
+        held = topics.offsets[place.topic, place.partition]
         if offsets.is_committed_in(place, topic_id):
             offset = place.offset
         elif place.topic in starts:

@@ -77,7 +77,8 @@ class ConsumerTopics:
         while ends:
             records = []
             for message in self.client.consume(BATCH_SIZE, _POLL_SECONDS):
-                partition, error = partition_of(message), message.error()
+                partition = partition_of(message)
+                error = message.error()
                 if error is not None and error.code() != KafkaError._PARTITION_EOF:
                     if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                         raise missing_acl("READ", f"topic {message.topic()}", self.listing.where)

@@ -296,8 +296,12 @@ class DurableInbox(JobApplication):
     def _adding(self, transaction: Joined, jobs: Sequence[tuple[Job, Event]]) -> Steps[int]:
         named = [job.id for job, _ in jobs if job.id is not None]
         fresh: set[Any] = set((yield from claiming(self.name, named, self.table, self._stale)))
-        left = dict.fromkeys(fresh, True)  # of several jobs with the same id, only the first is new
-        new = [(job, event) for job, event in jobs if job.id is None or left.pop(job.id, False)]
+        unused = set(fresh)  # of several jobs with the same id, only the first is new
+        new = []
+        for job, event in jobs:
+            if job.id is None or job.id in unused:
+                unused.discard(job.id)
+                new.append((job, event))
         try:
             if new:
                 yield from self._writer.enqueuing(transaction, [e for _, e in new], [job for job, _ in new])
@@ -363,7 +367,7 @@ class DurableInbox(JobApplication):
     ) -> list[DeadJob]:
         """List dead jobs in the order in which they died."""
         wanted = DeadLetterFilter(consumer=self.name, event_type=event_type, limit=limit)
-        return [dead_job(found, self._layout) for found in find(conn, wanted, self.table, JOB)]
+        return [dead_job(row, self._layout) for row in find(conn, wanted, self.table, JOB)]
 
     def retry(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
         """Put dead jobs back in the queue with their attempt counts reset, and return the number of jobs.

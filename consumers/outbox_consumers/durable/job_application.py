@@ -85,7 +85,8 @@ class MonitoredWorker:
         )
 
     def collect(self) -> Iterator[Metric]:
-        label, health = ["consumer"], self.health()
+        label = ["consumer"]
+        health = self.health()
         jobs = CounterMetricFamily("outbox_durable_jobs", "Jobs by outcome", labels=["consumer", "outcome"])
         for outcome, count in self._counters.document().items():
             jobs.add_metric([self.name, outcome], count)

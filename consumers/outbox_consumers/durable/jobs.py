@@ -118,18 +118,18 @@ class LeasedJob:
     queue: bytes | None = None  # of its key
 
 
-def leased_job(found: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
+def leased_job(row: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
     """Build a LeasedJob from a row."""
-    event = event_of(found, layout)
-    event._attempt = found["attempts"] + 1
+    event = event_of(row, layout)
+    event._attempt = row["attempts"] + 1
     return LeasedJob(
-        found["position"],
-        found["taken"],
-        found["attempts"],
-        found["suspect"],
-        found["priority"],
+        row["position"],
+        row["taken"],
+        row["attempts"],
+        row["suspect"],
+        row["priority"],
         event,
-        found.get("queue"),
+        row.get("queue"),
     )
 
 
@@ -234,10 +234,10 @@ def states(
         cursor.execute(sql.of(table)["durable_status"], {"consumer": consumer})
     except errors.UndefinedTable:
         raise missing(table) from None
-    found: dict[str, dict[str, Count]] = {}
+    by_consumer: dict[str, dict[str, Count]] = {}
     for name, state, jobs, oldest in cursor:
-        found.setdefault(name, {})[state] = Count(jobs, oldest)
-    return found
+        by_consumer.setdefault(name, {})[state] = Count(jobs, oldest)
+    return by_consumer
 
 
 def workers(conn: psycopg.Connection[Any], table: str) -> dict[str, int]:

@@ -107,7 +107,8 @@ class JobsInProgress:
     def take_handled(self) -> list[LeasedJob]:
         """Return the jobs whose handlers have finished. The caller must mark them as done."""
         with self._lock:
-            jobs, self._handled = self._handled, []
+            jobs = self._handled
+            self._handled = []
             return jobs
 
     def take_waiting(self, but: LeasedJob | None = None) -> list[LeasedJob]:
@@ -154,7 +155,8 @@ class LeaseRenewal:
         counters: WorkCounters,
         clock: Callable[[], float],
     ) -> None:
-        table, self._consumer = database.table, database.consumer
+        table = database.table
+        self._consumer = database.consumer
         self._database = database
         self._lease = lease
         self._jobs = jobs
@@ -249,7 +251,8 @@ class LeaseRenewal:
 
     def _extend(self, conn: psycopg.Connection[Any]) -> None:
         """Extend the worker's lease. If the database reports that the lease is lost, stop renewing it."""
-        worker, begun = self._worker, self._clock()
+        worker = self._worker
+        begun = self._clock()
         if worker is not None:
             values = {"worker": worker, "lease": self._lease.seconds}
             alive = conn.execute(self._sql["durable_heartbeat"], values).rowcount == 1
@@ -275,7 +278,8 @@ class LeaseRenewal:
 
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
         """Enforce the time limits of the running jobs, and release those that wait behind slow ones."""
-        worker, now = self._worker, self._clock()
+        worker = self._worker
+        now = self._clock()
         if worker is None:
             return
         try:
@@ -290,7 +294,8 @@ class LeaseRenewal:
             raise
 
     def _release_others(self, conn: psycopg.Connection[Any], worker: int) -> None:
-        waiting, handled = self._jobs.take_waiting(), self._jobs.take_handled()
+        waiting = self._jobs.take_waiting()
+        handled = self._jobs.take_handled()
         if not (waiting or handled):
             return
         with conn.transaction():
@@ -306,7 +311,8 @@ class LeaseRenewal:
         session that it holds is ended, and with it its locks. A thread cannot be ended: if the lease's `kill`
         option is set and the handler is still running after the grace period, the process exits.
         """
-        job, limit = attempt.job, attempt.route.timeout or 0
+        job = attempt.job
+        limit = attempt.route.timeout or 0
         if self._lease.kill and attempt.seconds_overdue(self._clock()) > self._lease.grace:
             log.error("the handler of %r has not returned; ending the process", job.event)
             os._exit(EXIT_OVERDUE)

@@ -58,7 +58,7 @@ class JobQueue(KeyQueues):
         """Lease and return up to `limit` jobs, highest priority first. An unregistered worker gets none."""
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         self._run(cursor, "durable_take", worker=worker, limit=limit)
-        jobs = [leased_job(found, self._layout) for found in cursor.fetchall()]
+        jobs = [leased_job(row, self._layout) for row in cursor.fetchall()]
         return sorted(jobs, key=lambda job: (-job.priority, job.position))
 
     def finish(self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob]) -> int:

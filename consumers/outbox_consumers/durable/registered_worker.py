@@ -122,7 +122,8 @@ class RegisteredWorker(ABC):
         if self._is_registered():
             return
         conn = self._bookkeeping.connection()
-        self._former_id, self._worker_id = self._worker_id or self._former_id, 0
+        self._former_id = self._worker_id or self._former_id
+        self._worker_id = 0
         self.renewal.set_worker(None)
         values = {
             "consumer": self._settings.database.consumer,
@@ -133,13 +134,15 @@ class RegisteredWorker(ABC):
         try:
             if self._former_id:
                 cursor.execute(self._sql["durable_unregister"], {"worker": self._former_id})
-            found = cursor.execute(self._sql["durable_register"], values).fetchone()
+            row = cursor.execute(self._sql["durable_register"], values).fetchone()
         except errors.UndefinedTable:
             raise missing(self._settings.database.table) from None
         self._bookkeeping.commit()
-        assert found is not None
-        self._worker_id, self._former_id, self._registered_conn = found[0], 0, conn
-        self.renewal.label = found[1]
+        assert row is not None
+        self._worker_id = row[0]
+        self._former_id = 0
+        self._registered_conn = conn
+        self.renewal.label = row[1]
         self.renewal.set_worker(self._worker_id)
         self._registered()
 

@@ -36,11 +36,11 @@ def find(
     Each entry has a `kind` and a pagination `cursor` for fetching the entries after it.
     """
     lists = [dead_letter.find(conn, wanted, table, kind, whole=False) for kind in kinds]
-    found = list(heapq.merge(*lists, key=lambda one: one["last_failed_at"]))[: wanted.limit]
+    entries = list(heapq.merge(*lists, key=lambda entry: entry["last_failed_at"]))[: wanted.limit]
     cursor = wanted.after
-    for one in found:
-        one["cursor"] = cursor = cursor_after(one, cursor)
-    return found
+    for entry in entries:
+        entry["cursor"] = cursor = cursor_after(entry, cursor)
+    return entries
 
 
 def states_of(
@@ -50,7 +50,11 @@ def states_of(
 
     Each entry has `consumer`, `state` (applied, queued, parked or dead letter), `at`, `attempts` and `error`.
     """
-    values = {"ids": [UUID(bytes=one) for one in ids], "consumer": consumer, "suffix": sql.PARKED_SUFFIX}
+    values = {
+        "ids": [UUID(bytes=packed_id) for packed_id in ids],
+        "consumer": consumer,
+        "suffix": sql.PARKED_SUFFIX,
+    }
     statement = sql.of(table)["trace_event"]
     return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
@@ -66,10 +70,10 @@ def cursor_after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
 
 
 def read_whole(
-    conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str
+    conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str
 ) -> Iterator[dict[str, Any]]:
     """Yield each entry from `find` with its payload and headers, skipping entries deleted since then."""
-    for entry in found:
+    for entry in entries:
         for whole in dead_letter.find(
             conn, DeadLetterFilter(position=entry["position"]), table, entry["kind"]
         ):
@@ -77,31 +81,31 @@ def read_whole(
 
 
 def retry(
-    conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str, rate: float = 0
+    conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str, rate: float = 0
 ) -> None:
-    """Retry the dead letters and dead jobs in `found`, so that they are tried again.
+    """Retry the dead letters and dead jobs in `entries`, so that they are tried again.
 
     Does not commit. Consumers pick up the entries about a second after the caller commits. Entries
     with the same key keep their order.
 
     `rate` is the number of entries to release to consumers per second, or 0 for no limit.
     """
-    for kind, positions in _positions(found):
+    for kind, positions in _positions(entries):
         dead_letter.retry(conn, positions, table, rate, kind)
 
 
-def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str) -> None:
-    """Delete the dead letters and permanently failed jobs listed in `found`.
+def discard(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str) -> None:
+    """Delete the dead letters and permanently failed jobs listed in `entries`.
 
     The inbox still treats the deleted events as handled. Does not commit.
     """
-    for kind, positions in _positions(found):
+    for kind, positions in _positions(entries):
         dead_letter.discard(conn, positions, table, kind)
 
 
-def _positions(found: Sequence[dict[str, Any]]) -> Iterator[tuple[str, list[int]]]:
+def _positions(entries: Sequence[dict[str, Any]]) -> Iterator[tuple[str, list[int]]]:
     for kind in (EVENT, JOB):
-        if positions := [one["position"] for one in found if one["kind"] == kind]:
+        if positions := [entry["position"] for entry in entries if entry["kind"] == kind]:
             yield kind, positions
 
 
@@ -118,14 +122,14 @@ class DeadJob:
     traceback: str | None = None
 
 
-def dead_job(found: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
+def dead_job(row: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
     """Build a DeadJob from a row."""
     return DeadJob(
-        found["position"],
-        event_of(found, layout),
-        found["attempts"],
-        found["first_failed_at"],
-        found["last_failed_at"],
-        found["error"],
-        found["traceback"],
+        row["position"],
+        event_of(row, layout),
+        row["attempts"],
+        row["first_failed_at"],
+        row["last_failed_at"],
+        row["error"],
+        row["traceback"],
     )

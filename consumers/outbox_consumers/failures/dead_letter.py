@@ -180,8 +180,10 @@ def row(
     store as it is.
     """
     topic, partition, offset = event.position
-    key, headers = event.raw_key, event.record_headers
-    raw_type, unicode = event.raw_type or b"", _stores_unicode(conn)
+    key = event.raw_key
+    headers = event.record_headers
+    raw_type = event.raw_type or b""
+    unicode = _stores_unicode(conn)
     event_type = _escaped(raw_type.decode("utf-8", "backslashreplace"), unicode)
     if event_type.encode() != raw_type or (headers and headers[-1][0] == _EXACT_TYPE):
         headers = [*headers, (_EXACT_TYPE, raw_type)]
@@ -226,20 +228,18 @@ def _escaped(text: str, unicode: bool) -> str:
     return text.replace("\0", "\\x00").encode("utf-8" if unicode else "ascii", "backslashreplace").decode()
 
 
-def event_of(found: dict[str, Any], layout: RecordLayout | None = None) -> Event:
+def event_of(row: dict[str, Any], layout: RecordLayout | None = None) -> Event:
     """Rebuild an event from a table row, using the stored id and type."""
-    identifier = found["event_id"]
+    identifier = row["event_id"]
     packed = identifier.bytes if isinstance(identifier, UUID) else bytes(identifier)
-    headers: Headers = [((_bytes(name) or b"").decode(), _bytes(value)) for name, value in found["headers"]]
-    key: Any = headers.pop()[1] if headers and headers[-1][0] == _RECORD_KEY else found["key"]
-    kind: Any = (
-        headers.pop()[1] if headers and headers[-1][0] == _EXACT_TYPE else found["event_type"].encode()
-    )
-    message = Message(found["topic"], found["partition"], found["offset"], key, found["payload"], headers)
-    if layout is None or not found["topic"]:  # jobs added by `put` have no topic and use the native layout
+    headers: Headers = [((_bytes(name) or b"").decode(), _bytes(value)) for name, value in row["headers"]]
+    key: Any = headers.pop()[1] if headers and headers[-1][0] == _RECORD_KEY else row["key"]
+    kind: Any = headers.pop()[1] if headers and headers[-1][0] == _EXACT_TYPE else row["event_type"].encode()
+    message = Message(row["topic"], row["partition"], row["offset"], key, row["payload"], headers)
+    if layout is None or not row["topic"]:  # jobs added by `put` have no topic and use the native layout
         return Event._from_stored(message, packed, kind)
     event = MappedEvent(message, layout)
-    event.restore(packed, kind, found["key"])
+    event.restore(packed, kind, row["key"])
     return event
 
 

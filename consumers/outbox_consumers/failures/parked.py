@@ -117,13 +117,13 @@ class Parked:
         self._queues.activate_due(conn)
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         values = {"consumer": self._name, "delay": self._taken_seconds}
-        found = cursor.execute(self._sql["parked_take"], values, prepare=False).fetchone()
-        if found is None:
+        row = cursor.execute(self._sql["parked_take"], values, prepare=False).fetchone()
+        if row is None:
             return None
-        event = event_of(found, self._layout)
-        event._attempt = found["attempts"] + 1
-        history = FailureHistory(found["attempts"], 0, found["created_at"])
-        return ParkedEvent(found["position"], found["taken"] - 1, event, history)
+        event = event_of(row, self._layout)
+        event._attempt = row["attempts"] + 1
+        history = FailureHistory(row["attempts"], 0, row["created_at"])
+        return ParkedEvent(row["position"], row["taken"] - 1, event, history)
 
     def identified(self, stored: Event) -> Event:
         """Return a parked event ready for handling.
@@ -175,22 +175,24 @@ def _fence(parked: ParkedEvent) -> dict[str, int]:
 # -- Administration: retry, discard ------------------------------------------------------------------------
 
 
-def retry(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str) -> None:
-    """End the delay of the parked events in `found`. They keep their order per key. Does not commit."""
-    values = {"positions": [one["position"] for one in found]}
+def retry(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str) -> None:
+    """End the delay of the parked events in `entries`. They keep their order per key. Does not commit."""
+    values = {"positions": [entry["position"] for entry in entries]}
     cursor_of(conn).execute(sql.of(table)["parked_retry"], values)
 
 
 def discard(
-    conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str
+    conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str
 ) -> list[dict[str, Any]]:
-    """Delete the parked events in `found`, and return those that were still parked. Does not commit.
+    """Delete these parked events, and return those that were still parked. Does not commit.
 
     Later events of their keys follow. Their ids stay in the inbox, so the events count as handled.
     """
-    cursor, values = cursor_of(conn), {"positions": [one["position"] for one in found]}
-    gone = cursor.execute(sql.of(table)["parked_discard"], values).fetchall()
-    queues = {"consumers": [one[1] for one in gone], "queues": [one[2] for one in gone]}
-    cursor.execute(sql.of(table)["parked_sort_again"], queues)
-    positions = {one[0] for one in gone}
-    return [one for one in found if one["position"] in positions]
+    cursor = cursor_of(conn)
+    values = {"positions": [entry["position"] for entry in entries]}
+    deleted = cursor.execute(sql.of(table)["parked_discard"], values).fetchall()
+    consumers = [consumer for _, consumer, _ in deleted]
+    queues = [queue for _, _, queue in deleted]
+    cursor.execute(sql.of(table)["parked_sort_again"], {"consumers": consumers, "queues": queues})
+    positions = {position for position, _, _ in deleted}
+    return [entry for entry in entries if entry["position"] in positions]

@@ -268,7 +268,8 @@ async def _until_readable(pgconn: pq.abc.PGconn, cancellations: list[asyncio.Can
     """Wait until `get_result` does not block (libpq docs, Asynchronous Command Processing)."""
     loop = asyncio.get_running_loop()
     while pgconn.is_busy():
-        socket, ready = pgconn.socket, asyncio.Event()
+        socket = pgconn.socket
+        ready = asyncio.Event()
         unsent = pgconn.flush()
         loop.add_reader(socket, ready.set)
         if unsent:

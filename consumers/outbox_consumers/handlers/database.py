@@ -235,8 +235,8 @@ def qualified(conn: psycopg.Connection[Any], table: str) -> str:
     if "." in table:
         return table
     wanted = {"table": sql.table(table).as_string(None)}
-    found = cursor_of(conn).execute(sql.get("find_schema"), wanted).fetchone()
-    return table if found is None or "." in found[0] else f"{found[0]}.{table}"
+    row = cursor_of(conn).execute(sql.get("find_schema"), wanted).fetchone()
+    return table if row is None or "." in row[0] else f"{row[0]}.{table}"
 
 
 def _unreachable(error: psycopg.OperationalError) -> Unreachable:
@@ -300,39 +300,39 @@ def _check(conn: psycopg.Connection[Any], database: Database) -> None:
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     tables = {kind: name.as_string(None) for kind, name in sql.tables(database.table).items()}
     names = {"inbox": tables["inbox"], "tables": [*tables.values()], "journal": tables["journal"]}
-    found = cursor.execute(sql.get("check_server"), names).fetchone()
-    assert found is not None
-    if found["standby"] or found["read_only"]:
+    server = cursor.execute(sql.get("check_server"), names).fetchone()
+    assert server is not None
+    if server["standby"] or server["read_only"]:
         raise ReadOnlyDatabase(
-            "the database is a standby" if found["standby"] else "the session is read only",
+            "the database is a standby" if server["standby"] else "the session is read only",
             where=f"Consumer({database.consumer!r})",
             remedy="add target_session_attrs=read-write to the dsn, or point it at the primary",
         )
-    _check_inbox(found, database.table)
-    if found["row_security"]:
+    _check_inbox(server, database.table)
+    if server["row_security"]:
         row_security.check_consumer(conn, database.table, database.consumer)
-    if found["synchronous_commit"] in ("off", "local"):
+    if server["synchronous_commit"] in ("off", "local"):
         log.warning(
-            "synchronous_commit is %s; setting it to on for this session", found["synchronous_commit"]
+            "synchronous_commit is %s; setting it to on for this session", server["synchronous_commit"]
         )
-        found["synchronous_commit"] = "on"
+        server["synchronous_commit"] = "on"
     if not database.pooler:
-        commit = {"synchronous_commit": found["synchronous_commit"]}
+        commit = {"synchronous_commit": server["synchronous_commit"]}
         cursor.execute(sql.get("set_session"), database.timeouts | commit)
 
 
-def _check_inbox(found: dict[str, Any], table: str) -> None:
-    if found["missing"]:
-        raise inbox_missing(_unquoted(found["missing"]))
-    if found["key"] != ["event_id", "consumer"]:
-        key = ", ".join(found["key"]) or "none"
+def _check_inbox(server: dict[str, Any], table: str) -> None:
+    if server["missing"]:
+        raise inbox_missing(_unquoted(server["missing"]))
+    if server["key"] != ["event_id", "consumer"]:
+        key = ", ".join(server["key"]) or "none"
         raise InboxUnusable(
             f"table {table} has the primary key ({key}), but an inbox needs (event_id, consumer)",
             remedy="use a different table, or recreate this one with outboxctl inbox init",
         )
-    if found["refused"]:
+    if server["refused"]:
         raise InboxDenied(
-            f"missing rights on {_unquoted(found['refused'])}: SELECT, INSERT, UPDATE and DELETE are needed"
+            f"missing rights on {_unquoted(server['refused'])}: SELECT, INSERT, UPDATE and DELETE are needed"
             " (the journal table needs only SELECT and INSERT)",
             remedy="run outboxctl inbox init --grant <this role>",
         )

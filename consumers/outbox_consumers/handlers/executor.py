@@ -126,7 +126,8 @@ class Executor:
 
         It is cancelled with `caller`. Without one it is the library's own work, which is never cancelled.
         """
-        call, ended = Call(asynchronous=True), threading.Event()
+        call = Call(asynchronous=True)
+        ended = threading.Event()
         self._start_task(call, function, ended.set)
         while not ended.wait(CHECK_SECONDS):
             if self._event_loop().is_closed():

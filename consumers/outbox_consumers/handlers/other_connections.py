@@ -98,7 +98,8 @@ def _watch(connection: Any, **_: object) -> None:
 
 
 def _inspect(execute: Callable[..., Any], statement: object, values: object, many: bool, context: Any) -> Any:
-    running, connection = RUNNING.get(), context["connection"]
+    running = RUNNING.get()
+    connection = context["connection"]
     if running is not None and connection is not running[1].django_connection and writes(str(statement)):
         event_type, transaction = running
         if transaction.django_connection is not None:

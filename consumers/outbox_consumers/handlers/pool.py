@@ -133,7 +133,8 @@ class Pool:
                 reason = " ".join(str(error).split())
                 log.warning("handlers go on with %d connection(s): %s", len(self._open), reason)
                 return
-            requests, self._requests = self._requests, []
+            requests = self._requests
+            self._requests = []
             for request in requests:
                 request.future.set_exception(error)
 

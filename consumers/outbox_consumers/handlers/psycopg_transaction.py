@@ -231,7 +231,8 @@ class PsycopgTransaction(HandlerTransaction):
         The task must leave the socket before it is closed: the event loop would otherwise take the next
         socket with that number for this one, and not watch it.
         """
-        now, pooled = asyncio.get_running_loop().time, self.pooled()
+        now = asyncio.get_running_loop().time
+        pooled = self.pooled()
         deadline = now() + CANCEL_SECONDS
         while conn.users and self._status() == Status.ACTIVE and now() < deadline:
             with suppress(psycopg.Error, OSError, asyncio.CancelledError):
@@ -344,7 +345,8 @@ async def _sleep(seconds: float) -> None:
 
 async def _until_done(future: Future[Any]) -> None:
     """Wait for a future of another thread. A cancellation of this task leaves it alone."""
-    loop, done = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    done = asyncio.Event()
 
     def wake(_: object) -> None:
         with suppress(RuntimeError):  # the loop is closed

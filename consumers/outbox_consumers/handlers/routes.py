@@ -226,15 +226,15 @@ def _payload_class(route: Route, declared: str | type) -> type | None:
                 remedy="import it at run time, at the top of the module",
             ) from None
         annotated = None
-    found = annotated if isinstance(declared, str) else declared
-    if found is not None and annotated is not None and not issubclass(found, annotated):
+    payload_class = annotated if isinstance(declared, str) else declared
+    if payload_class is not None and annotated is not None and not issubclass(payload_class, annotated):
         raise UsageError(
-            f"the handler of {found.__name__} takes an Event[{annotated.__name__}]",
+            f"the handler of {payload_class.__name__} takes an Event[{annotated.__name__}]",
             remedy="name the same class in both places",
         )
-    if found is not None:
-        reader_of(found)  # a class that cannot be read is refused now, not at its first event
-    return found
+    if payload_class is not None:
+        reader_of(payload_class)  # a class that cannot be read is refused now, not at its first event
+    return payload_class
 
 
 def _annotated_class(function: Callable[..., object]) -> type | None:
@@ -248,8 +248,8 @@ def _annotated_class(function: Callable[..., object]) -> type | None:
     ]
     if get_origin(hint) is not Event and get_args(hint):
         hint = get_args(hint)[0]
-    found = get_args(hint)[0] if get_origin(hint) is Event else None
-    return found if is_payload_class(found) else None
+    argument = get_args(hint)[0] if get_origin(hint) is Event else None
+    return argument if is_payload_class(argument) else None
 
 
 def generator_refused(route: Route) -> UsageError:

@@ -71,8 +71,8 @@ def _span(tracer: Tracer, attributes: Attributes, attempt: Attempt) -> Iterator[
 
 
 def _context(event: Event) -> Context:
-    found = event.record_headers
-    values = {name: header_value(found, name, place) for name, place in _CONTEXT_HEADERS.items()}
+    record_headers = event.record_headers
+    values = {name: header_value(record_headers, name, place) for name, place in _CONTEXT_HEADERS.items()}
     carrier = {name: value.decode(errors="replace") for name, value in values.items() if value}
     return _propagator.extract(carrier, Context())
 

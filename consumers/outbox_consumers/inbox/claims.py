@@ -195,12 +195,14 @@ def claiming(
     if isinstance(given, Mapping):
         raise TypeError("claim() was given a mapping: pass the id itself, or a list of ids")
     many = isinstance(given, Iterable) and not isinstance(given, str | bytes | bytearray | memoryview)
+    items = given if many else [given]
     wanted: dict[bytes, Any] = {}
-    for one in given if many else [given]:
+    for item in items:
         if record is None:
-            wanted.setdefault(_packed(one, scope), one)
+            wanted.setdefault(_packed(item, scope), item)
         else:
-            message, layout = as_message(one), foreign_layout(record)
+            message = as_message(item)
+            layout = foreign_layout(record)
             if layout is None or not layout.holds_no_event(message.value()):
                 event = read_event(message, IdentityRules(scope=scope or {}), layout)
                 wanted.setdefault(event._packed_id, event)
@@ -210,26 +212,37 @@ def claiming(
         if sqlstate_of(error) in _MISSING:
             raise inbox_missing(table) from None
         raise
-    new = [one for packed, one in wanted.items() if packed in fresh]
+    new = [item for packed, item in wanted.items() if packed in fresh]
     return set(new) if record is None else new
 
 
 def _new_ids(consumer: str, wanted: Mapping[bytes, object], table: str, stale: OnStale) -> Steps[set[bytes]]:
-    rows = (yield _statement("claim", consumer, table, list(wanted))) if wanted else []
-    fresh = {row[0] for row in rows}
-    if stale != "process" and (old := _old(fresh)):
-        found = yield sql.of(table)["read_window"], {"consumer": consumer}
-        if lost := [one for one in old if found and _forgotten(one, wanted[one], found[0][0])]:
-            yield _statement("give_back", consumer, table, list(fresh) if stale == "stop" else lost)
-            if stale == "stop":
-                raise stale_event(f"event {UUID(bytes=lost[0])}")
-            fresh.difference_update(lost)
-    return fresh
+    if not wanted:
+        return set()
+    rows = yield _statement("claim", consumer, table, list(wanted))
+    claimed = {row[0] for row in rows}
+    if stale == "process":
+        return claimed
+    old = _old(claimed)
+    if not old:
+        return claimed
+    rows = yield sql.of(table)["read_window"], {"consumer": consumer}
+    if not rows:
+        return claimed
+    window = rows[0][0]
+    stale_ids = [packed_id for packed_id in old if _forgotten(packed_id, wanted[packed_id], window)]
+    if not stale_ids:
+        return claimed
+    if stale == "stop":
+        yield _statement("give_back", consumer, table, list(claimed))
+        raise stale_event(f"event {UUID(bytes=stale_ids[0])}")
+    yield _statement("give_back", consumer, table, stale_ids)
+    return claimed.difference(stale_ids)
 
 
 def giving_back(consumer: str, table: str, ids: Iterable[UUID]) -> tuple[bytes, dict[str, object]]:
     """Return the statement that releases claims, and its values."""
-    return _statement("give_back", consumer, table, [one.bytes for one in ids])
+    return _statement("give_back", consumer, table, [event_id.bytes for event_id in ids])
 
 
 def _statement(name: str, consumer: str, table: str, ids: Sequence[bytes]) -> tuple[bytes, dict[str, object]]:
@@ -243,7 +256,7 @@ def _old(ids: Iterable[bytes]) -> list[bytes]:
     committed the new window by then.
     """
     limit = first_id(datetime.now(UTC) - MARGIN / 2).bytes
-    return [one for one in ids if one < limit and is_stale(one, limit)]
+    return [packed_id for packed_id in ids if packed_id < limit and is_stale(packed_id, limit)]
 
 
 def _forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
@@ -329,8 +342,8 @@ class Inbox:
         """Return those of some new events that the inbox may have forgotten."""
         if not _old([event._packed_id for event in events]):
             return []
-        found = statements.execute(self._sql["read_window"], {"consumer": self._consumer}, prepare=True)
-        window = (found[0][0] if found else None) or b""
+        windows = statements.execute(self._sql["read_window"], {"consumer": self._consumer}, prepare=True)
+        window = (windows[0][0] if windows else None) or b""
         return [event for event in events if _forgotten(event._packed_id, event, window)]
 
     def claim(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:

@@ -114,8 +114,8 @@ class KeyQueues:
         if not new:
             return 0
         queues = list(dict.fromkeys(queue for _, queue in new))
-        found = self._run(cursor, "durable_find_heads", queues=queues).fetchall()
-        heads = {queue: head for queue, (head,) in zip(queues, found, strict=True) if head is not None}
+        head_rows = self._run(cursor, "durable_find_heads", queues=queues).fetchall()
+        heads = {queue: head for queue, (head,) in zip(queues, head_rows, strict=True) if head is not None}
         locked: dict[int, bool] = {}
         if heads:
             locked = dict(self._run(cursor, "durable_lock_heads", positions=list(heads.values())).fetchall())

@@ -245,7 +245,8 @@ def prune(conn: psycopg.Connection[Any], table: str, consumer: str, before: date
     Runs in the caller's transaction, and needs no more rights than a consumer has. Repeat it until it returns
     0. UUIDv7 ids from the day of `before` on stay, so that the partitions of those days are not read.
     """
-    first, behind = _ids_of(before.date())[0], _ids_of(datetime.now(UTC).date())[1]
+    first = _ids_of(before.date())[0]
+    behind = _ids_of(datetime.now(UTC).date())[1]
     values = {"consumer": consumer, "before": before, "first": first, "behind": behind}
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     ((deleted, newest),) = cursor.execute(sql.of(table)["prune_inbox"], values, prepare=False)

@@ -33,7 +33,7 @@ def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: b
     """
     if not consumers:
         return ()
-    found: list[Step] = []
+    planned: list[Step] = []
     for suffix in _SUFFIXES + (("_worker",) if jobs else ()):
         name = table + suffix
         ends = ("", sql.PARKED_SUFFIX) if suffix == "_job" else ("",)
@@ -45,17 +45,17 @@ def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: b
                 create, name, _policy_of(role), role=sql.role(role), consumers=names
             )
         statements.append(sql.compose("enable_row_security", table, table=sql.table(name)))
-        found.append(Step("policies", f"on {name}", b";\n".join(map(bytes.rstrip, statements)).decode()))
-    return tuple(found)
+        planned.append(Step("policies", f"on {name}", b";\n".join(map(bytes.rstrip, statements)).decode()))
+    return tuple(planned)
 
 
 def check_roles(conn: psycopg.Connection[Any], table: str, roles: Sequence[str]) -> None:
     """Raise UsageError if any of the roles would bypass the inbox's row-level security policies."""
     values = {"roles": list(roles), "table": sql.table(table).as_string(None)}
-    found = cursor_of(conn).execute(sql.get("find_unrestrictable_roles"), values).fetchone()
-    if found:
+    row = cursor_of(conn).execute(sql.get("find_unrestrictable_roles"), values).fetchone()
+    if row:
         raise UsageError(
-            f"role {found[0]} cannot be restricted: it has BYPASSRLS or the rights of the owner of {table}",
+            f"role {row[0]} cannot be restricted: it has BYPASSRLS or the rights of the owner of {table}",
             remedy="run the consumer with a role of its own",
         )
 

@@ -107,7 +107,7 @@ def _filled(name: str, table: str, /, **parts: Composable) -> str:
 
 def _journal_rights(table: str, role: str) -> str:
     revoke, grant = (
-        _filled(one, table, role=sql.role(role)) for one in ("revoke_journal_changes", "grant_journal")
+        _filled(name, table, role=sql.role(role)) for name in ("revoke_journal_changes", "grant_journal")
     )
     return f"{revoke.rstrip()};\n{grant}"
 
@@ -128,8 +128,8 @@ def relation(table: str, step: Step) -> Identifier:
 def existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) -> set[Step]:
     """Return the steps whose table, partition, index or view exists already."""
     names = {relation(table, step).as_string(None): step for step in todo if step.kind in RELATIONS}
-    found = cursor_of(conn).execute(sql.get("find_tables"), {"tables": list(names)})
-    return {names[name] for (name,) in found}
+    rows = cursor_of(conn).execute(sql.get("find_tables"), {"tables": list(names)})
+    return {names[name] for (name,) in rows}
 
 
 def build_indexes(

@@ -124,7 +124,8 @@ class Embedded:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run during the block. An error ends it as in an asyncio.TaskGroup, and is raised as it is."""
-        block, interrupted = asyncio.current_task(), False
+        block = asyncio.current_task()
+        interrupted = False
         assert block is not None
 
         def interrupt(run: asyncio.Task[None]) -> None:
@@ -133,7 +134,8 @@ class Embedded:
                 log.critical("%s has stopped and handles no more events: %s", self._name, error)
                 interrupted = block.cancel()
 
-        inside, run = False, asyncio.create_task(self.run(), name=f"outbox {self._name}")
+        inside = False
+        run = asyncio.create_task(self.run(), name=f"outbox {self._name}")
         run.add_done_callback(interrupt)
         try:
             await self._start_of(run)
@@ -146,7 +148,8 @@ class Embedded:
                 run.cancel()
                 raise
         finally:
-            inside, self._ending = False, True
+            inside = False
+            self._ending = True
             if interrupted:
                 block.uncancel()
             await _end_of(run)

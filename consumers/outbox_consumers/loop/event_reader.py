@@ -113,7 +113,8 @@ class EventReader:
                 headers = None
             # Fast path for native outbox records. It is inlined because it runs for every event.
             if headers.__class__ is list and len(headers) > 1:
-                (first, text), (second, raw_type) = headers[0], headers[1]
+                (first, text) = headers[0]
+                (second, raw_type) = headers[1]
                 route = handlers.get(raw_type) if second == usual_type and first == ID_HEADER else None
                 if route is not None and text.__class__ is bytes and len(text) == 36:
                     event = new(Event)

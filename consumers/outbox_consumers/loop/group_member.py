@@ -99,16 +99,18 @@ class GroupMember:
     ) -> None:
         # Called inside `fetch`, while offsets can still be stored for the partitions that are being revoked.
         self.before_revoking: Callable[[Collection[Partition]], None] | None = None
-        self._without_timer = settings.get("group.protocol") == "consumer"
-        self._watch = CommitWatch(commit_timeout if self._without_timer else math.inf, time.monotonic)
+        self._consumer_protocol = settings.get("group.protocol") == "consumer"
+        self._commit_watch = CommitWatch(
+            commit_timeout if self._consumer_protocol else math.inf, time.monotonic
+        )
         self._paused_by_stall = False
-        self._request_at = 0.0
+        self._next_commit_request = 0.0
         self._topics = list(topics)
         self._where = f"Kafka at {settings.get('bootstrap.servers')}"
         self._counters = counters
-        self._user_commit: Callable[..., None] | None = settings.get("on_commit")
+        self._user_on_commit: Callable[..., None] | None = settings.get("on_commit")
         # Without a logger the client writes to stderr, in a format of its own.
-        self._settings = {"logger": log} | settings | {"on_commit": self._committed}
+        self._settings = {"logger": log} | settings | {"on_commit": self._on_commit}
         self._client: Consumer | None = None
         self._changed: list[Partition] = []
         self._paused: set[Partition] = set()
@@ -116,19 +118,19 @@ class GroupMember:
         self._to_resume: set[Partition] = set()
         self._offsets = offsets
         self._listing: TopicListing  # set by `open`
-        self._incremental = self._without_timer or "cooperative" in settings.get(
+        self._incremental = self._consumer_protocol or "cooperative" in settings.get(
             "partition.assignment.strategy", ""
         )
         self._fetching = False  # stays true after an exception, which may have lost records
         self._fatal: Failed | None = None  # met in a callback, raised by the next fetch
-        self._check_at = 0.0
+        self._next_check = 0.0
         self._deleted: set[str] = set()  # at the last check; their next records may be of a successor
         self._failed_checks = 0  # in a row
         self._first_topics: list[str] = []  # checked while no partition is assigned
         self._rejoin_at = math.inf
-        self._next: dict[Partition, int] = {}  # the stored offset, or -1, of each partition that may be read
+        self._stored: dict[Partition, int] = {}  # the offset, or -1, of each partition that may be read
         self._unstored: dict[Partition, Message] = {}  # the last record returned, until it is stored
-        self._suspects: dict[Partition, int | None] = {}  # maybe out of range; the offset that Kafka refused
+        self._maybe_out_of_range: dict[Partition, int | None] = {}  # with the offset that Kafka refused
 
     def check_settings(self) -> None:
         """Raise Failed if the client rejects a property. Needs no broker."""
@@ -164,7 +166,7 @@ class GroupMember:
         try:
             if topics is not None:
                 self._offsets.open(client, self._listing, self._settings["group.id"], topics)
-            client.subscribe(self._topics, self._assigned, self._revoked, self._revoked)
+            client.subscribe(self._topics, self._on_assign, self._on_revoke, self._on_revoke)
         except BaseException as error:
             self.close()
             if isinstance(error, psycopg.OperationalError):
@@ -178,9 +180,11 @@ class GroupMember:
 
     def _rejoin(self) -> None:
         """Replace the client: it cannot seek in a partition whose offset it has given up."""
-        self._forget([*self._next])
+        self._forget([*self._stored])
         self.close()
-        self._rejoin_at, self._paused, self._paused_before = math.inf, set(), set()
+        self._rejoin_at = math.inf
+        self._paused = set()
+        self._paused_before = set()
         self._to_resume.clear()
         self._join()
 
@@ -195,7 +199,7 @@ class GroupMember:
             raise self._fatal
         if time.monotonic() >= self._rejoin_at:
             self._rejoin()
-        client = self._required()
+        client = self._open_client()
         self._pause_while_commits_stall(client)
         self._fetching = True
         first = client.poll(timeout)
@@ -205,49 +209,54 @@ class GroupMember:
         # consume() leaves out records of revoked partitions; the record of poll() has to be checked here.
         if first is not None and partition_of(first) not in self._changed[before:]:
             messages.insert(0, first)
-        if [error for error in map(Message.error, messages) if error is not None]:
-            messages = [message for message in messages if not self._failed(message)]
-        places: Any = zip(map(Message.topic, messages), map(Message.partition, messages), strict=True)
-        last = dict(zip(places, messages, strict=True))
+        if any(error is not None for error in map(Message.error, messages)):
+            messages = self._without_errors(messages)
+        partitions: Any = zip(map(Message.topic, messages), map(Message.partition, messages), strict=True)
+        last = dict(zip(partitions, messages, strict=True))
         self._unstored |= last
         self._fetching = False
-        if time.monotonic() >= self._check_at or any(topic in self._deleted for topic, _ in last):
-            self._check(client)
-        if last.keys() <= self._next.keys():
+        if time.monotonic() >= self._next_check or any(topic in self._deleted for topic, _ in last):
+            self._check_topics_and_offsets(client)
+        if last.keys() <= self._stored.keys():
             return messages
-        return [message for message in messages if partition_of(message) in self._next]
+        return [message for message in messages if partition_of(message) in self._stored]
 
-    def _check(self, client: Consumer) -> None:
-        self._check_at = time.monotonic() + CHECK_SECONDS
+    def _check_topics_and_offsets(self, client: Consumer) -> None:
+        self._next_check = time.monotonic() + CHECK_SECONDS
         try:
             self._store_positions(client)
-            assigned = {topic for topic, _ in self._next}
+            assigned = {topic for topic, _ in self._stored}
             topics = self._listing.described(assigned or self._first_topics[:1], CHECK_SECONDS * 2)
             self._failed_checks = 0
             self._deleted = assigned - topics.keys()
             changed = {
                 name for name in assigned & topics.keys() if topics[name][0] != self._offsets.topic_ids[name]
             }
-            self._give_up([p for p in self._next if p[0] in changed])
-            for partition in [p for p in self._suspects if p[0] in topics and p not in self._unstored]:
-                refused = self._suspects[partition]
-                place = TopicPartition(*partition, self._next[partition] if refused is None else refused)
+            self._rejoin_for([p for p in self._stored if p[0] in changed])
+            for partition in [
+                p for p in self._maybe_out_of_range if p[0] in topics and p not in self._unstored
+            ]:
+                refused = self._maybe_out_of_range[partition]
+                place = TopicPartition(*partition, self._stored[partition] if refused is None else refused)
                 if self._offsets.reset(client, place, refused=refused is not None):
-                    self._give_up([partition])
-                self._suspects.pop(partition, None)
+                    self._rejoin_for([partition])
+                self._maybe_out_of_range.pop(partition, None)
         except KafkaException as error:
             log.info("cannot check topics and offsets now: %s", error.args[0].str())
             self._failed_checks += 1
-            self._check_at = time.monotonic() + RETRY_SECONDS
+            self._next_check = time.monotonic() + RETRY_SECONDS
 
     def _store_positions(self, client: Consumer) -> None:
         """Store offsets past transaction markers and aborted records, which the client never returns."""
-        idle = [TopicPartition(*p) for p in self._next if p not in self._unstored]
-        for place in client.position(idle) if idle else ():
-            if place.offset > self._next[place.topic, place.partition]:
+        idle = [TopicPartition(*p) for p in self._stored if p not in self._unstored]
+        if not idle:
+            return
+        for place in client.position(idle):
+            if place.offset > self._stored[place.topic, place.partition]:
                 self._store((place.topic, place.partition), place.offset, place.leader_epoch)
 
-    def _give_up(self, partitions: list[Partition], delay: float = 0.0) -> None:
+    def _rejoin_for(self, partitions: list[Partition], delay: float = 0.0) -> None:
+        """Stop reading these partitions, and join the group again in `delay` seconds to position them."""
         if partitions:
             self._forget(partitions)
             self._rejoin_at = min(self._rejoin_at, time.monotonic() + delay)
@@ -255,11 +264,12 @@ class GroupMember:
     def _forget(self, partitions: list[Partition]) -> None:
         self._changed.extend(partitions)
         for partition in partitions:
-            for state in (self._next, self._unstored, self._suspects):
+            for state in (self._stored, self._unstored, self._maybe_out_of_range):
                 state.pop(partition, None)
 
     def changed_partitions(self) -> list[Partition]:
-        changed, self._changed = self._changed, []
+        changed = self._changed
+        self._changed = []
         return changed
 
     def store(self, messages: Iterable[Message]) -> None:
@@ -272,32 +282,35 @@ class GroupMember:
         duplicates.
         """
         for message in messages:
-            partition, offset = partition_of(message), message.offset() or 0
+            partition = partition_of(message)
+            offset = message.offset() or 0
             if (last := self._unstored.get(partition)) is not None and last.offset() == offset:
                 del self._unstored[partition]
-            if partition not in self._next or not self._store(partition, offset + 1, message.leader_epoch()):
+            if partition not in self._stored or not self._store(
+                partition, offset + 1, message.leader_epoch()
+            ):
                 self._counters.fenced += 1
 
     def _store(self, partition: Partition, offset: int, epoch: int | None) -> bool:
         try:
-            self._required().store_offsets(offsets=[self._offsets.marked(*partition, offset, epoch)])
+            self._open_client().store_offsets(offsets=[self._offsets.marked(*partition, offset, epoch)])
         except KafkaException as error:
             if error.args[0].code() != KafkaError._STATE:
                 raise
             return False
-        self._next[partition] = offset
-        self._watch.stored()
+        self._stored[partition] = offset
+        self._commit_watch.stored()
         return True
 
     def pause(self, wanted: Collection[Partition]) -> None:
         """Pause these partitions and resume all others. Resuming takes up to a second."""
-        client = self._required()
-        fresh = [p for p in wanted if p not in self._paused]
-        over = [p for p in self._paused if p not in wanted]
-        if fresh:
-            client.pause([TopicPartition(*p) for p in fresh])
-        if over:
-            self._resume(over)
+        client = self._open_client()
+        to_pause = [p for p in wanted if p not in self._paused]
+        to_resume = [p for p in self._paused if p not in wanted]
+        if to_pause:
+            client.pause([TopicPartition(*p) for p in to_pause])
+        if to_resume:
+            self._resume(to_resume)
         self._paused = set(wanted)
         self._paused_before |= self._paused
 
@@ -307,7 +320,8 @@ class GroupMember:
         Uses the end offset reported by each partition's last fetch. Partitions that have not been fetched
         from yet are omitted.
         """
-        client, behind = self._required(), {}
+        client = self._open_client()
+        behind = {}
         for position in client.position(client.assignment()):
             _, end = client.get_watermark_offsets(position, cached=True)
             if position.offset >= 0 and end >= 0:
@@ -332,22 +346,31 @@ class GroupMember:
         if not self._fetching:
             with suppress(KafkaException):
                 self._store_positions(self._client)
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         leaving = Thread(target=client.close, name="leave the group", daemon=True)
         leaving.start()
         leaving.join(LEAVE_SECONDS if self.reachable else CHECK_SECONDS)
         if leaving.is_alive():
             log.warning("Kafka does not answer; this member leaves the group when its session times out")
 
-    def _required(self) -> Consumer:
+    def _open_client(self) -> Consumer:
         if self._client is None:
             raise Failed("the consumer is not connected to Kafka")
         return self._client
 
-    def _failed(self, message: Message) -> bool:
-        error = message.error()
-        if error is None:
-            return False
+    def _without_errors(self, messages: list[Message]) -> list[Message]:
+        """Act on the messages that report an error, and return the others."""
+        records = []
+        for message in messages:
+            error = message.error()
+            if error is None:
+                records.append(message)
+            else:
+                self._handle_error(error, message)
+        return records
+
+    def _handle_error(self, error: KafkaError, message: Message) -> None:
         code = error.code()
         if code == KafkaError._FATAL or error.fatal():
             raise FencedConsumer(
@@ -357,15 +380,14 @@ class GroupMember:
         if code in _DENIED:
             raise self._denied(error, message.topic())
         if code in (KafkaError._AUTO_OFFSET_RESET, KafkaError._LOG_TRUNCATION):
-            if partition_of(message) in self._next:
+            if partition_of(message) in self._stored:
                 offset = message.offset()
-                self._suspects[partition_of(message)] = -1 if offset is None else offset
-            return True
+                self._maybe_out_of_range[partition_of(message)] = -1 if offset is None else offset
+            return
         if code == KafkaError._MAX_POLL_EXCEEDED:
             self._counters.evictions += 1
         if code != KafkaError._PARTITION_EOF:
             log.warning("Kafka: %s", error.str())
-        return True
 
     def _denied(self, error: KafkaError, topic: str | None) -> Unreachable:
         if error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
@@ -376,7 +398,7 @@ class GroupMember:
             f"Kafka denies access: {error.str()}", where=self._where, remedy="check the login in kafka={...}"
         )
 
-    def _assigned(self, client: Consumer, partitions: list[TopicPartition]) -> None:
+    def _on_assign(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         # A partition that was paused when it was revoked is assigned paused (librdkafka), so it is resumed
         # once the client has finished assigning it.
         names = [(p.topic, p.partition) for p in partitions]
@@ -384,26 +406,29 @@ class GroupMember:
         if not names or client is not self._client:
             return
         try:
-            self._position(client, partitions)
+            self._set_start_offsets(client, partitions)
         except Exception as error:
             log.warning("cannot tell where to read %s; joining the group again: %s", names, describe(error))
-            self._give_up(names, RETRY_SECONDS)
+            self._rejoin_for(names, RETRY_SECONDS)
             if not isinstance(error, KafkaException | psycopg.OperationalError | ReadOnlyDatabase):
                 self._fatal = Failed(f"cannot tell where to read: {describe(error)}", where=self._where)
         log.info("assigned %s", names)
 
-    def _position(self, client: Consumer, partitions: list[TopicPartition]) -> None:
+    def _set_start_offsets(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         self._forget([(p.topic, p.partition) for p in partitions])
         moves = self._offsets.moves(client, self._listing, partitions)
         places = {(p.topic, p.partition): p for p in (*partitions, *moves)}
-        self._next |= {name: max(-1, place.offset) for name, place in places.items()}
+        self._stored |= {name: max(-1, place.offset) for name, place in places.items()}
         if moves:
-            (client.incremental_assign if self._incremental else client.assign)([*places.values()])
+            if self._incremental:
+                client.incremental_assign(list(places.values()))
+            else:
+                client.assign(list(places.values()))
             client.store_offsets(offsets=moves)  # committed later if the group is rebalancing now
             with suppress(KafkaException):
                 client.commit(offsets=moves, asynchronous=False)  # the client's own commits never go back
 
-    def _revoked(self, client: Consumer, partitions: list[TopicPartition]) -> None:
+    def _on_revoke(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         # Also called for lost partitions, because neither callback reliably indicates the current owner.
         names = [(p.topic, p.partition) for p in partitions]
         if self._client not in (None, client):
@@ -413,12 +438,12 @@ class GroupMember:
                 self.before_revoking(names)
         self._forget(names)
         self._counters.revoked += len(names)
-        self._watch.committed()  # stored offsets are committed while revoking, or their partition is lost
+        self._commit_watch.committed()  # revoking commits the stored offsets, or their partition is lost
         log.info("revoked %s", names)
 
     def _pause_while_commits_stall(self, client: Consumer) -> None:
         """Pause fetching while Kafka accepts no offset commits, and resume when it does again."""
-        stalled = self._watch.stalled()
+        stalled = self._commit_watch.stalled()
         if stalled and self._paused_by_stall:
             self._request_commit(client)
         if stalled == self._paused_by_stall:
@@ -432,23 +457,25 @@ class GroupMember:
             self._resume({(p.topic, p.partition) for p in client.assignment()} - self._paused)
 
     def _resume(self, partitions: Collection[Partition]) -> None:
-        self._required().resume([TopicPartition(*p) for p in partitions])
+        self._open_client().resume([TopicPartition(*p) for p in partitions])
         # Pausing empties a partition's queue, which may have held the error about its offset.
-        self._suspects = {**{p: None for p in partitions if p in self._next}, **self._suspects}
+        for partition in partitions:
+            if partition in self._stored:
+                self._maybe_out_of_range.setdefault(partition, None)
 
     def _request_commit(self, client: Consumer) -> None:
         """Start an asynchronous offset commit to test whether this consumer is still in its group.
 
         The broker rejects the commit if another consumer has replaced this one.
         """
-        if time.monotonic() < self._request_at:
+        if time.monotonic() < self._next_commit_request:
             return
-        self._request_at = time.monotonic() + COMMIT_REQUEST_SECONDS
+        self._next_commit_request = time.monotonic() + COMMIT_REQUEST_SECONDS
         try:
             client.commit(asynchronous=True)
         except KafkaException as error:
             if error.args[0].code() == KafkaError._NO_OFFSET:
-                self._watch.committed()  # nothing is left to commit
+                self._commit_watch.committed()  # nothing is left to commit
 
     def _resume_assigned(self) -> None:
         if self._to_resume:
@@ -456,11 +483,11 @@ class GroupMember:
             self._paused -= self._to_resume
             self._to_resume.clear()
 
-    def _committed(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:
+    def _on_commit(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:
         if error is None or error.code() == KafkaError._NO_OFFSET:
-            self._watch.committed()
+            self._commit_watch.committed()
         else:
             self._counters.commit_errors += 1
             log.warning("Kafka refused an offset commit: %s", error.str())
-        if self._user_commit is not None:
-            self._user_commit(error, partitions)
+        if self._user_on_commit is not None:
+            self._user_on_commit(error, partitions)

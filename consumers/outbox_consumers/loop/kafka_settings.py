@@ -97,11 +97,11 @@ def checked(
             remedy='pass kafka={"bootstrap.servers": "host:9092", ...}',
         )
     _refuse(given, name)
-    if (found := kafka_refusals.find_problem(given)) is not None:
+    if (refusal := kafka_refusals.find_problem(given)) is not None:
         raise UsageError(
-            f"Kafka property {found.key} {found.problem}",
+            f"Kafka property {refusal.key} {refusal.problem}",
             where=f"Consumer({name!r})",
-            remedy=found.remedy.replace(": ", "="),
+            remedy=refusal.remedy.replace(": ", "="),
         )
     base = defaults(batch_size) | {"group.id": name}
     if patterns:

@@ -112,7 +112,8 @@ class InboxMaintenance:
                     log.warning("%s: old ids stay in the inbox for now: %s", self.consumer, _reason(error))
 
     def _maintain(self, steps: _Steps) -> None:
-        conn, table = steps.conn, steps.table
+        conn = steps.conn
+        table = steps.table
         values = {"inbox": sql.table(table).as_string(None), "consumer": self.consumer, "age": MARGIN}
         ((seconds, owner, has_old_rows),) = cursor_of(conn).execute(
             sql.of(table)["read_maintenance_facts"], values
@@ -132,7 +133,8 @@ class InboxMaintenance:
         self._remove_expired(steps, retention.plan(partitions, now, window, [self.consumer]))
 
     def _remove_expired(self, steps: _Steps, todo: RetentionPlan) -> None:
-        conn, table = steps.conn, steps.table
+        conn = steps.conn
+        table = steps.table
         steps.run(partial(retention.renew_claims, conn, table, self.consumer))
         with suppress(*_BUSY, errors.UndefinedTable):  # the latter: another process has dropped the day
             for partition in retention.sparing_others(conn, table, todo).drop:

@@ -75,11 +75,13 @@ class Offsets:
         self.topic_ids.update({name: topic_id for name, (topic_id, _) in topics.items()})
         if new := {name: topic for name, topic in topics.items() if name not in self._starts}:
             self._add(client, new, latest=False)
-        moves, recreated = [], set()
+        moves = []
+        recreated = set()
         for place in committed(client, assigned):
             if place.topic not in topics:
                 raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
-            topic_id, began = topics[place.topic][0], self._starts[place.topic]
+            topic_id = topics[place.topic][0]
+            began = self._starts[place.topic]
             if is_committed_in(place, topic_id):
                 continue
             if place.offset >= 0 or topic_id != began[0]:
@@ -102,7 +104,8 @@ class Offsets:
         unread, unless the rules say to continue.
         """
         low, _ = watermarks(client, place.topic, place.partition, REQUEST_SECONDS)
-        name, lost = f"{place.topic}/{place.partition}", low - place.offset if place.offset >= 0 else 0
+        name = f"{place.topic}/{place.partition}"
+        lost = low - place.offset if place.offset >= 0 else 0
         if lost <= 0 and not refused:
             return False
         problem = (

@@ -48,7 +48,8 @@ class TopicListing:
 
         Raises the errors of `names`, and Unreachable as soon as `stopping()` is true.
         """
-        answer, told = background_thread.start(self._listed), False
+        answer = background_thread.start(self._listed)
+        told = False
         while not wait([answer], _LOOK_SECONDS).done:
             if stopping():
                 raise Unreachable("stopped before a broker had answered", where=self.where)
@@ -77,16 +78,16 @@ class TopicListing:
             return {}
         self.admin.poll(0)  # or the client's errors would pile up
         self._reasons.clear()
-        found = {}
+        by_name = {}
         for name, answer in self.admin.describe_topics(
             TopicCollection([*names]), request_timeout=seconds
         ).items():
             try:
-                found[name] = str(answer.result().topic_id), len(answer.result().partitions)
+                by_name[name] = str(answer.result().topic_id), len(answer.result().partitions)
             except KafkaException as error:
                 if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise
-        return found
+        return by_name
 
     def require_dead_letter_topic(self, name: str) -> None:
         """Raise Failed if the dead letter topic does not exist.
@@ -105,9 +106,9 @@ class TopicListing:
     def _listed(self) -> set[str]:
         for seconds in (FIRST_SECONDS, self._seconds):
             try:
-                found = self.admin.list_topics(timeout=seconds)
-                self.cluster_id = found.cluster_id or ""
-                return set(found.topics)
+                metadata = self.admin.list_topics(timeout=seconds)
+                self.cluster_id = metadata.cluster_id or ""
+                return set(metadata.topics)
             except KafkaException as error:
                 failure = error.args[0]
             self.admin.poll(0)  # runs the error callback
@@ -139,15 +140,15 @@ def retentions(listing: TopicListing, names: Collection[str]) -> dict[str, timed
     Raises Unreachable or AccessDenied.
     """
     asked = [ConfigResource(ResourceType.TOPIC, name) for name in names]
-    found = {}
+    by_topic = {}
     for resource, answer in listing.admin.describe_configs(asked, request_timeout=RETENTION_SECONDS).items():
         try:
-            found[resource.name] = _retention(answer.result())
+            by_topic[resource.name] = _retention(answer.result())
         except KafkaException as error:
             if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 raise missing_acl("DESCRIBE_CONFIGS", f"topic {resource.name}", listing.where) from None
             raise listing.unreachable(error.args[0]) from None
-    return found
+    return by_topic
 
 
 def _retention(config: Mapping[str, Any]) -> timedelta | None:

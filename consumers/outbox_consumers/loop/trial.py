@@ -82,7 +82,8 @@ class Trial:
         session = session() if callable(session) else session
         if self.orm is None or not hasattr(session, "run_sync"):
             raise UsageError("test_async() needs the test's AsyncSession", remedy="otherwise call test()")
-        orm, call = self.orm, Call(asynchronous=True)
+        orm = self.orm
+        call = Call(asynchronous=True)
         call.task = asyncio.current_task()
         with ExitStack() as stack:
             new_transaction = await session.run_sync(
@@ -96,7 +97,8 @@ class Trial:
     async def _run(
         self, new_transaction: NewTransaction, call: Call, events: Iterable[Event | OutboxEvent]
     ) -> Result:
-        result, parked = Result(), set[bytes | None]()
+        result = Result()
+        parked = set[bytes | None]()
         trace_handlers(self.routes, self.consumer)
         with closing(Executor()) as executor:
             attempts = Attempts(new_transaction, executor)

@@ -47,7 +47,8 @@ class LatencyHistogram:
         self._sum += seconds
 
     def add_to(self, family: HistogramMetricFamily, labels: Sequence[str]) -> None:
-        total, buckets = 0, []
+        total = 0
+        buckets = []
         for bound, count in zip((*BOUNDS, None), tuple(self._counts), strict=True):
             total += count
             buckets.append(("+Inf" if bound is None else str(bound), total))
@@ -87,10 +88,10 @@ class EventLatencies:
 def _occurred_at(event: TimedEvent) -> float | None:
     """Return `occurred_at` in epoch seconds, or None if it is missing, unreadable or has no time zone."""
     try:
-        found = event.occurred_at
+        occurred_at = event.occurred_at
     except Exception:  # includes errors from custom decoders: the event is committed and must not fail now
         return None
-    return None if found is None or found.tzinfo is None else found.timestamp()
+    return None if occurred_at is None or occurred_at.tzinfo is None else occurred_at.timestamp()
 
 
 @dataclass(slots=True)

@@ -101,7 +101,8 @@ class Fleet:
         self._count += 1
         member = self._places[place]
         member.name = f"{self._run}/{place}.{self._count}"
-        member.reason, member.temporary = "", False
+        member.reason = ""
+        member.temporary = False
         return _child, (member.role, member.name, member.listen, os.getpid(), channel)
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
@@ -210,7 +211,8 @@ def rare_collections(objects: int) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before, frozen = gc.get_threshold(), gc.get_freeze_count()
+    before = gc.get_threshold()
+    frozen = gc.get_freeze_count()
     gc.set_threshold(max(objects, before[0]), *before[1:])
     gc.freeze()
     try:

@@ -38,7 +38,8 @@ class MappedEvent(Event):
 
     def identify(self, id_rules: IdentityRules) -> None:
         """Read the id, type and key from the record, storing any exception in `error` instead of raising."""
-        fields, position = self._fields, self.position
+        fields = self._fields
+        position = self.position
         try:
             with suppress(Reject):  # raised again if the handler reads `key`
                 self._raw_key = fields.text("key") or self._raw_key
@@ -54,11 +55,14 @@ class MappedEvent(Event):
             self._id_text = hashed
 
     def fail(self, error: Exception, id_rules: IdentityRules) -> None:
-        self.error, self._raw_type = error, None
+        self.error = error
+        self._raw_type = None
         self._packed_id = identity_of(None, "", self.record_headers, self.position, id_rules)[0]
 
     def restore(self, packed_id: bytes, raw_type: bytes, key: bytes | None) -> None:
-        self._packed_id, self._raw_type, self._raw_key = packed_id, raw_type or None, key
+        self._packed_id = packed_id
+        self._raw_type = raw_type or None
+        self._raw_key = key
 
     @property
     def raw_key(self) -> bytes | None:

@@ -48,8 +48,8 @@ class RecordFields:
     def text(self, name: str) -> bytes | None:
         """Return a field's text as bytes; None if the record does not have it."""
         for location in self._layout.locations[name]:
-            found = self._of_change(name) if location.part == "change" else self._find(location)
-            text = _as_text(found, location)
+            value = self._of_change(name) if location.part == "change" else self._find(location)
+            text = _as_text(value, location)
             if text:
                 return text
         return None
@@ -58,15 +58,15 @@ class RecordFields:
         """Return the payload; None if the record does not have one."""
         layout = self._layout
         for location in layout.locations["data"]:
-            found = self._find(location)
+            value = self._find(location)
             # Debezium's CloudEventsConverter applies JsonConverter to the member `data`, not to the value.
-            wrapped = bool(location.members) and _has_schema(found)
-            found = found["payload"] if wrapped else found
-            if isinstance(found, str) and (wrapped or layout.value_encoding == "connect_json"):
-                return _parsed(found, f"the string in {location}")
-            if found is not None:
+            wrapped = bool(location.members) and _has_schema(value)
+            value = value["payload"] if wrapped else value
+            if isinstance(value, str) and (wrapped or layout.value_encoding == "connect_json"):
+                return _parsed(value, f"the string in {location}")
+            if value is not None:
                 del self._decoded["value"]  # uncache it, because the caller may mutate the payload
-                return found
+                return value
         return None
 
     def _find(self, location: FieldLocation) -> Any:
@@ -95,23 +95,25 @@ class RecordFields:
     def _member(self, part: str, members: Sequence[str]) -> Any:
         if part not in self._decoded:
             self._decoded[part] = self._key() if part == "key" else self._value()
-        found = self._decoded[part]
+        value = self._decoded[part]
         for name in members:
-            if isinstance(found, str | bytes):
-                found = _parsed(found, f"the text in the {part} (parsed to find its member {name})")
-            if found is None or isinstance(found, list | str | int | float):
+            if isinstance(value, str | bytes):
+                value = _parsed(value, f"the text in the {part} (parsed to find its member {name})")
+            if value is None or isinstance(value, list | str | int | float):
                 return None
-            found = found.get(name) if isinstance(found, Mapping) else getattr(found, name, None)
-        return found
+            value = value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
+        return value
 
     def _key(self) -> Any:
-        key, layout = self._message.key(), self._layout
+        key = self._message.key()
+        layout = self._layout
         if key is not None and layout.decode_key is not None:
             return self._decode(layout.decode_key, key, "key")
         return _unquoted(key) if layout.key_encoding == "connect_json" else key
 
     def _value(self) -> Any:
-        value, layout = self._message.value(), self._layout
+        value = self._message.value()
+        layout = self._layout
         if value is not None and layout.decode is not None:
             return self._decode(layout.decode, value, "value")
         if value is None or layout.value_encoding == "bytes":
@@ -141,8 +143,8 @@ def parse_time(text: bytes) -> datetime | None:
     """
     with suppress(ValueError, ArithmeticError):
         if not text.replace(b".", b"", 1).isdigit():
-            found = datetime.fromisoformat(text.decode().upper())
-            return found.astimezone(UTC) if found.tzinfo else found.replace(tzinfo=UTC)
+            parsed = datetime.fromisoformat(text.decode().upper())
+            return parsed.astimezone(UTC) if parsed.tzinfo else parsed.replace(tzinfo=UTC)
         number = Decimal(text.decode())
         for per_second in (1, 10**3, 10**6, 10**9):
             if number < _MOST_SECONDS * per_second:
@@ -184,20 +186,20 @@ def _matched(topic: str, pattern: str) -> str | None:
     return topic[len(prefix) : len(topic) - len(suffix)]
 
 
-def _from_base64(found: Any, location: FieldLocation) -> bytes | None:
+def _from_base64(value: Any, location: FieldLocation) -> bytes | None:
     try:
-        return None if found is None else b64decode(found, validate=True)
+        return None if value is None else b64decode(value, validate=True)
     except (ValueError, TypeError):
         raise UnreadablePayload(f"{location} is not Base64") from None
 
 
-def _as_text(found: object, location: FieldLocation) -> bytes | None:
-    if found is None or isinstance(found, bytes):
-        return found
-    if isinstance(found, bool) or not isinstance(found, str | int | float | Decimal | UUID | datetime):
-        raise UnreadablePayload(f"{location} is a {type(found).__name__}, not a string or a number")
+def _as_text(value: object, location: FieldLocation) -> bytes | None:
+    if value is None or isinstance(value, bytes):
+        return value
+    if isinstance(value, bool) or not isinstance(value, str | int | float | Decimal | UUID | datetime):
+        raise UnreadablePayload(f"{location} is a {type(value).__name__}, not a string or a number")
     try:
-        return str(found).encode("utf-8", "surrogatepass")
+        return str(value).encode("utf-8", "surrogatepass")
     except ValueError:
         raise UnreadablePayload(f"{location} is a number with too many digits") from None
 
@@ -217,7 +219,8 @@ def change_id(key: Any, value: Any) -> str:
       delete and the insert that a changed primary key becomes, and the tables of one TRUNCATE.
     - After a restore, an LSN is used again, by a transaction with another commit time.
     """
-    source, operation = _source(value), value["op"]
+    source = _source(value)
+    operation = value["op"]
     place = [source.get(name) for name in ("db", "schema", "table", "lsn", "txId", "ts_ms")]
     row = value.get("after") if operation in _BY_ROW else None
     return sha256(_canonical([place, operation, key, row]).encode()).hexdigest()[:40]

@@ -121,7 +121,7 @@ class RecordLayout:
 
         It only serves compaction. Nothing in it tells a redelivery from a later delete of the same key.
         """
-        return value is None and any(one.part == "change" for one in self.locations["id"])
+        return value is None and any(location.part == "change" for location in self.locations["id"])
 
     def where(self, name: str) -> str:
         return " or ".join(map(str, self.locations[name])) or "no location"
@@ -145,7 +145,7 @@ def _check_choice(name: str, given: object, choices: tuple[str, ...]) -> None:
 def _locations(name: str, given: object) -> tuple[FieldLocation, ...]:
     if given is None:
         return ()
-    return tuple(_location(name, one) for one in (given if isinstance(given, list | tuple) else [given]))
+    return tuple(_location(name, text) for text in (given if isinstance(given, list | tuple) else [given]))
 
 
 def _location(name: str, given: object) -> FieldLocation:

@@ -146,7 +146,9 @@ class EndpointHealth:
             return self
         if result.delivered:
             return replace(self, failures=0, failing_since=None, last_error="")
-        state, failures, since = self.state, self.failures + 1, self.failing_since or now
+        state = self.state
+        failures = self.failures + 1
+        since = self.failing_since or now
         many = failures >= MANY_FAILURES
         if result.status == HTTPStatus.GONE:
             state = "gone"

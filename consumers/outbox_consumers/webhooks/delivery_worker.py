@@ -223,8 +223,12 @@ class DeliveryWorker(RegisteredWorker):
 
         Returns True if a full batch of jobs was read, which means that more jobs may be waiting.
         """
-        conn, now = self._bookkeeping.connection(), datetime.fromtimestamp(self._clock(), UTC)
-        changed, taken, held, new = [], [], 0, 0
+        conn = self._bookkeeping.connection()
+        now = datetime.fromtimestamp(self._clock(), UTC)
+        changed = []
+        taken = []
+        held = 0
+        new = 0
         if self._unrecorded:
             # Endpoints are locked before their jobs, as in `Endpoints.resume` and `Endpoints.remove`.
             changed = self._update_health(conn, now)
@@ -280,17 +284,20 @@ class DeliveryWorker(RegisteredWorker):
 
         Returns the number of jobs updated, which excludes any job whose lease the worker has lost.
         """
-        worker, attempts = self._worker_id, self._unrecorded
+        worker = self._worker_id
+        attempts = self._unrecorded
         rows = json.dumps([attempt.log_row(conn) for attempt in attempts])
         execute(conn, self._table, "webhook_log_attempts", attempts=rows)
         held = self._queue.finish(
-            OwnStatements(conn), worker, [one.job for one in attempts if one.result.delivered]
+            OwnStatements(conn), worker, [ended.job for ended in attempts if ended.result.delivered]
         )
-        for one in attempts:
-            if one.outcome is AttemptOutcome.DEAD:
-                held += self._queue.mark_dead(conn, worker, one.job, one.number, str(one.result))
-            elif one.outcome is not AttemptOutcome.DELIVERED:
-                held += self._queue.fail(conn, worker, one.job, one.number, str(one.result), one.delay)
+        for ended in attempts:
+            if ended.outcome is AttemptOutcome.DEAD:
+                held += self._queue.mark_dead(conn, worker, ended.job, ended.number, str(ended.result))
+            elif ended.outcome is not AttemptOutcome.DELIVERED:
+                held += self._queue.fail(
+                    conn, worker, ended.job, ended.number, str(ended.result), ended.delay
+                )
         return held
 
     def _on_end(self, endpoint: str, job: LeasedJob, result: AttemptResult) -> None:
@@ -311,7 +318,8 @@ class DeliveryWorker(RegisteredWorker):
 
     def _prune(self) -> None:
         if self._now() >= self._prune_at:
-            conn, retention = self._bookkeeping.connection(), self._settings.retention
+            conn = self._bookkeeping.connection()
+            retention = self._settings.retention
             pruned = execute(
                 conn, self._table, "webhook_prune_attempts", retention=retention, limit=PRUNE_AT_ONCE
             )
@@ -319,7 +327,8 @@ class DeliveryWorker(RegisteredWorker):
 
 
 def _log_failure(attempt: DeliveryAttempt) -> None:
-    event, retried = attempt.job.event, attempt.outcome is AttemptOutcome.RETRY
+    event = attempt.job.event
+    retried = attempt.outcome is AttemptOutcome.RETRY
     log.log(
         logging.WARNING if retried else logging.ERROR,
         "delivery of event %s to endpoint %s failed, attempt %d, %s: %s",

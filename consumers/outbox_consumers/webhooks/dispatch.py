@@ -92,8 +92,10 @@ class Webhooks(JobApplication):
         self._policy = policy or DeliveryPolicy()
         database = Database(secret_of(dsn), CONSUMER, table, idle_timeout=0)
         super().__init__(name, database, self._policy.timeout + RECORD_SECONDS, id_retention)
-        self._lease, self._retention = Lease(lease), retention
-        self._resolve, self._clock = resolve, clock
+        self._lease = Lease(lease)
+        self._retention = retention
+        self._resolve = resolve
+        self._clock = clock
         self._counts = DeliveryCounts(self.counters)
         self._fan_out = FanOut(table, notify)
         if kafka is not None or topics:
@@ -198,7 +200,8 @@ class FanOut:
         # As bytes, because the database's encoding may lack a character of a type.
         types = [ALL_EVENTS.encode(), *{event.raw_type or b"" for event in events}]
         rows = execute(conn, self._table, "webhook_lock_subscribers", types=types)
-        jobs, count = _jobs(events, {row["name"]: row["events"] for row in rows}), 0
+        jobs = _jobs(events, {row["name"]: row["events"] for row in rows})
+        count = 0
         while some := list(islice(jobs, JOBS_AT_ONCE)):
             self._writer.enqueue(conn, some)
             count += len(some)
@@ -207,7 +210,8 @@ class FanOut:
 
 def _jobs(events: Sequence[Event], subscribers: Mapping[str, Sequence[str]]) -> Iterator[Event]:
     for event in events:
-        kind, body = event.type, b""
+        kind = event.type
+        body = b""
         for name, types in subscribers.items():
             if kind in types or ALL_EVENTS in types:
                 body = body or body_of(event)

@@ -183,10 +183,10 @@ class Endpoints:
         the next page, pass the `position` of the last returned row as `before`.
         """
         wanted = {"event_id": event_id, "failed": failed, "before": before, "limit": limit}
-        found = self._execute("webhook_read_attempts", name=name, **wanted).fetchall()
-        if not found:
+        rows = self._execute("webhook_read_attempts", name=name, **wanted).fetchall()
+        if not rows:
             self.get(name)
-        return found
+        return rows
 
     def retry(self, name: str, ids: Sequence[UUID] = ()) -> int:
         """Retry events for an endpoint and return how many were retried.
@@ -196,13 +196,13 @@ class Endpoints:
         already have been delivered.
         """
         self.get(name)
-        found = self._execute("webhook_find_ended", name=name, ids=list(ids)).fetchall()
-        if unknown := set(ids) - {row["event_id"] for row in found}:
+        rows = self._execute("webhook_find_ended", name=name, ids=list(ids)).fetchall()
+        if unknown := set(ids) - {row["event_id"] for row in rows}:
             raise UsageError(
                 f"event {min(unknown)} is still waiting, no longer kept, or was never queued for {name}",
                 remedy="see " + shell.command("outboxctl webhooks deliveries {}", name),
             )
-        return self._execute("webhook_retry_ended", positions=[row["position"] for row in found]).rowcount
+        return self._execute("webhook_retry_ended", positions=[row["position"] for row in rows]).rowcount
 
 
 def _check_events(events: Sequence[str]) -> None:

@@ -138,7 +138,8 @@ class WebhookClient:
     async def _post(self, endpoint: Endpoint, event_id: str, body: bytes) -> AttemptResult:
         now = self._clock()
         current, *previous = endpoint.secrets(now)
-        keys, unsigned = [self._keys.get(current, now)], ""
+        keys = [self._keys.get(current, now)]
+        unsigned = ""
         try:
             keys += [self._keys.get(reference, now) for reference in previous]
         except OutboxError as error:  # the previous secret is often deleted once the receiver has the new one

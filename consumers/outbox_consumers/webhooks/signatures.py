@@ -123,7 +123,8 @@ class SigningKeys:
         Raises an OutboxError if the secret is unreadable or malformed.
         """
         if abs(now - self._since) > REREAD_SECONDS:
-            self._keys, self._since = {}, now
+            self._keys = {}
+            self._since = now
         if reference not in self._keys:
             secret = resolve(Secret(reference), os.environ)
             self._keys[reference] = signing_key(secret.value, where=reference)

@@ -37,13 +37,13 @@ def read_headers(message: Carrier) -> Headers | None:
     list.
     """
     try:
-        found = ask_headers(message)
+        answer = ask_headers(message)
     except HEADER_ERRORS:
         give_up_headers(message)
         return None
-    if found is _UNREADABLE:
+    if answer is _UNREADABLE:
         return None
-    return list(found.items()) if isinstance(found, dict) else found or []
+    return list(answer.items()) if isinstance(answer, dict) else answer or []
 
 
 def give_up_headers(message: Carrier) -> None:
@@ -65,5 +65,5 @@ def header_value(headers: Headers, name: str, expected_at: int) -> bytes | None:
     if len(headers) > expected_at and headers[expected_at][0] == name:
         value = headers[expected_at][1]
     else:
-        value = next((value for found, value in headers if found == name), None)
+        value = next((value for header_name, value in headers if header_name == name), None)
     return value.encode() if isinstance(value, str) else value

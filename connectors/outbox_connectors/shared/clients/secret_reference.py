@@ -20,10 +20,12 @@ def resolve(written: Secret, environ: Mapping[str, str]) -> Secret:
     Files are read on every call, so a secret can be rotated without a restart. Raises DefinitionError if the
     secret is missing, empty or unreadable.
     """
-    found = REFERENCE.fullmatch(written.value)
-    if found is None:
+    reference = REFERENCE.fullmatch(written.value)
+    if reference is None:
         return written
-    value = environ.get(found["name"]) if found["name"] else _read(found["path"], found["key"])
+    value = (
+        environ.get(reference["name"]) if reference["name"] else _read(reference["path"], reference["key"])
+    )
     if not value:
         raise DefinitionError("is empty or not set", where=written.value, remedy="put the secret there")
     return Secret(value)

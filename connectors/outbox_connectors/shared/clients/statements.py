@@ -19,13 +19,13 @@ _NAME = re.compile(r"\n-- name: (\w+?)(?:_pg(\d+))?\n")
 @cache
 def variants(package: str) -> Mapping[str, Mapping[int, LiteralString]]:
     """Return a package's statements as `{name: {lowest PostgreSQL major version: text}}`."""
-    found: dict[str, dict[int, LiteralString]] = {}
+    by_name: dict[str, dict[int, LiteralString]] = {}
     for file in resources.files(package).iterdir():
         if file.name.endswith(".sql"):
             _, *parts = _NAME.split(file.read_text("utf-8"))
             for name, major, text in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
-                found.setdefault(name, {})[int(major or 0)] = text
-    return found
+                by_name.setdefault(name, {})[int(major or 0)] = text
+    return by_name
 
 
 @cache

@@ -71,7 +71,9 @@ def run(
 
     Raises TableBusy after PATIENCE_SECONDS. Other errors of `work` pass through.
     """
-    deadline, wait, pause = time.monotonic() + PATIENCE_SECONDS, WAIT_SECONDS, FIRST_PAUSE_SECONDS
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    wait = WAIT_SECONDS
+    pause = FIRST_PAUSE_SECONDS
     limit = statements.read(_PACKAGE, "set_transaction_lock_timeout")
     while True:
         before = {holder.transaction for holder in _holders(conn, tables)}

@@ -24,12 +24,14 @@ def watermarks(consumer: Consumer, topic: str, partition: int, timeout_seconds: 
     deadline = time.monotonic() + timeout_seconds
     while True:
         try:
-            found = consumer.get_watermark_offsets(TopicPartition(topic, partition), timeout=timeout_seconds)
+            offsets = consumer.get_watermark_offsets(
+                TopicPartition(topic, partition), timeout=timeout_seconds
+            )
         except KafkaException as error:
             if error.args[0].code() not in _NO_LEADER_YET or time.monotonic() > deadline:
                 raise
             time.sleep(_PAUSE_SECONDS)
         else:
-            if found is None:
+            if offsets is None:
                 raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
-            return found
+            return offsets

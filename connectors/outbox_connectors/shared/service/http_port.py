@@ -52,10 +52,10 @@ def listen_address(text: str, option: str = "--listen") -> tuple[str, int]:
 
     IPv6 addresses are written in brackets. An empty host means 127.0.0.1.
     """
-    found = _ADDRESS.fullmatch(text)
-    if found is None or int(found[2]) > 65535:
+    match = _ADDRESS.fullmatch(text)
+    if match is None or int(match[2]) > 65535:
         raise UsageError(f"{text!r} is not HOST:PORT", where=option, remedy="for example 127.0.0.1:9187")
-    return found[1].strip("[]") or "127.0.0.1", int(found[2])
+    return match[1].strip("[]") or "127.0.0.1", int(match[2])
 
 
 def base_url(host: str, port: int) -> str:

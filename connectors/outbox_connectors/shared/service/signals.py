@@ -97,12 +97,12 @@ class Interruption:
         else:
             raise KeyboardInterrupt
 
-    def _unraisable(self, found: sys.UnraisableHookArgs) -> None:
+    def _unraisable(self, unraisable: sys.UnraisableHookArgs) -> None:
         """Send SIGINT again if Python discarded its KeyboardInterrupt, as it does inside a destructor."""
-        if issubclass(found.exc_type, KeyboardInterrupt):
+        if issubclass(unraisable.exc_type, KeyboardInterrupt):
             _thread.start_new_thread(self._repeat, ())
         else:
-            sys.__unraisablehook__(found)
+            sys.__unraisablehook__(unraisable)
 
     def _repeat(self) -> None:
         time.sleep(_REPEAT_SECONDS)

@@ -138,7 +138,9 @@ class Supervisor:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
         theirs.close()
-        member.process, member.channel, member.started = process, ours, now
+        member.process = process
+        member.channel = ours
+        member.started = now
 
     def _handle_events(self, seconds: float, wakeup: Wakeup | None = None, *, stopping: bool = False) -> None:
         awaited: list[Connection | int] = [] if wakeup is None else [wakeup.readable]
@@ -170,7 +172,8 @@ class Supervisor:
         process.join()
         if member.channel is not None:
             member.channel.close()
-        member.process, member.channel = None, None
+        member.process = None
+        member.channel = None
         now = time.monotonic()
         member.short_runs = 0 if now - member.started > LONG_RUN_SECONDS else member.short_runs + 1
         pause = backoff.delay(member.short_runs or 1, *self._pauses)

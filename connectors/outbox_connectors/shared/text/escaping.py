@@ -43,8 +43,8 @@ def json_text(document: object, *, indent: int | None = None) -> str:
     return _BEYOND_ASCII.sub(_json_character, text)
 
 
-def _json_character(found: re.Match[str]) -> str:
-    return found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1]
+def _json_character(match: re.Match[str]) -> str:
+    return match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1]
 
 
 def escape_log_record(record: logging.LogRecord) -> bool:
@@ -54,7 +54,8 @@ def escape_log_record(record: logging.LogRecord) -> bool:
     except Exception:  # a filter must not raise; the handler reports this when it formats the record
         return True
     if (safe := excerpt(message)) != message:
-        record.msg, record.args = safe, ()
+        record.msg = safe
+        record.args = ()
     if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
         record.exc_text = traceback_text(record.exc_info[1], record.exc_info[2])
     return True

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 def size(count: float) -> str:
     """Format a number of bytes: `0 B`, `312 kB`, `4.2 GB` (powers of 1024, as PostgreSQL counts)."""
-    value, sign = abs(count), "-" if count < 0 else ""
+    value = abs(count)
+    sign = "-" if count < 0 else ""
     for unit in ("B", "kB", "MB", "GB"):
         if value < 1024:
             return f"{sign}{value:.0f} {unit}" if value >= 10 or unit == "B" else f"{sign}{value:.1f} {unit}"
@@ -27,14 +28,18 @@ def duration(seconds: float) -> str:
     return f"{whole // 86_400} days"
 
 
-def count(number: int, one: str, many: str = "") -> str:
+def count(number: int, singular: str, many: str = "") -> str:
     """Format a count: `1 row`, `12,000 rows`."""
-    return f"{number:,} {one if number == 1 else many or one + 's'}"
+    return f"{number:,} {singular if number == 1 else many or singular + 's'}"
 
 
 def number(value: float) -> str:
     """Format a rate without its unit, using fewer decimals for larger values: `1,200`, `3.4`, `0.056`."""
-    return f"{value:,.0f}" if value >= 10 else f"{value:.1f}" if value >= 0.1 else f"{value:.2g}"
+    if value >= 10:
+        return f"{value:,.0f}"
+    if value >= 0.1:
+        return f"{value:.1f}"
+    return f"{value:.2g}"
 
 
 def span(earliest: float | None, expected: float | None) -> str:

@@ -69,7 +69,7 @@ def shown(key: str, value: str) -> str:
 def without_passwords(text: str) -> str:
     """Mask passwords in any URLs and connection strings in `text`, keeping `${provider:...}` references."""
     for pattern in _PASSWORDS_IN_TEXT:
-        text = pattern.sub(lambda found: found[1] + HIDDEN if _is_literal(found[2]) else found[0], text)
+        text = pattern.sub(lambda match: match[1] + HIDDEN if _is_literal(match[2]) else match[0], text)
     return text
 
 

@@ -35,7 +35,8 @@ def duration(text: str) -> timedelta:
 
     Raises ValueError for invalid input, including a number without a unit.
     """
-    rest, total = text, 0.0
+    rest = text
+    total = 0.0
     while rest:
         part = _PART.match(rest)
         word = part[2].lower() if part else ""

@@ -116,7 +116,10 @@ def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> str:
     with own.transaction() as ours:
         ours.execute(sql.get("lock_for_check"), lock)
         try:
-            executor.run_in_loop(ask) if orm.asynchronous else run_blocking(ask(Call()))
+            if orm.asynchronous:
+                executor.run_in_loop(ask)
+            else:
+                run_blocking(ask(Call()))
         except NoConnection as error:
             raise Unreachable(
                 f"the sessions have no database connection: {error.problem}",

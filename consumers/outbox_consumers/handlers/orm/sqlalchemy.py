@@ -228,7 +228,8 @@ def _connect_args(engine: Engine) -> dict[str, Any]:
     arguments = dict(engine.dialect.create_connect_args(engine.url)[1])
     if not event.contains(engine, "do_connect", _show_connect_args):
         event.listen(engine, "do_connect", _show_connect_args)
-    asking, pool = _ASKING.set(True), engine.pool.recreate()
+    asking = _ASKING.set(True)
+    pool = engine.pool.recreate()
     try:
         with suppress(Exception):  # an engine with a `creator` has no such event, and connects
             pool.connect().close()

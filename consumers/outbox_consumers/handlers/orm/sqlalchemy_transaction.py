@@ -118,7 +118,8 @@ class SqlalchemyTransaction(OrmTransaction):
             if self._connection.in_transaction():
                 self._holds_work = True
             elif not self._holds_work:  # rolled back
-                self._raw, self._guarded = None, False
+                self._raw = None
+                self._guarded = False
         self._joined = self._wrote = False
 
     def note_close(self) -> None:

@@ -139,7 +139,7 @@ def server_access(url: str | None, bootstrap: str | None, properties: Path | Non
     The URL can include credentials. The bootstrap server defaults to port 9092 on Connect's host. Without a
     URL, `keys` has no section `connect`. Raises UsageError for invalid input.
     """
-    if url and (remedy := value_types.is_base_url(url)):
+    if url and (remedy := value_types.check_base_url(url)):
         raise UsageError("the address of Kafka Connect is not usable", remedy=remedy)
     parts = urlsplit((url or "").rstrip("/"))
     address = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()

@@ -154,14 +154,17 @@ def _kind_of(held: object, caller: str, *, asynchronous: bool) -> _Kind:
         return kind
     name = f"{cls.__module__}.{cls.__qualname__}".removeprefix("builtins.")
     if kind is None and inspect.isawaitable(held) and not hasattr(held, "acquire"):  # a pool is awaitable
-        problem, remedy = f"a {name} is not a connection yet", "put `await` before the call that returned it"
+        problem = f"a {name} is not a connection yet"
+        remedy = "put `await` before the call that returned it"
     elif kind is None:
         problem = f"a {name} is not a connection to PostgreSQL"
         remedy = "pass a connection of psycopg, psycopg2, asyncpg or Django, or a SQLAlchemy session"
     elif kind.asynchronous:
-        problem, remedy = f"a {name} is asynchronous", f"write `await {caller.replace('()', '_async(...)')}`"
+        problem = f"a {name} is asynchronous"
+        remedy = f"write `await {caller.replace('()', '_async(...)')}`"
     else:
-        problem, remedy = f"a {name} is not asynchronous", f"call {caller.replace('_async', '')}"
+        problem = f"a {name} is not asynchronous"
+        remedy = f"call {caller.replace('_async', '')}"
     raise UsageError(problem, remedy=remedy, where=caller)
 
 

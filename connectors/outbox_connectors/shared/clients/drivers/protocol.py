@@ -94,8 +94,10 @@ async def run_async(transaction: _Executing, steps: Steps[T]) -> T:
 
 def sqlstate_of(error: BaseException) -> str | None:
     """Return PostgreSQL's code of any driver's error, also from inside an ORM's; None for other errors."""
-    for one in (error, getattr(error, "orig", None), error.__cause__):
-        if isinstance(code := getattr(one, "sqlstate", None) or getattr(one, "pgcode", None), str):
+    for candidate in (error, getattr(error, "orig", None), error.__cause__):
+        if isinstance(
+            code := getattr(candidate, "sqlstate", None) or getattr(candidate, "pgcode", None), str
+        ):
             return code
     return None
 
@@ -154,24 +156,24 @@ def numbered(statement: str | bytes, values: Values) -> tuple[str, tuple[Any, ..
 
 def _array_text(elements: Any) -> str:
     """Write an array as in PostgreSQL docs, Array Input and Output Syntax."""
-    texts = (f"\\x{one.hex()}" if isinstance(one, bytes) else one for one in elements)
+    texts = (f"\\x{element.hex()}" if isinstance(element, bytes) else element for element in elements)
     quoted = (
-        "NULL" if one is None else '"' + str(one).replace("\\", "\\\\").replace('"', '\\"') + '"'
-        for one in texts
+        "NULL" if element is None else '"' + str(element).replace("\\", "\\\\").replace('"', '\\"') + '"'
+        for element in texts
     )
     return "{" + ",".join(quoted) + "}"
 
 
 def plain_rows(rows: Iterable[Iterable[Any]]) -> Rows:
     """Return rows as tuples, with bytes where psycopg2 gives a memoryview."""
-    return [tuple([bytes(one) if type(one) is memoryview else one for one in row]) for row in rows]
+    return [tuple([bytes(value) if type(value) is memoryview else value for value in row]) for row in rows]
 
 
 def _plain(value: object) -> object:
     if isinstance(value, PackedIds):
         return value.texts()
     if isinstance(value, list):
-        return [str(one) if isinstance(one, UUID) else one for one in value]
+        return [str(item) if isinstance(item, UUID) else item for item in value]
     return str(value) if isinstance(value, UUID) else value  # psycopg2 knows UUID only once it is told
 
 

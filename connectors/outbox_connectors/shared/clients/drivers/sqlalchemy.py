@@ -134,7 +134,7 @@ def _session_of(held: Any) -> Session | None:
 
 def _not_started(session: Session) -> list[Any]:
     calls = session.info.get(_CALLS, ())
-    return [one for one in calls if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
+    return [call for call in calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]
 
 
 def refuse_commit_without_await(session: Session) -> None:
@@ -171,7 +171,8 @@ def _note_commit(session: Session) -> None:
 
 def _note_rollback(session: Session) -> None:
     """A savepoint that takes the first write back takes all later ones too."""
-    write, rolled_back = session.info.get(_UNCOMMITTED), session.get_nested_transaction()
+    write = session.info.get(_UNCOMMITTED)
+    rolled_back = session.get_nested_transaction()
     enclosing = None if write is None else write.savepoint
     while enclosing is not None and enclosing is not rolled_back:
         enclosing = enclosing.parent
