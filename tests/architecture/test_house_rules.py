@@ -171,10 +171,13 @@ def test_a_package_has_at_most_sixteen_parts(name: str) -> None:
 
 
 def test_a_class_name_means_one_thing() -> None:
+    """Django prescribes the names of commands and migrations, and names permissions after the models."""
+    named_for_django = re.compile(r"frameworks/django/(management/|migrations/|models\.py)")
     names = Counter(
         node.name
         for package in PACKAGES.values()
         for path in package.rglob("*.py")
+        if not named_for_django.search(path.as_posix())
         for node in nodes_of(path)
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
     )

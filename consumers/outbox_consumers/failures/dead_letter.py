@@ -316,6 +316,7 @@ class DeadLetterFilter:
     limit: int | None = None
     after: ListCursor = field(default_factory=ListCursor)
     position: int | None = None
+    id_or_key: str | None = None
 
 
 def find(
@@ -330,6 +331,8 @@ def find(
     after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - RETRY_SHIFT}
     values = asdict(wanted) | {
         "key": None if wanted.key is None else wanted.key.encode(),
+        "id_or_key": None if wanted.id_or_key is None else wanted.id_or_key.encode(),
+        "as_id": _as_id(wanted.id_or_key),
         "event_type": wanted.event_type and storable(wanted.event_type, conn),
         "error": wanted.error and storable(wanted.error, conn),
         "after": after[kind],
@@ -338,6 +341,13 @@ def find(
     statement = sql.of(table)["list_failed"]
     values |= {"kind": kind, "whole": whole, "suffix": sql.PARKED_SUFFIX}
     return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
+
+
+def _as_id(text: str | None) -> UUID | None:
+    try:
+        return None if text is None else UUID(text.strip())
+    except ValueError:
+        return None
 
 
 def retry(

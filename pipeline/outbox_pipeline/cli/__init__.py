@@ -10,7 +10,7 @@ import errno
 import importlib
 import os
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,7 +20,7 @@ from click.shell_completion import CompletionItem
 from outbox_connectors.errors import ExitCode, Failed, OutboxError, Unreachable, UsageError
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_connectors.shared.text.escaping import escaped
-from outbox_connectors.shared.text.masking import without_passwords
+from outbox_connectors.shared.text.masking import Secret, without_passwords
 from outbox_pipeline.cli import output
 from outbox_pipeline.cli.output import CommandResult
 
@@ -86,6 +86,27 @@ _OF_A_CLUSTER = ("status", "watch")  # with --url alone, these show all of its c
 _OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have their own --file option
 
 
+@dataclass(frozen=True, slots=True)
+class Project:
+    """What `manage.py outboxctl` knows of its project. These are the defaults of --dsn, -f and --table."""
+
+    dsn: Secret  # also replaces postgres.admin
+    definition_file: Path | None
+    inbox: str | None
+
+    def with_login(self, definition: Definition) -> Definition:
+        """Return the definition with the project's login. Raises UsageError if their databases differ."""
+        from psycopg.conninfo import conninfo_to_dict
+
+        database = conninfo_to_dict(self.dsn.value).get("dbname")  # None: a service file names it
+        if database not in (None, definition.postgres.database):
+            raise UsageError(
+                f"the project's database is {database}, the definition's {definition.postgres.database}",
+                remedy="let DATABASES and the definition name the same",
+            )
+        return replace(definition, postgres=replace(definition.postgres, admin=self.dsn))
+
+
 @dataclass(slots=True)
 class Invocation:
     """The global command-line options, passed to every command."""
@@ -98,6 +119,7 @@ class Invocation:
     command: str | None = None
     slot: str | None = None
     disk_sizes: tuple[str, ...] = ()
+    project: Project | None = None
     _definition: Definition | None = field(default=None, repr=False)
 
     @property
@@ -135,6 +157,8 @@ class Invocation:
                 definition = self.observer().one(self.connector, self.slot)
             else:
                 definition = loading.load(self.file, os.environ)
+            if self.project is not None:
+                definition = self.project.with_login(definition)
             (self._definition,) = with_disk_sizes([definition], self.disk_sizes)
         _refuse_unsupported(self._definition, str(self.command))
         return self._definition
@@ -178,6 +202,12 @@ class Invocation:
         """Raise UsageError if an option was given that the destination does not support."""
         if given:
             _refuse_unsupported(self.definition(), option)
+
+
+def project_of(context: click.Context) -> Project | None:
+    """Return the project whose manage.py has started the command, if any."""
+    invocation = context.find_object(Invocation)
+    return None if invocation is None else invocation.project
 
 
 def _refuse_unsupported(definition: Definition, what: str) -> None:
@@ -295,7 +325,11 @@ def cli(
         raise UsageError(
             "--slot with --url needs --connector", remedy="name the connector, or leave out --url"
         )
-    ctx.obj = invocation = Invocation(files, as_json, debug, connector, url, command, slot, disk_sizes)
+    project: Project | None = ctx.obj
+    invocation = Invocation(files, as_json, debug, connector, url, command, slot, disk_sizes, project)
+    ctx.obj = invocation
+    if project is not None and (invocation.several or invocation.observes or command == "adopt"):
+        raise UsageError("manage.py works on the project's own pipeline", remedy="run outboxctl itself")
     if invocation.observes:
         from outbox_pipeline.servers.postgres.shell_commands import WITHOUT_FILE
 
@@ -349,7 +383,7 @@ def main(argv: list[str] | None = None) -> None:
     sys.exit(run(sys.argv[1:] if argv is None else argv, Interruption()))
 
 
-def run(argv: list[str], interruption: Interruption) -> int:
+def run(argv: list[str], interruption: Interruption, project: Project | None = None) -> int:
     """Run `outboxctl` and return its exit code.
 
     A command that fails after Ctrl-C is reported as interrupted. `tail` and `watch` end normally on it.
@@ -359,7 +393,10 @@ def run(argv: list[str], interruption: Interruption) -> int:
     debug, as_json = "--debug" in arguments, "--json" in arguments
     try:
         colour = False if os.environ.get("NO_COLOR") else None
-        code = cli.main(arguments, prog_name="outboxctl", standalone_mode=False, color=colour)
+        defaults = {"files": [project.definition_file]} if project and project.definition_file else None
+        code = cli.main(
+            arguments, "outboxctl", standalone_mode=False, color=colour, obj=project, default_map=defaults
+        )
     except click.exceptions.Abort:
         return interrupted(as_json=as_json)
     except Exception as error:

@@ -12,6 +12,7 @@ from typing import Final
 
 import click
 import psycopg
+from click.core import ParameterSource
 from confluent_kafka import Message
 
 from outbox_connectors.errors import AccessDenied, Failed, UsageError
@@ -21,12 +22,22 @@ from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_consumers.records.subscription import Subscription
 from outbox_consumers.webhooks import webhook_tables
+from outbox_pipeline.cli import project_of
 from outbox_pipeline.cli.secret_options import connection_string
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.postgres import trust
 
+
+def inbox_table(context: click.Context, parameter: click.Parameter, given: str) -> str:
+    """Return the value of --table. Under manage.py its default is the project's inbox."""
+    project = project_of(context)
+    if project is not None and context.get_parameter_source("table") is ParameterSource.DEFAULT:
+        return project.inbox or given
+    return given
+
+
 table_option = click.option(
-    "--table", default=DEFAULT_TABLE, show_default=True, help="Name of the inbox table."
+    "--table", default=DEFAULT_TABLE, show_default=True, callback=inbox_table, help="Name of the inbox table."
 )
 
 

@@ -27,6 +27,7 @@ _table = click.option(
     "--table",
     default=DEFAULT_TABLE,
     show_default=True,
+    callback=consumer_database.inbox_table,
     help="Name of the inbox table, with or without a schema.",
 )
 

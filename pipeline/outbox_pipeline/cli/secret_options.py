@@ -15,6 +15,7 @@ from click.core import ParameterSource
 from psycopg.conninfo import conninfo_to_dict
 
 from outbox_connectors.errors import UsageError
+from outbox_pipeline.cli import project_of
 
 _MAX_FILE_BYTES: Final = 65_536
 _LIBPQ_SECRETS: Final = (
@@ -60,6 +61,13 @@ def connection_string(given: str, option: str) -> str:
     return dsn
 
 
+def _dsn(context: click.Context, parameter: click.Parameter, given: str) -> str:
+    project = project_of(context)
+    if project is not None and not given:
+        return project.dsn.value
+    return connection_string(given, "--dsn")
+
+
 def _webhook(context: click.Context, parameter: click.Parameter, given: str) -> str:
     if given.startswith("@"):
         return _file_content(given, "--notify")
@@ -75,7 +83,7 @@ dsn_option = click.option(
     "--dsn",
     default="",
     metavar="TEXT|@FILE",
-    callback=lambda context, parameter, given: connection_string(given, "--dsn"),
+    callback=_dsn,
     help="libpq connection string of the consumer's database. Use @FILE if it contains a password. "
     "PG* variables and ~/.pgpass supply any missing parameters.",
 )

@@ -158,7 +158,7 @@ def test_a_job_s_span_is_a_child_of_its_writer_s(
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:
         if event.data["n"] == 1:
             raise Reject("never")
-        write_effect(conn, event)
+        conn.execute("SELECT 1")
 
     @durable.handler("Moved")
     async def moved(conn: psycopg.AsyncConnection[Any], event: Event) -> None:

@@ -148,3 +148,19 @@ def test_outboxctl_loads_a_module_that_imports_models(project: Project) -> None:
     assert "needs Django's settings; set DJANGO_SETTINGS_MODULE" in without.stderr
     loaded = project.run(PROGRAM, "consume", "billing:ap", DJANGO_SETTINGS_MODULE="settings")
     assert "the applications in it are billing:app" in loaded.stderr
+
+
+@pytest.mark.slow
+def test_outboxctl_behind_manage_py_uses_the_project_s_database_definition_and_inbox(
+    project: Project,
+) -> None:
+    (project.folder / "outbox.yaml").rename(project.folder / "pipeline.yaml")
+    project.configure({"DEFINITION": "pipeline.yaml", "INBOX": "seen"})
+    project.manage("migrate")
+    listed = project.manage("outboxctl", "dead-letters", "list")
+    assert f"of seen in database {project.site.database.name}" in listed
+    project.manage("outboxctl", "inbox", "status")
+    assert "other" in project.manage("outboxctl", "dead-letters", "list", "--table", "other", code=1)
+    assert "run outboxctl itself" in project.manage("outboxctl", "status", "--slot", "theirs", code=2)
+    project.configure({"DEFINITION": "pipeline.yaml"}, NAME="postgres")
+    assert "the project's database is postgres" in project.manage("outboxctl", "relay", code=2)

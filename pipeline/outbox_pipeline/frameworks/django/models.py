@@ -1,1 +1,42 @@
-"""No models; Django sends post_migrate only for an app that has this module."""
+"""Models that give failed events their permissions and their place in the admin. They have no tables.
+
+The events themselves are read and changed in `failed_events.py`.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from django.db import models
+
+
+class NoRows(models.Manager["FailedEvent"]):
+    """Keeps whatever goes through all models, such as `dumpdata`, from asking for a table."""
+
+    def get_queryset(self) -> models.QuerySet[FailedEvent]:
+        return super().get_queryset().none()
+
+
+class FailedEvent(models.Model):
+    """What the three kinds have in common."""
+
+    position = models.BigIntegerField(primary_key=True)
+
+    objects: ClassVar[NoRows] = NoRows()
+
+    class Meta:
+        abstract = True
+        managed = False
+        default_permissions = ("view", "retry", "discard")
+
+
+class DeadLetter(FailedEvent):
+    """An event that a Consumer no longer retries."""
+
+
+class ParkedEvent(FailedEvent):
+    """An event that a Consumer retries from a table, or that waits behind such an event."""
+
+
+class DeadJob(FailedEvent):
+    """A job that a DurableInbox no longer retries."""

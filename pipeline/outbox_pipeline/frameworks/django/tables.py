@@ -1,4 +1,4 @@
-"""Create, upgrade and flush our tables in a Django project. They have no models."""
+"""Create, upgrade and flush our tables in a Django project."""
 
 from __future__ import annotations
 

@@ -1,0 +1,274 @@
+"""Dead letters, parked events and dead jobs in Django's admin.
+
+The pages are our own, since the events are not read with the ORM. Whatever comes from a record is a
+stranger's text: it passes `escaped` here, and the templates' escaping of HTML.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from django import forms
+from django.contrib import admin, messages
+from django.contrib.admin.models import CHANGE, DELETION, LogEntry
+from django.contrib.admin.options import get_content_type_for_model
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import URLPattern, path, re_path, reverse
+
+from outbox_connectors.errors import OutboxError, UsageError
+from outbox_connectors.shared.text.escaping import escaped, excerpt
+from outbox_consumers.failures.dead_letter import EVENT, JOB, PARKED, DeadLetterFilter, ListCursor
+from outbox_pipeline.frameworks.django import failed_events, settings
+from outbox_pipeline.frameworks.django.failed_events import Entry, FailedEvents
+from outbox_pipeline.frameworks.django.models import DeadJob, DeadLetter, FailedEvent, ParkedEvent
+
+if TYPE_CHECKING:
+    _ModelAdmin = admin.ModelAdmin[FailedEvent]
+else:
+    _ModelAdmin = admin.ModelAdmin
+
+MAX_CHANGED: Final = 10_000  # events of one action, so that its request ends in time
+MAX_SHOWN_BYTES: Final = 100_000  # of a payload
+_CELL_BYTES: Final = 200
+_KINDS: Final[dict[type[FailedEvent], str]] = {DeadLetter: EVENT, ParkedEvent: PARKED, DeadJob: JOB}
+_ACTIONS: Final = ("retry", "discard")
+
+
+class FilterForm(forms.Form):
+    """The query string of a list."""
+
+    q = forms.CharField(label="Event id or key", required=False, strip=False)
+    consumer = forms.CharField(required=False)
+    type = forms.CharField(required=False)
+    error = forms.CharField(label="Error contains", required=False)
+    hours = forms.ChoiceField(
+        label="Failed in",
+        required=False,
+        choices=[("", "any time"), ("1", "the last hour"), ("24", "the last day"), ("168", "the last week")],
+    )
+    after = forms.RegexField(r"\A[0-9]{1,18}-[0-9]{1,18}-[0-9]{1,17}\Z", required=False)
+
+    def wanted(self) -> DeadLetterFilter:
+        """Return the filter. Raises UsageError for an invalid one, which must not select everything."""
+        if not self.is_valid():
+            raise UsageError(f"invalid value for {', '.join(self.errors)}", remedy="clear the filter")
+        given = self.cleaned_data
+        return DeadLetterFilter(
+            id_or_key=given["q"] or None,
+            consumer=given["consumer"] or None,
+            event_type=given["type"] or None,
+            error=given["error"] or None,
+            since=datetime.now(UTC) - timedelta(hours=int(given["hours"])) if given["hours"] else None,
+            after=ListCursor(*map(int, given["after"].split("-"))) if given["after"] else ListCursor(),
+        )
+
+
+@admin.register(DeadLetter, ParkedEvent, DeadJob)
+class FailedEventAdmin(_ModelAdmin):
+    """A list with filters and the actions retry and discard, and a page for each event."""
+
+    def get_urls(self) -> list[URLPattern]:
+        view, name = self.admin_site.admin_view, f"{self.opts.app_label}_{self.opts.model_name}"
+        return [
+            path("", view(self.list_view), name=f"{name}_changelist"),
+            re_path(r"^(-?[0-9]{1,18})/change/$", view(self.event_view), name=f"{name}_change"),
+        ]
+
+    def has_view_permission(self, request: HttpRequest, obj: FailedEvent | None = None) -> bool:
+        return settings.read().inbox is not None and self._may(request, "view")
+
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        return False
+
+    def has_change_permission(self, request: HttpRequest, obj: FailedEvent | None = None) -> bool:
+        return False
+
+    def has_delete_permission(self, request: HttpRequest, obj: FailedEvent | None = None) -> bool:
+        return False
+
+    def list_view(self, request: HttpRequest) -> HttpResponse:
+        """Show a page of events, or apply an action to those that were selected on it."""
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        form = FilterForm(request.GET)
+        entries: list[Entry] | None = None  # None: not known
+        try:
+            if request.method == "POST":
+                return self._act(request, form.wanted(), request.get_full_path())
+            with self._opened() as events:
+                entries = events.find(replace(form.wanted(), limit=self.list_per_page + 1))
+        except OutboxError as error:
+            self.message_user(request, str(error), messages.ERROR)
+            if request.method == "POST":
+                return HttpResponseRedirect(request.get_full_path())
+        page = (entries or [])[: self.list_per_page]
+        filters = request.GET.copy()
+        filters.pop("after", None)
+        context = {
+            "first_page": filters.urlencode(),
+            "title": str(self.opts.verbose_name_plural).capitalize(),
+            "form": form,
+            "is_empty": entries == [],
+            "events": [_summary(entry) for entry in page],
+            "next_cursor": str(page[-1]["cursor"]) if entries and len(entries) > len(page) else None,
+        }
+        return self._render(request, "list", context)
+
+    def event_view(self, request: HttpRequest, position: str) -> HttpResponse:
+        """Show an event with its payload and traceback, or apply an action to it."""
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        list_url = reverse(
+            f"{self.admin_site.name}:{self.opts.app_label}_{self.opts.model_name}_changelist",
+        )
+        try:
+            if request.method == "POST":
+                return self._act(request, DeadLetterFilter(position=int(position)), list_url)
+            with self._opened() as events:
+                entry = events.read(int(position))
+        except OutboxError as error:
+            self.message_user(request, str(error), messages.ERROR)
+            return HttpResponseRedirect(list_url)
+        if entry is None:
+            text = f"This {self.opts.verbose_name} is gone: it was retried or discarded."
+            self.message_user(request, text, messages.WARNING)
+            return HttpResponseRedirect(list_url)
+        title = f"{str(self.opts.verbose_name).capitalize()} {entry['event_id']}"
+        return self._render(request, "event", {"title": title, "event": _details(entry)})
+
+    def _act(self, request: HttpRequest, wanted: DeadLetterFilter, return_to: str) -> HttpResponse:
+        """Apply the posted action. It reaches only events of this kind that the page's filter finds."""
+        action = request.POST.get("action", "")
+        if action not in _ACTIONS:
+            self.message_user(request, "No action is selected.", messages.WARNING)
+            return HttpResponseRedirect(return_to)
+        if not self._may(request, action):
+            raise PermissionDenied
+        with self._opened() as events:
+            entries = _selected(events, wanted, request)
+            if not entries:
+                self.message_user(request, "Nothing is selected, or it is gone already.", messages.WARNING)
+                return HttpResponseRedirect(return_to)
+            if action == "discard" and "confirmed" not in request.POST:
+                return self._ask_to_discard(request, entries)
+            changed = events.retry(entries) if action == "retry" else events.discard(entries)
+            self._log(request, action, changed)
+        result = "will be retried now" if action == "retry" else "discarded"
+        self.message_user(request, f"{self._counted(changed)} {result}.", messages.SUCCESS)
+        if len(entries) == MAX_CHANGED:
+            text = f"An action takes the oldest {MAX_CHANGED:,} events. There may be more."
+            self.message_user(request, text, messages.WARNING)
+        return HttpResponseRedirect(return_to)
+
+    def _ask_to_discard(self, request: HttpRequest, entries: Sequence[Entry]) -> HttpResponse:
+        context = {
+            "title": f"Discard {self._counted(entries)}?",
+            "events": [_summary(entry) for entry in entries[: self.list_per_page]],
+            "not_shown": max(0, len(entries) - self.list_per_page),
+            "positions": ",".join(str(entry["position"]) for entry in entries),
+            "select_across": request.POST.get("select_across", "0"),
+        }
+        return self._render(request, "discard", context)
+
+    def _log(self, request: HttpRequest, action: str, entries: Sequence[Entry]) -> None:
+        """Record who did it, in the admin's own log."""
+        content_type = get_content_type_for_model(self.model)
+        rows = [
+            LogEntry(
+                user_id=request.user.pk,
+                content_type_id=content_type.pk,
+                object_id=str(entry["position"]),
+                object_repr=f"{excerpt(entry['event_type'], 100)} {entry['event_id']}",
+                action_flag=CHANGE if action == "retry" else DELETION,
+                change_message=f"{action} for {escaped(entry['consumer'])}",
+            )
+            for entry in entries
+        ]
+        LogEntry.objects.bulk_create(rows, batch_size=1000)
+
+    def _may(self, request: HttpRequest, verb: str) -> bool:
+        return request.user.has_perm(f"{self.opts.app_label}.{verb}_{self.opts.model_name}")
+
+    def _counted(self, entries: Sequence[Entry]) -> str:
+        noun = self.opts.verbose_name if len(entries) == 1 else self.opts.verbose_name_plural
+        return f"{len(entries):,} {noun}"
+
+    def _opened(self) -> AbstractContextManager[FailedEvents]:
+        setting = settings.read()
+        return failed_events.opened(setting.database, str(setting.inbox), _KINDS[self.model])
+
+    def _render(self, request: HttpRequest, page: str, context: dict[str, Any]) -> HttpResponse:
+        request.current_app = self.admin_site.name
+        actions = [action for action in _ACTIONS if self._may(request, action)]
+        shared = {**self.admin_site.each_context(request), "opts": self.opts, "actions": actions}
+        return TemplateResponse(request, f"admin/outbox_pipeline/{page}.html", shared | context)
+
+
+def _selected(events: FailedEvents, wanted: DeadLetterFilter, request: HttpRequest) -> list[Entry]:
+    """Return the entries that the request names. A confirmation covers only those that were asked about."""
+    all_pages = request.POST.get("select_across") == "1"
+    entries = events.find(
+        replace(wanted, after=ListCursor() if all_pages else wanted.after, limit=MAX_CHANGED)
+    )
+    if "confirmed" in request.POST:
+        positions = set(request.POST["confirmed"].split(","))  # one field, since Django limits their number
+    elif all_pages:
+        return entries
+    else:
+        positions = set(request.POST.getlist("_selected_action"))
+    return [entry for entry in entries if str(entry["position"]) in positions]
+
+
+def _summary(entry: Entry) -> dict[str, object]:
+    return {
+        "position": str(entry["position"]),  # a number would be localized
+        "id": str(entry["event_id"]),
+        "consumer": excerpt(entry["consumer"], _CELL_BYTES),
+        "type": excerpt(entry["event_type"], _CELL_BYTES),
+        "key": excerpt(_text(entry["key"]), _CELL_BYTES),
+        "attempts": entry["attempts"],
+        "last_failed_at": _for_templates(entry["last_failed_at"]),
+        "error": excerpt(entry["error"], 2 * _CELL_BYTES),
+    }
+
+
+def _details(entry: Entry) -> dict[str, object]:
+    payload = entry["payload"] or b""
+    headers = (f"{_header_text(name)}: {_header_text(value)}" for name, value in entry["headers"])
+    return _summary(entry) | {
+        "type": excerpt(entry["event_type"]),
+        "key": excerpt(_text(entry["key"])),
+        "error": excerpt(entry["error"]),
+        "record": escaped(f"{entry['topic']}/{entry['partition']}/{entry['offset']}")
+        if entry["topic"]
+        else "",
+        "first_failed_at": _for_templates(entry["first_failed_at"]),
+        "headers": "\n".join(map(excerpt, headers)),
+        "payload": _escaped_lines(_text(payload[:MAX_SHOWN_BYTES])),
+        "payload_bytes_not_shown": max(0, len(payload) - MAX_SHOWN_BYTES),
+        "traceback": _escaped_lines(entry["traceback"] or ""),
+    }
+
+
+def _for_templates(moment: datetime) -> datetime:
+    """Without USE_TZ a template converts nothing, and Django has made TIME_ZONE the process's own."""
+    return moment.astimezone()
+
+
+def _text(value: bytes | None) -> str:
+    return bytes(value or b"").decode("utf-8", "backslashreplace")
+
+
+def _header_text(value: object) -> str:
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def _escaped_lines(text: str) -> str:
+    return "\n".join(map(escaped, text.split("\n")))

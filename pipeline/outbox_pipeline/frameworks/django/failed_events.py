@@ -1,0 +1,97 @@
+"""Read and change failed events on Django's connection, with the functions of `outboxctl dead-letters`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias
+
+import psycopg
+from django.db import connections, transaction
+from psycopg.pq import Format
+
+from outbox_connectors.errors import AccessDenied, Failed
+from outbox_consumers.failures import administration, parked
+from outbox_consumers.failures.dead_letter import PARKED, DeadLetterFilter
+from outbox_pipeline.frameworks.django import tables
+
+Entry: TypeAlias = dict[str, Any]  # a row of `administration.find`
+
+_LIMIT_LOCK_WAIT: Final = "SET LOCAL lock_timeout = '5s'"  # a request must not wait for a handler
+
+
+@dataclass(frozen=True, slots=True)
+class FailedEvents:
+    """The dead letters, the parked events or the dead jobs of an inbox, in an open transaction."""
+
+    conn: psycopg.Connection[Any]
+    table: str
+    kind: str
+
+    def find(self, wanted: DeadLetterFilter) -> list[Entry]:
+        """Return the matching entries without their payloads, the oldest first."""
+        with _psycopg_loaders(self.conn):
+            return administration.find(self.conn, wanted, self.table, [self.kind])
+
+    def read(self, position: int) -> Entry | None:
+        """Return an entry with payload, headers and traceback, or None if it is gone."""
+        entries = self.find(DeadLetterFilter(position=position))
+        with _psycopg_loaders(self.conn):
+            return next(administration.read_whole(self.conn, entries, self.table), None)
+
+    def retry(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+        """Have the entries tried again now, and return them."""
+        if self.kind == PARKED:
+            parked.retry(self.conn, entries, self.table)
+        else:
+            administration.retry(self.conn, entries, self.table)
+        return entries
+
+    def discard(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+        """Delete the entries. Returns them, without parked events that were handled meanwhile."""
+        if self.kind == PARKED:
+            return parked.discard(self.conn, entries, self.table)
+        administration.discard(self.conn, entries, self.table)
+        return entries
+
+
+@contextmanager
+def opened(alias: str, table: str, kind: str) -> Iterator[FailedEvents]:
+    """Yield the failed events of one kind inside `atomic()`.
+
+    Raises an OutboxError, after a rollback, for a missing table or right and for an event that is in use.
+    """
+    connection = connections[alias]
+    tables.require_postgresql(connection)
+    try:
+        with transaction.atomic(alias):
+            connection.connection.execute(_LIMIT_LOCK_WAIT)
+            yield FailedEvents(connection.connection, table, kind)
+    except psycopg.errors.UndefinedTable:
+        raise Failed(f"the tables of the inbox {table} are missing", remedy="run manage.py migrate") from None
+    except psycopg.errors.InsufficientPrivilege as error:
+        remedy = "run outboxctl inbox init --grant <the project's role>"
+        raise AccessDenied(str(error).splitlines()[0], remedy=remedy) from None
+    except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
+        raise Failed("a selected event is in use, so nothing was changed", remedy="try again") from None
+
+
+@contextmanager
+def _psycopg_loaders(conn: psycopg.Connection[Any]) -> Iterator[None]:
+    """Undo two of Django's settings: it leaves jsonb as text, and without USE_TZ it drops time zones.
+
+    Django's own cursors fail inside this block.
+    """
+    oids = [conn.adapters.types[name].oid for name in ("jsonb", "timestamptz")]
+    djangos = {oid: conn.adapters.get_loader(oid, Format.TEXT) for oid in oids}
+    _register(conn, {oid: psycopg.adapters.get_loader(oid, Format.TEXT) for oid in oids})
+    try:
+        yield
+    finally:
+        _register(conn, djangos)
+
+
+def _register(conn: psycopg.Connection[Any], loaders: dict[int, Any]) -> None:
+    for oid, loader in loaders.items():
+        conn.adapters.register_loader(oid, loader)

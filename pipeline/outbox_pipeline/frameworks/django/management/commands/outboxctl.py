@@ -1,0 +1,49 @@
+"""`manage.py outboxctl`: run a command of outboxctl with the project's settings."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import connections
+
+from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.service.signals import Interruption, trace_crashes
+from outbox_connectors.shared.service.standard_output import outlive_readers
+from outbox_connectors.shared.text.masking import Secret
+from outbox_consumers.handlers.orm.django import Django
+from outbox_pipeline import cli
+from outbox_pipeline.frameworks.django import settings
+
+
+class Command(BaseCommand):
+    """Takes the database from DATABASES, and the definition file and the inbox from OUTBOX."""
+
+    help = "Run a command of outboxctl, such as relay or dead-letters list, on the project's database."
+    requires_system_checks = ()  # a consumer that cannot be loaded must not stop the relay
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument(
+            "args", nargs=argparse.REMAINDER, metavar="COMMAND ...", help="What follows outboxctl."
+        )
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        trace_crashes()
+        outlive_readers()
+        super().run_from_argv(argv)
+
+    def handle(self, *args: str, **options: Any) -> None:
+        try:
+            setting = settings.read()
+            project = cli.Project(
+                Secret(Django(setting.database).dsn()),
+                None if setting.definition is None else Path(setting.definition),
+                setting.inbox,
+            )
+        except OutboxError as error:
+            raise CommandError(str(error), returncode=error.exit_code) from error
+        connections.close_all()  # workers are forked, and must not share a connection
+        if code := cli.run(list(args), Interruption(), project):
+            raise SystemExit(code)
