@@ -124,10 +124,12 @@ def check_middleware(middleware: Middleware) -> None:
 
 
 def is_async_middleware(middleware: Middleware) -> bool:
+    """Return whether a middleware needs an event loop."""
     return _is_function_of_kind(middleware, inspect.isasyncgenfunction)
 
 
 def name_of(middleware: Middleware) -> str:
+    """Return what messages call a middleware."""
     return getattr(middleware, "__name__", type(middleware).__name__)
 
 
