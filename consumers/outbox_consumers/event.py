@@ -294,7 +294,7 @@ class Event(Generic[Data]):
             return reader_of(route.payload_class)(text)
         except InvalidPayload as error:
             name = route.payload_class.__name__
-            raise UnreadablePayload(f"the payload of {self!r} is not a valid {name}: {error}") from None
+            raise UnreadablePayload(f"the payload of {self!r} is not a valid {name}: {error}") from error
 
     def _forget_data(self) -> None:
         """Drop the parsed payload, which a handler may have changed."""
