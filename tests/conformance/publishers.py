@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -27,6 +28,7 @@ from support.waiting import PATIENCE_SECONDS
 TEMPLATE = """\
 pipeline: {name}
 postgres:
+  admin: {admin}
   connector:
     host: {host}
     port: {port}
@@ -48,6 +50,7 @@ def definition(stack: Stack, database: Database, name: str, extra: str, listed: 
     environ = stack.environ
     text = TEMPLATE.format(
         name=name,
+        admin=json.dumps(database.conninfo),
         host=environ["OUTBOX_CDC_HOST"],
         port=environ["OUTBOX_CDC_PORT"],
         database=database.name,

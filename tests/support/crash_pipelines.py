@@ -32,6 +32,7 @@ from outbox_pipeline.servers.postgres import shard_layout
 from support.waiting import PATIENCE_SECONDS, until
 
 SMALL_MESSAGES = {"max.message.bytes": "10000"}
+COMPRESSED = {"producer.override.compression.type": "lz4"}  # so that a batch of small records fits
 ALL_MESSAGES = {"max.message.bytes": "1048588"}
 REFUSED_BYTES = 40_000  # too large for such a topic, small enough to share a page of COPY
 
@@ -202,7 +203,7 @@ class CrashPipelines:
         topics.create(definition.kafka, [TopicSpec(pipeline.topic, 1, 1, SMALL_MESSAGES), heartbeats_topic])
         version = self.client.debezium_version()
         assert version is not None
-        changed = replace(definition, connect=replace(definition.connect, config=overrides))
+        changed = replace(definition, connect=replace(definition.connect, config={**COMPRESSED, **overrides}))
         config = profile.render(changed, debezium=version, postgres_major=conn.info.server_version // 10000)
         self.client.put_config(pipeline.connector, config)
         self.by_case[case] = pipeline

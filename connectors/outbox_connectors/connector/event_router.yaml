@@ -178,9 +178,6 @@
 - key: max.queue.size.in.bytes
   value: "67108864"
   why: By default, the queue is limited only by its number of rows, and 8,192 large payloads can take 8 GB.
-- key: producer.override.compression.type
-  value: lz4
-  why: Compression makes requests and topics smaller. Connect workers allow this override by default.
 
 # -- topics --
 - key: topic.creation.default.partitions

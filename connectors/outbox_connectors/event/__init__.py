@@ -109,8 +109,10 @@ def header_texts(header_columns: object) -> dict[str, str]:
         elif isinstance(value, int | UUID) and not isinstance(value, bool):
             texts[name] = str(value)
         else:
-            raise InvalidField(f"header column {name} must be str, int or UUID, not {type(value).__name__}")
-        _check_text(f"header column {name}", texts[name], record.MAX_TRACE_TEXT, empty=True)
+            raise InvalidField(
+                f"header_columns[{name!r}] must be str, int or UUID, not {type(value).__name__}"
+            )
+        _check_text(f"header_columns[{name!r}]", texts[name], record.MAX_TRACE_TEXT, empty=True)
     return texts
 
 

@@ -122,6 +122,7 @@ class Control:
         self.file.write_text(
             TEMPLATE.format(
                 name=made.definition.pipeline,
+                admin='""',
                 host=environ["OUTBOX_CDC_HOST"],
                 port=environ["OUTBOX_CDC_PORT"],
                 database=database.name,

@@ -74,6 +74,7 @@ WORDS = {
     "condition": sql.SQL("true"),
     "columns": sql.SQL("position"),
     "texts": sql.SQL(""),
+    "header_column_definitions": sql.SQL("tenant_id text,"),
     "number": sql.SQL("position"),
     "recent": sql.SQL("true"),
     "moment": sql.SQL("now()"),
