@@ -47,7 +47,7 @@ _STATUS_SOURCE = "outboxctl status"
 # Kinds of objects whose absence `status` reports. It knows whether events were lost with them.
 _ABSENCE_IS_A_VERDICT = frozenset({publications.KIND, slots.KIND, tables.KIND})
 # A difference of the plan, and the verdicts that describe the same fault with a better step.
-_EXPLAINED_BY = {
+_EXPLAINED_BY: dict[str, set[str]] = {
     "shards_blocked": {shard_layout.SHARDS_DIFFER},
     "slot_blocked": {PositionCode.SLOT_FOREIGN, PositionCode.SLOT_LOST, PositionCode.SLOT_TAKEN},
     "publication_different": {"table_not_published"},
