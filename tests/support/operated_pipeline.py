@@ -246,6 +246,11 @@ class OperatedPipeline:
         assert "error" not in found, found
         return found
 
+    def await_comparison(self) -> None:
+        """Wait until all rows that exist now have been compared with Kafka."""
+        now = time.time()
+        until(lambda: (self.status()["reconciliation"]["compared_until"] or 0) > now, "the comparison")
+
     def lower(self, **thresholds: Any) -> None:
         """Lower thresholds for this case, so that its verdict takes seconds instead of minutes."""
         self.thresholds = replace(self.thresholds, **thresholds)

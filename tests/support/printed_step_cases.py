@@ -7,7 +7,6 @@ their output. What comes after that call is what the person does.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -487,9 +486,7 @@ def retention_passes_a_stopped_group(p: OperatedPipeline, follow: Follow) -> Non
     group_offsets.commit(kafka, group, p.topic, group_offsets.ends(kafka, p.topic))
     unread = p.write()
     until(lambda: not p.missing(unread), "the events that the group does not read")
-    # Young records that are deleted before they were compared would be missing, not expired.
-    written_at = time.time()
-    until(lambda: (p.status()["reconciliation"]["compared_until"] or 0) > written_at, "their comparison")
+    p.await_comparison()  # young records that are deleted before it would be missing, not expired
     group_offsets.expire(kafka, p.topic)
     follow()
     (working := threading.Event()).set()
