@@ -194,7 +194,8 @@ class FailedEventAdmin(_ModelAdmin):
         LogEntry.objects.bulk_create(rows, batch_size=1000)
 
     def _may(self, request: HttpRequest, verb: str) -> bool:
-        return request.user.has_perm(f"{self.opts.app_label}.{verb}_{self.opts.model_name}")
+        user: Any = request.user  # of the project's own model
+        return bool(user.has_perm(f"{self.opts.app_label}.{verb}_{self.opts.model_name}"))
 
     def _counted(self, entries: Sequence[Entry]) -> str:
         noun = self.opts.verbose_name if len(entries) == 1 else self.opts.verbose_name_plural
