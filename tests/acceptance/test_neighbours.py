@@ -231,7 +231,7 @@ def set_up(ours: Operator, second: Pipeline) -> None:
     ours.run("init example --dry-run", file=False)
     ours.run(f"adopt --connector {other.connector} --dry-run", file=False)
     ours.run("plan", codes=(3,))
-    for line in ("render", "alerts", "runbook slot_lost", "schema", "completion bash", "apply"):
+    for line in ("render", "alerts", "dashboard", "runbook slot_lost", "schema", "completion bash", "apply"):
         ours.run(line)
 
 
@@ -286,7 +286,7 @@ def consume(ours: Operator) -> None:
         "webhooks list",
         "webhooks remove acme --yes",
         *(f"dead-letters {verb} --consumer {name}" for verb in ("list", "show", "retry", "discard --yes")),
-        *(f"parked {verb} --consumer {name}" for verb in ("list", "show", "retry", "discard --yes")),
+        *(f"dead-letters {verb} --parked" for verb in ("list", "show", "retry", "discard --yes")),
     ):
         ours.run(line, file=False)
 

@@ -8,12 +8,10 @@ from itertools import groupby
 from typing import Any, Final
 
 import click
-import psycopg
 
 from outbox_connectors.errors import ExitCode
-from outbox_consumers import sql
-from outbox_consumers.application import Application
 from outbox_consumers.application.check import Forecast, Rehearsal, rehearse
+from outbox_consumers.inbox import schema
 from outbox_pipeline.cli import consumer_database, output
 from outbox_pipeline.cli.options import Entries
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
@@ -62,7 +60,7 @@ def check(reference: str, last: int) -> CommandResult:
     with redirect_stdout(sys.stderr):  # what the application prints is no part of the result
         app = consumer_database.load_application(reference)
         with consumer_database.inbox_session(app.dsn.value, "check", app.table) as conn:
-            has_inbox = _has_inbox(conn, app)
+            has_inbox = not schema.missing_tables(conn, [app.table])
             rehearsal = rehearse(app, conn if has_inbox else None, last)
     findings = _findings(rehearsal)
     warnings = []
@@ -84,11 +82,6 @@ def check(reference: str, last: int) -> CommandResult:
     }
     notes = [output.warning_line(text) for text in warnings]
     return CommandResult(document, _lines(document), output.most_important(exit_codes), notes)
-
-
-def _has_inbox(conn: psycopg.Connection[Any], app: Application) -> bool:
-    tables = {"tables": [sql.table(app.table).as_string(None)]}
-    return conn.execute(sql.get("find_tables"), tables).fetchone() is not None
 
 
 def _findings(rehearsal: Rehearsal) -> Entries:
