@@ -26,7 +26,6 @@ CASES = {
     "not a number": (("slots", "--interval", "nan"), ""),
     "superscript port": (("relay", "--listen", "127.0.0.1:²"), ""),
     "open bracket": (("connectors", "--url", "http://[", "list"), ""),
-    "year 0": ("",),
     "not UTF-8": (("connectors", "--url", "http://127.0.0.1:1", "status", "\udcff"), ""),
 }
 
