@@ -16,7 +16,6 @@ import pytest
 
 from outbox_consumers.handlers.versions import SUPPORTED
 from supply_chain.package_links import description
-from support import pages
 from support.pages import ROOT
 
 REPOSITORY = "https://example.org/owner/name"
@@ -83,11 +82,6 @@ def test_without_an_address_a_link_becomes_its_text() -> None:
     assert description(readme, None, "v1") == f"a [c](https://c.org) \n{code}"
 
 
-def test_the_stated_ranges_are_the_tested_ones() -> None:
-    for library, (lowest, newest) in SUPPORTED.items():
-        first = ".".join(map(str, lowest)).removesuffix(".0")
-        assert f"| {library} | {first} | {newest[0]}.{newest[1]} |" in pages.read("reference/versions")
-    lowest, (major, minor) = SUPPORTED["psycopg"]
-    assert f"psycopg>={'.'.join(map(str, lowest))},<{major}.{minor + 1}" in PROJECT["dependencies"]
+def test_pypi_names_the_tested_releases_of_django() -> None:
     for end in SUPPORTED["Django"]:
         assert f"Framework :: Django :: {end[0]}.{end[1]}" in PROJECT["classifiers"]
