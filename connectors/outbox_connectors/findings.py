@@ -73,6 +73,8 @@ class Finding:
     `cause` is a sentence with the relevant names and numbers. `next_step` is empty if no action is needed.
     `source` cites the supporting documentation or measurement. `evidence` holds the observed values.
 
+    `suffixes` are clauses with which the watch ends `cause`, unless a more important finding has them too.
+
     Three fields are only for findings about a connector's configuration:
 
     - `kind` is the effect of the problem on the pipeline.
@@ -90,6 +92,7 @@ class Finding:
     kind: FindingKind | None = None
     assumes: tuple[str, ...] = ()
     any_format: bool = False
+    suffixes: tuple[str, ...] = ()
 
     def document(self) -> dict[str, object]:
         return {

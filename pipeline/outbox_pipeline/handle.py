@@ -41,6 +41,7 @@ class Pipeline:
     definition: Definition
     on_progress: OnProgress = silent
     get_client: Callable[[], ConnectClient] = _no_client
+    recovering: bool = False  # provisioning then reports only what it changes, and does not advise a recovery
 
     @property
     def client(self) -> ConnectClient:

@@ -45,16 +45,16 @@ def foreign_properties(definition: Definition, live: Mapping[str, str]) -> tuple
     return tuple(key for key in IDENTIFYING if live.get(key, "") != wanted.get(key, ""))
 
 
-def why_foreign(definition: Definition, live: Mapping[str, str]) -> str:
+def why_foreign(definition: Definition, live: Mapping[str, str]) -> str | None:
     """Return a one-line message with the evidence that `apply` did not create the live connector.
 
-    Returns an empty string if the connector's identifying properties match the definition.
+    Returns None if the connector's identifying properties match the definition.
     """
     differing = foreign_properties(definition, live)
     if not differing:
-        return ""
+        return None
     key = differing[0]
-    wanted = render_for_oldest(definition).get(differing[0], "")
+    wanted = render_for_oldest(definition).get(key, "")
     value = shown(key, live[key]) if live.get(key) else "absent"
     more = f", and {len(differing) - 1} more" if len(differing) > 1 else ""
     return (
@@ -65,8 +65,8 @@ def why_foreign(definition: Definition, live: Mapping[str, str]) -> str:
 
 def why_no_heartbeat(
     definition: Definition, live: Mapping[str, str] | None, topic_exists: bool | None
-) -> str:
-    """Explain why no row may be written to the heartbeat table, or return "" if one may be.
+) -> str | None:
+    """Explain why no row may be written to the heartbeat table, or return None if one may be.
 
     `live` is the connector's current configuration, or None if there is no connector. Some
     configurations make the connector ignore the row or fail on it.
@@ -79,11 +79,13 @@ def why_no_heartbeat(
     topic = definition.heartbeat_topic
     if live is None:
         return f"there is no connector {name}"
-    if reason := next(_reasons_against(definition, View(live)), ""):
+    if reason := next(_reasons_against(definition, View(live)), None):
         return reason
     if topic_exists is None:
         return f"cannot determine whether topic {topic} exists"
-    return "" if topic_exists else f"topic {topic} does not exist: connector {name} would wait for it forever"
+    if not topic_exists:
+        return f"topic {topic} does not exist: connector {name} would wait for it forever"
+    return None
 
 
 def heartbeat_topics(definition: Definition) -> list[str]:
@@ -100,11 +102,9 @@ def heartbeat_topics(definition: Definition) -> list[str]:
         return topics
     config = render_for_oldest(definition)
     theirs = definition.heartbeat_table.name in config.get("heartbeat.action.query", "")
-    return (
-        []
-        if theirs or why_no_heartbeat(definition, config, topic_exists=True)
-        else [definition.heartbeat_topic]
-    )
+    if theirs or why_no_heartbeat(definition, config, topic_exists=True):
+        return []
+    return [definition.heartbeat_topic]
 
 
 def has_heartbeat_table(definition: Definition) -> bool:

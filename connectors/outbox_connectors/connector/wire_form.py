@@ -75,13 +75,13 @@ _ADDING: Final = tuple(
 )
 
 
-def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str:
-    """Return the name of a connector property that could send events to unexpected topics, or "" if none."""
+def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str | None:
+    """Return the name of a connector property that could send events to unexpected topics, if any."""
     view = View(config)
     types = (f"transforms.{alias}.type" for alias in view.names("transforms"))
     harmless = {key for key in types if view.get(key) in _ADDING}
     routes = (route for alias in view.routers for route in _routed(view, alias, definition))
-    return next((key for key, _ in (*_chain(view, definition), *routes) if key not in harmless), "")
+    return next((key for key, _ in (*_chain(view, definition), *routes) if key not in harmless), None)
 
 
 def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:

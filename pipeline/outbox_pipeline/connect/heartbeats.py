@@ -89,8 +89,8 @@ class HeartbeatCheck:
         if self._owns_client:
             self._client.close()
 
-    def why_not(self, *, only_ours: bool = False) -> str:
-        """Return why a heartbeat must not be written now, or "" if it may be.
+    def why_not(self, *, only_ours: bool = False) -> str | None:
+        """Return why a heartbeat must not be written now, or None if it may be.
 
         Pass `only_ours=True` to allow it only if `outboxctl apply` created the connector.
         """
@@ -98,20 +98,20 @@ class HeartbeatCheck:
         if not self._seen:
             name = self._definition.connect.connector
             return f"cannot determine which tables connector {name} captures: {self._connect_error}"
-        foreign = ownership.why_foreign(self._definition, self._live) if only_ours and self._live else ""
+        foreign = ownership.why_foreign(self._definition, self._live) if only_ours and self._live else None
         return foreign or ownership.why_no_heartbeat(self._definition, self._live, self._topic_exists)
 
-    def why_foreign(self) -> str:
+    def why_foreign(self) -> str | None:
         """Return a message if the connector may not have been created by `outboxctl apply`.
 
-        Returns an empty string if `outboxctl apply` created the connector, or if the connector does not
+        Returns None if `outboxctl apply` created the connector, or if the connector does not
         exist.
         """
         self._look()
         if not self._seen:
             name = self._definition.connect.connector
             return f"it is not known whether outboxctl apply created connector {name}: {self._connect_error}"
-        return "" if self._live is None else ownership.why_foreign(self._definition, self._live)
+        return None if self._live is None else ownership.why_foreign(self._definition, self._live)
 
     def _look(self) -> None:
         try:
@@ -131,7 +131,9 @@ class HeartbeatCheck:
         self._topic_exists, self._topic_seen_at = found[name] is not None, time.monotonic()
 
 
-def why_not(definition: Definition, *, client: ConnectClient | None = None, only_ours: bool = False) -> str:
-    """Return why a heartbeat must not be written now, or "" if it may be."""
+def why_not(
+    definition: Definition, *, client: ConnectClient | None = None, only_ours: bool = False
+) -> str | None:
+    """Return why a heartbeat must not be written now, or None if it may be."""
     with closing(HeartbeatCheck(definition, client)) as check:
         return check.why_not(only_ours=only_ours)

@@ -216,22 +216,22 @@ def _retry(action: Callable[[], None], awaited: str, on_progress: OnProgress) ->
     action()
 
 
-def why_table_is_not_enough(pipeline: Pipeline) -> str:
-    """Return the reason why the connector's records cannot be rebuilt from the outbox table, or "".
+def why_table_is_not_enough(pipeline: Pipeline) -> str | None:
+    """Return the reason why the connector's records cannot be rebuilt from the outbox table, or None.
 
     A recovery skips the slot's unread changes and publishes them from the table instead. That can lose events
     if the connector is adopted and, for example, also captures other tables. Raises Refused or Unreachable.
     """
     definition = pipeline.definition
     if definition.ownership.our_connector:
-        return ""
+        return None
     captured = captured_table.captured_by(pipeline.conn, render_for_oldest(definition))
     if others := [table for table in captured if table != definition.outbox.table]:
         return f"the connector also captures table {others[0]}"
     return _why_records_have_no_rows(pipeline)
 
 
-def _why_records_have_no_rows(pipeline: Pipeline) -> str:
+def _why_records_have_no_rows(pipeline: Pipeline) -> str | None:
     """Compare the newest records with the table; an application that deletes its rows at once fails this."""
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     used = filter(topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(pipeline.connector))
@@ -243,11 +243,12 @@ def _why_records_have_no_rows(pipeline: Pipeline) -> str:
     names = relay_names(definition)
     kept = [names.outbox, names.history] if relay_objects.read(conn, names).history else [names.outbox]
     rows = row_format.read(conn, definition)
-    return record_sample.compare(conn, rows, sample, [names.qualified(table) for table in kept]).problem
+    comparison = record_sample.compare(conn, rows, sample, [names.qualified(table) for table in kept])
+    return comparison.problem or None
 
 
-def why_rows_are_missing(pipeline: Pipeline) -> str:
-    """Return why an idle slot may hold an event that has no row, as with `outbox.add(keep=False)`, or "".
+def why_rows_are_missing(pipeline: Pipeline) -> str | None:
+    """Return why an idle slot may hold an event that has no row, as with `outbox.add(keep=False)`, or None.
 
     Decodes the slot without advancing it. That needs the id in the first column, as in the standard table.
     Any other table is judged by the connector's newest records.
@@ -264,10 +265,10 @@ def _has_id_first(conn: Connection, definition: Definition) -> bool:
     return live is not None and definition.ownership.our_table and live.columns[0]["name"] == "id"
 
 
-def why_slot_has_more(conn: Connection, definition: Definition) -> str:
-    """Name an event in the idle slot of a standard table that has no row, or return ""."""
+def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
+    """Name an event in the idle slot of a standard table that has no row, or return None."""
     if not _has_id_first(conn, definition):
-        return ""
+        return None
     table = tables.identifier(definition.outbox.table)
     query = statements.compose("peek_removed_event", table=table)
     slot, publication = definition.postgres.slot, definition.postgres.publication
@@ -277,5 +278,5 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str:
     except psycopg.errors.ObjectInUse:
         return "the slot is still in use, so its events cannot be compared with the table"
     except psycopg.errors.UndefinedObject:
-        return ""  # changes from a time without the publication can never be decoded
-    return f"event {row[0]} is in the slot, and its row was deleted" if row else ""
+        return None  # changes from a time without the publication can never be decoded
+    return f"event {row[0]} is in the slot, and its row was deleted" if row else None

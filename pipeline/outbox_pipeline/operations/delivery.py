@@ -31,8 +31,10 @@ def heartbeat_sender(conn: Connection, definition: Definition) -> Callable[[], N
 
     @cache
     def shards() -> list[Definition]:
-        live = (one for one in definition.shards if catalog.read_slot(conn, one.postgres.slot) is not None)
-        return [one for one in live if has_heartbeat_table(one) and not heartbeats.why_not(one)]
+        live = (
+            shard for shard in definition.shards if catalog.read_slot(conn, shard.postgres.slot) is not None
+        )
+        return [shard for shard in live if has_heartbeat_table(shard) and heartbeats.why_not(shard) is None]
 
     def send_heartbeat() -> None:
         errors = psycopg.errors
@@ -54,20 +56,25 @@ def catch_up(
     Waits up to `seconds` for the publisher and for open transactions, and for the comparison itself as long
     as it makes progress. Raises Unreachable.
     """
-    deadline, began, reached = time.monotonic() + seconds, 0.0, (-1, -1)
+    deadline = time.monotonic() + seconds
+    began: float | None = None  # by the server's clock
+    previous: ReconciliationStatus | None = None
     while True:
         left = deadline - time.monotonic()
         waits = left > 1
-        status = reconciler.step(
-            min(STEP_SECONDS, left) if waits else STEP_SECONDS, wait=waits, send_heartbeat=send_heartbeat
-        )
+        step_seconds = min(STEP_SECONDS, left) if waits else STEP_SECONDS
+        status = reconciler.step(step_seconds, wait=waits, send_heartbeat=send_heartbeat)
         began = began or status.at
         if status.unavailable or not status.waiting_for or (status.compared_until or 0.0) >= began:
             return status
         on_progress(f"{status.delivered:,} events found on Kafka; waiting for {status.waiting_for}")
-        before, reached = reached, (status.position, status.delivered)
-        if deadline - time.monotonic() <= 1 and (status.waiting_for != CATCHING_UP or reached == before):
+        advanced = (
+            previous is None or status.position != previous.position or status.delivered != previous.delivered
+        )
+        is_catching_up = status.waiting_for == CATCHING_UP and advanced
+        if deadline - time.monotonic() <= 1 and not is_catching_up:
             return status
+        previous = status
 
 
 def reasons(status: ReconciliationStatus) -> tuple[str, ...]:

@@ -56,17 +56,17 @@ def find(
         wait=wait or 0.0,
         send_heartbeat=None if wait is None else delivery.heartbeat_sender(pipeline.conn, definition),
         lock_holder=pipeline.conn.info.backend_pid,
-    ) as found:
-        rows = publishable(pipeline, found, include_unknown=include_unknown)
+    ) as comparison:
+        rows = publishable(pipeline, comparison, include_unknown=include_unknown)
     return [row for row in rows if until is None or (row.position or 0) <= until]
 
 
-def publishable(pipeline: Pipeline, found: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
+def publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
     """Return the rows of a comparison that a recovery publishes, in order."""
-    missing = list(chain.from_iterable(found.rows(Outcome.MISSING)))
-    if not found.status.unknown:
+    missing = list(chain.from_iterable(comparison.rows(Outcome.MISSING)))
+    if not comparison.status.unknown:
         return missing
-    rows = list(chain.from_iterable(found.rows(Outcome.MISSING, Outcome.UNKNOWN)))
+    rows = list(chain.from_iterable(comparison.rows(Outcome.MISSING, Outcome.UNKNOWN)))
     if not include_unknown:
         # After a restart of the sequence a comparison cannot use the checkpoint, whose alarm would never end.
         with Reconciler(pipeline.definition.whole, store=False) as reconciler:
@@ -76,7 +76,7 @@ def publishable(pipeline: Pipeline, found: Comparison, *, include_unknown: bool)
             return missing
     held = set(compaction.followed_by_others(pipeline.conn, pipeline.definition, rows))
     if held:
-        held.difference_update(chain.from_iterable(found.rows(Outcome.MISSING)))
+        held.difference_update(chain.from_iterable(comparison.rows(Outcome.MISSING)))
     return [row for row in rows if row not in held]
 
 
@@ -152,18 +152,21 @@ def publish(
         if dead is not None:
             dead[event_id] = why
 
-    selection, aside = replay.Selection([row.id for row in rows]), None if dead is None else set_aside
+    selection = replay.Selection([row.id for row in rows])
+    undeliverable = None if dead is None else set_aside
     reason = f"recover: {cause}"
-    return replay.replay(pipeline, selection, reason, rate=rate, undeliverable=aside)
+    return replay.replay(pipeline, selection, reason, rate=rate, undeliverable=undeliverable)
 
 
 def _create_topics(definition: Definition, rows: list[OutboxRow], on_progress: OnProgress) -> None:
     kafka = definition.kafka
     names = topics.TopicNames(administrator(kafka))
-    named = {one.name: one for one in kafka.aggregates.values()}
+    named = {spec.name: spec for spec in kafka.aggregates.values()}
     possible = [name for name in dict.fromkeys(row.topic for row in rows) if not names.why_impossible(name)]
     absent = (name for name, state in topics.inspect(kafka, possible).items() if state is None)
-    for name in topics.create(kafka, [named.get(one) or replace(kafka.defaults, name=one) for one in absent]):
+    for name in topics.create(
+        kafka, [named.get(name) or replace(kafka.defaults, name=name) for name in absent]
+    ):
         on_progress(f"topic {name}: created")
 
 
@@ -201,28 +204,31 @@ def write_off(
     if not reason.strip():
         raise UsageError("a write-off needs a reason", remedy="give --reason")
     shape = outbox_shape.read(conn, definition.outbox)
-    wanted = {shape.parse_id(one) for one in ids}
+    wanted = {shape.parse_id(text) for text in ids}
     outcomes = (Outcome.UNKNOWN,) if only_unknown else UNRESOLVED
     with pipeline.locked(), Reconciler(definition, store=not dry_run) as reconciler:
         send_heartbeat = None if dry_run else delivery.heartbeat_sender(conn, definition)
-        events, listed = 0, list[str]()
+        events = 0
+        listed: list[str] = []
         if "id" in shape.columns and tables.read(conn, definition.outbox.table) is not None:
             with compare(
                 definition,
                 wait=SETTLE_SECONDS,
                 send_heartbeat=send_heartbeat,
                 lock_holder=conn.info.backend_pid,
-            ) as found:
-                numbers = found.numbers(*outcomes)
+            ) as comparison:
+                numbers = comparison.numbers(*outcomes)
                 if wanted:
-                    numbers &= found.session().numbers_of(list(wanted))
+                    numbers &= comparison.session().numbers_of(list(wanted))
                 events = len(numbers)
-                listed = delivery.first_ids(found.session().listed(numbers), max(MAX_LISTED, len(wanted)))
+                listed = delivery.first_ids(
+                    comparison.session().listed(numbers), max(MAX_LISTED, len(wanted))
+                )
                 _refuse_others(set(map(str, wanted)).difference(listed), only_unknown=only_unknown)
                 if numbers and not dry_run:
-                    _refuse_without_table(pipeline, found)
-                    found.write_off(conn, numbers, reason)
-                found.correct(reconciler)
+                    _refuse_without_table(pipeline, comparison)
+                    comparison.write_off(conn, numbers, reason)
+                comparison.correct(reconciler)
         if not wanted:
             events += reconciler.count_without_row(*outcomes)
             if not dry_run:
@@ -234,9 +240,9 @@ def write_off(
     return WriteOff(events, tuple(listed), gaps)
 
 
-def _refuse_without_table(pipeline: Pipeline, found: Comparison) -> None:
+def _refuse_without_table(pipeline: Pipeline, comparison: Comparison) -> None:
     table = auxiliary_tables.name(pipeline.definition.outbox.table, "write_off")
-    if "write_off" not in found.session().state.present:
+    if "write_off" not in comparison.session().state.present:
         remedy = "run outboxctl apply, or for a relay outboxctl relay --init"
         raise Refused("does not exist, so no write-off can be stored", where=f"table {table}", remedy=remedy)
     preflight.table_rights(pipeline.conn, table.schema, {table.name: ("SELECT", "INSERT")})

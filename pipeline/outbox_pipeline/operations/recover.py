@@ -14,11 +14,12 @@ publisher that has merely skipped rows: those are published beside it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import psycopg
@@ -29,7 +30,7 @@ from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import provision
 from outbox_pipeline.connect import identity, offsets, registration, restart_guard
-from outbox_pipeline.connect.answers import SourceOffset
+from outbox_pipeline.connect.answers import ConnectorStatus, SourceOffset
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit, cutover, missing_rows, recover_external, switch
 from outbox_pipeline.operations.audit import AuditReport
@@ -37,14 +38,14 @@ from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.operations.identity import refuse_copy
 from outbox_pipeline.provision import auxiliary, debezium_connector, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
-from outbox_pipeline.reconciliation import compare
+from outbox_pipeline.reconciliation import OutboxRow, compare
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import Connection, OnProgress
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.postgres import outbox_shape, row_format, shard_layout, slot_events, slots
 from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
 from outbox_pipeline.servers.postgres.outbox_shape import EventId
-from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERABLE
+from outbox_pipeline.servers.postgres.positions import RECOVERABLE
 from outbox_pipeline.servers.state import gap_table, origin, publisher
 from outbox_pipeline.servers.state.gap_table import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
 from outbox_pipeline.servers.state.publisher import Publisher
@@ -72,9 +73,9 @@ class RecoveryPlan:
     cause: str
     broken: bool
     steps: tuple[str, ...]
-    repaired: tuple[Definition, ...] = ()  # the shards that are broken
-    readable: tuple[Definition, ...] = ()  # those of them whose slot can still deliver what it holds
-    lost: tuple[Definition, ...] = ()  # those of them whose slot is gone
+    broken_shards: tuple[Definition, ...] = ()
+    readable_shards: tuple[Definition, ...] = ()  # those of them whose slot can still deliver what it holds
+    lost_shards: tuple[Definition, ...] = ()  # those of them whose slot is gone
 
     @property
     def title(self) -> str:
@@ -111,13 +112,15 @@ class RecoveryResult:
 
     @property
     def instructions(self) -> list[str]:
-        return recover_external.instructions(self.plan.repaired) if self.report is None else []
+        return recover_external.instructions(self.plan.broken_shards) if self.report is None else []
 
     def document(self) -> dict[str, Any]:
         return {
             **self.plan.document(),
             "published": self.published,
-            "dead_letters": [{"id": one, "cause": cause} for one, cause in self.dead_letters.items()],
+            "dead_letters": [
+                {"id": event_id, "cause": cause} for event_id, cause in self.dead_letters.items()
+            ],
             "audit": None if self.report is None else self.report.document(),
             "instructions": self.instructions,
         }
@@ -143,7 +146,7 @@ def plan(pipeline: Pipeline, *, moved: bool = False) -> RecoveryPlan:
     respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
-    if publisher.read_current(conn, definition) is Publisher.RELAY:
+    if _is_relayed(pipeline):
         return _with_missing_events(pipeline, _relay_plan(conn, definition))
     debezium_connector.refuse_old_versions(pipeline)
     shard_layout.refuse_other(conn, definition)
@@ -151,17 +154,20 @@ def plan(pipeline: Pipeline, *, moved: bool = False) -> RecoveryPlan:
     registration.refuse_other_form(definition, pipeline.client)
     has_api = definition.connect.has_api
     plans = [diagnose(shard) if has_api else _diagnose_external(shard) for shard in pipeline.shards]
-    _preflight(pipeline, broken=any(one.broken for one in plans), moved=moved)
-    plans.sort(key=lambda one: not one.broken)
-    alike = [one for one in plans if one.broken == plans[0].broken]
-    whole = replace(
-        plans[0],
-        steps=(*(step for one in alike for step in one.steps), _AUDIT_STEP),
-        repaired=tuple(shard for one in plans for shard in one.repaired),
-        readable=tuple(shard for one in plans for shard in one.readable),
-        lost=tuple(shard for one in plans for shard in one.lost),
+    _preflight(pipeline, broken=any(shard.broken for shard in plans), moved=moved)
+    return _with_missing_events(pipeline, _combined(plans))
+
+
+def _combined(plans: Sequence[RecoveryPlan]) -> RecoveryPlan:
+    """Merge the plans of the shards. If some are broken, the first of them names the cause."""
+    deciding = [shard for shard in plans if shard.broken] or plans
+    return replace(
+        deciding[0],
+        steps=(*(step for shard in deciding for step in shard.steps), _AUDIT_STEP),
+        broken_shards=tuple(chain.from_iterable(shard.broken_shards for shard in plans)),
+        readable_shards=tuple(chain.from_iterable(shard.readable_shards for shard in plans)),
+        lost_shards=tuple(chain.from_iterable(shard.lost_shards for shard in plans)),
     )
-    return _with_missing_events(pipeline, whole)
 
 
 def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
@@ -171,12 +177,16 @@ def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
             where=f"table {definition.outbox.table}",
             remedy="outboxctl write-off accepts a loss; after a restore run outboxctl switch --to relay",
         )
-    return RecoveryPlan(Publisher.RELAY, "a relay publishes this outbox", False, (_PUBLISH_STEP, _AUDIT_STEP))
+    return RecoveryPlan(
+        Publisher.RELAY, "a relay publishes this outbox", broken=False, steps=(_PUBLISH_STEP, _AUDIT_STEP)
+    )
 
 
-def _with_missing_events(pipeline: Pipeline, found: RecoveryPlan) -> RecoveryPlan:
-    cause = "" if found.broken else auxiliary.missing_events(pipeline)
-    return replace(found, code=EVENTS_MISSING, cause=cause) if cause else found
+def _with_missing_events(pipeline: Pipeline, recovery: RecoveryPlan) -> RecoveryPlan:
+    """Name recorded losses as the cause, unless something is broken."""
+    if not recovery.broken and (cause := auxiliary.missing_events(pipeline)):
+        return replace(recovery, code=EVENTS_MISSING, cause=cause)
+    return recovery
 
 
 def diagnose(pipeline: Pipeline) -> RecoveryPlan:
@@ -184,60 +194,82 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
 
     Raises Refused if they have a problem that `outboxctl recover` cannot fix.
     """
-    conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
-    name = definition.connect.connector
+    client, definition, name = pipeline.client, pipeline.definition, pipeline.connector
     config = client.config(name)
     positions = pipeline.positions(config)
     worst = offsets.verdicts(positions)[0]
-    broken = worst.severity is Severity.CRITICAL
-    if broken and worst.code not in RECOVERABLE:
+    can_resume = worst.severity is not Severity.CRITICAL
+    if not can_resume and worst.code not in RECOVERABLE:
         raise Refused(worst.cause, remedy=str(worst.next_step))
     status = client.status(name) if config is not None else None
-    stopped, reason = None, ""
-    if not broken and status is not None and status.failed:
-        reason = cutover.why_rows_are_missing(pipeline)
-        stopped = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
-    if not (broken or stopped) and restart_guard.drops_slot(config):
-        stopped = Finding("slot_drop_on_stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
-    gaps = gap_table.open_gaps(conn, definition)
-    if not broken and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
-        worst, broken = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause), True
-    if stopped is not None:
-        reason = reason or cutover.why_table_is_not_enough(pipeline)
-        _refuse_to_skip_slot(definition, stopped.cause, reason)
-        worst, broken = stopped, True
-    if broken:
-        cutover.refuse_operator(definition)
-    steps = _steps(definition, positions, broken, status is not None)
-    lost = positions.slot is None or positions.slot.lost
+    gaps = gap_table.open_gaps(pipeline.conn, definition)
+    connector_fault = _connector_fault(pipeline, config, status) if can_resume else None
+    if connector_fault is not None:
+        worst = connector_fault
+    elif can_resume and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
+        worst = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause)
+    cause = definition.about(worst.cause)
+    if worst.severity is not Severity.CRITICAL:
+        start = f"start connector {name} if necessary and wait for a canary"
+        return RecoveryPlan(worst.code, cause, broken=False, steps=(start, _PUBLISH_STEP))
+
+    cutover.refuse_operator(definition)
+    steps = _repair_steps(definition, positions, registered=status is not None)
+    recovery = RecoveryPlan(worst.code, cause, broken=True, steps=steps, broken_shards=(definition,))
+    if positions.slot is None or positions.slot.lost:
+        return replace(recovery, lost_shards=(definition,))
     # An interrupted recovery has replaced the offset, but the slot has gone on collecting events.
-    readable = not lost and config is not None and (bool(stopped) or _is_unfinished(client.offsets(name)))
-    shards = [(definition,) if broken and applies else () for applies in (True, readable, lost)]
-    return RecoveryPlan(worst.code, definition.about(worst.cause), broken, steps, *shards)
+    if config is not None and (connector_fault is not None or _is_unfinished(client.offsets(name))):
+        return replace(recovery, readable_shards=(definition,))
+    return recovery
+
+
+def _connector_fault(
+    pipeline: Pipeline, config: Mapping[str, str] | None, status: ConnectorStatus | None
+) -> Finding | None:
+    """Return why a connector must be repaired although its slot and offset are in order, if it must.
+
+    Raises Refused if the repair could lose events.
+    """
+    if status is not None and status.failed:
+        fault = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
+        risk = cutover.why_rows_are_missing(pipeline) or cutover.why_table_is_not_enough(pipeline)
+    elif restart_guard.drops_slot(config):
+        fault = Finding("slot_drop_on_stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
+        risk = cutover.why_table_is_not_enough(pipeline)
+    else:
+        return None
+    if risk:
+        raise _refusal_to_skip_slot(pipeline.definition, fault.cause, risk)
+    return fault
 
 
 def _diagnose_external(shard: Pipeline) -> RecoveryPlan:
-    diagnosis, definition = recover_external.diagnose(shard), shard.definition
+    definition = shard.definition
+    diagnosis = recover_external.diagnose(shard)
     cause = definition.about(diagnosis.cause)
     if diagnosis.severity is Severity.OK:
-        return RecoveryPlan(diagnosis.code, cause, False, ("wait for a canary", _PUBLISH_STEP))
-    steps = tuple(recover_external.steps(shard, diagnosis))
-    lost = () if diagnosis.code == recover_external.NOT_READ else (definition,)
-    return RecoveryPlan(diagnosis.code, cause, True, steps, repaired=(definition,), lost=lost)
+        return RecoveryPlan(diagnosis.code, cause, broken=False, steps=("wait for a canary", _PUBLISH_STEP))
+    return RecoveryPlan(
+        diagnosis.code,
+        cause,
+        broken=True,
+        steps=tuple(recover_external.steps(shard, diagnosis)),
+        broken_shards=(definition,),
+        lost_shards=() if diagnosis.code == recover_external.NOT_READ else (definition,),
+    )
 
 
-def _refuse_to_skip_slot(definition: Definition, cause: str, reason: str) -> None:
-    """Raise Refused if there is a `reason` why skipping the slot's unread changes could lose events."""
-    if reason:
-        raise Refused(
-            f"{cause}. A recovery skips the slot's unread changes and publishes them from the outbox table "
-            f"instead. Here that could lose events: {reason}",
-            where=f"connector {definition.connect.connector}",
-            remedy="nothing was changed; see docs/how-to/recover.md, 'A row that stops the connector'",
-        )
+def _refusal_to_skip_slot(definition: Definition, cause: str, risk: str) -> Refused:
+    return Refused(
+        f"{cause}. A recovery skips the slot's unread changes and publishes them from the outbox table "
+        f"instead. Here that could lose events: {risk}",
+        where=f"connector {definition.connect.connector}",
+        remedy="nothing was changed; see docs/how-to/recover.md, 'A row that stops the connector'",
+    )
 
 
-def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
+def _needs_new_config(definition: Definition, config: Mapping[str, str] | None) -> bool:
     """Return whether the recovery must update the connector's configuration before starting it again.
 
     An update is needed if the connector is adopted. It is also needed if `slot.drop.on.stop` is true, because
@@ -248,49 +280,86 @@ def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> b
         return False
     if identity.is_readdressed(definition, config):
         return True
-    no_canary = bool(why_no_heartbeat(definition, config, topic_exists=True))
+    no_canary = why_no_heartbeat(definition, config, topic_exists=True) is not None
     return not definition.ownership.our_connector or restart_guard.drops_slot(config) or no_canary
 
 
 def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
     conn, definition = pipeline.conn, pipeline.definition
     outbox = definition.outbox.table
-    wanted = {
+    rights = {
         outbox.name: ("SELECT",),
         f"{outbox.name}_replay": ("SELECT", "INSERT", "UPDATE"),
     }
 
-    def repaired(planned: ObjectPlan) -> bool:
+    def recovery_repairs(planned: ObjectPlan) -> bool:
         if planned.kind == debezium_connector.KIND:
             return moved and broken and debezium_connector.differs_in_database(planned)
         return planned.kind == slots.KIND and broken and slots.is_lost(conn, planned.name)
 
     # Without the table nothing else can be checked.
-    provision.check(pipeline, repaired_before=repaired, error=Refused)
+    provision.check(pipeline, repaired_before=recovery_repairs, error=Refused)
     if tables.read(conn, outbox) is None:
         return
     row_format.read(conn, definition)
     outbox_shape.read_planned(conn, definition.outbox).require("outboxctl recover", "position")
-    new_tables, creates = ("replay", "dead_letter", "publisher"), definition.ownership.our_connector
-    preflight.before_cutover(pipeline, wanted, new_tables=new_tables, creates_topics=creates)
+    preflight.before_cutover(
+        pipeline,
+        rights,
+        new_tables=("replay", "dead_letter", "publisher"),
+        creates_topics=definition.ownership.our_connector,
+    )
 
 
-def _steps(
-    definition: Definition, positions: offsets.Positions, broken: bool, registered: bool
+def _repair_steps(
+    definition: Definition, positions: offsets.Positions, *, registered: bool
 ) -> tuple[str, ...]:
     name, slot = definition.connect.connector, definition.postgres.slot
-    if not broken:
-        return (f"start connector {name} if necessary and wait for a canary", _PUBLISH_STEP)
-    lost = positions.slot is not None and positions.slot.lost
-    steps = (
-        f"stop connector {name} and remove its offset" if registered else f"connector {name} does not exist",
-        f"drop slot {slot}, which is lost" if lost else f"keep slot {slot}" if positions.slot else "",
+    steps = []
+    if registered:
+        steps.append(f"stop connector {name} and remove its offset")
+    else:
+        steps.append(f"connector {name} does not exist")
+    if positions.slot is not None:
+        steps.append(f"drop slot {slot}, which is lost" if positions.slot.lost else f"keep slot {slot}")
+    return (
+        *steps,
         "create what is missing in PostgreSQL: publication, slot",
         "wait for the transactions that are open, and advance the slot to the end of the WAL",
         "publish, in order, the rows before that position that are in no topic",
         f"start connector {name} and wait for a canary",
     )
-    return tuple(step for step in steps if step)
+
+
+@dataclass(slots=True)
+class _MissingRowPublisher:
+    """Finds and publishes missing rows with the options of one recovery, and counts them."""
+
+    since: datetime | None
+    after: int | None
+    include_unknown: bool
+    rate: float
+    relayed: bool  # a row that cannot be published then fails the recovery, and does not become a dead letter
+    published: int = 0
+    dead_letters: dict[str, str] = field(default_factory=dict)
+
+    def find(
+        self, pipeline: Pipeline, *, until: int | None = None, wait: float | None = None
+    ) -> list[OutboxRow]:
+        return missing_rows.find(
+            pipeline,
+            since=self.since,
+            after=self.after,
+            until=until,
+            wait=wait,
+            include_unknown=self.include_unknown,
+        )
+
+    def publish(self, pipeline: Pipeline, cause: str, rows: list[OutboxRow]) -> int:
+        dead = None if self.relayed else self.dead_letters
+        count = missing_rows.publish(pipeline, cause, rows, rate=self.rate, dead=dead)
+        self.published += count
+        return count
 
 
 def recover(
@@ -312,55 +381,65 @@ def recover(
     `moved`, this database becomes the pipeline's. Raises Failed, Refused or Unreachable. After
     TransactionStaysOpen, the connector and its offset are as they were.
     """
-    conn, definition, on_progress = (
-        pipeline.conn,
-        pipeline.definition,
-        _without_repetitions(pipeline.on_progress),
-    )
-    pipeline = replace(pipeline, on_progress=on_progress)
+    conn, definition = pipeline.conn, pipeline.definition
+    pipeline = replace(pipeline, recovering=True)
     with pipeline.locked():
-        found = plan(pipeline, moved=moved)
-        if found.repaired:
-            cutover.await_writers(pipeline, new_slot=bool(found.lost))
+        recovery = plan(pipeline, moved=moved)
+        if recovery.broken_shards:
+            cutover.await_writers(pipeline, new_slot=bool(recovery.lost_shards))
         if moved:
             origin.record(conn, definition)
-        published, dead = 0, dict[str, str]()
-        relayed = publisher.read_current(conn, definition) is Publisher.RELAY
-        publish = partial(missing_rows.publish, rate=rate, dead=None if relayed else dead)
-        missing = partial(
-            missing_rows.find, since=since, after=delivered_until, include_unknown=include_unknown
-        )
+        relayed = _is_relayed(pipeline)
         if not relayed:
             publisher.store_connector(conn, definition, "recover")
-        for shard in map(pipeline.of, found.lost):  # the slot may have held events that have no row
-            _record(shard, Gap(found.code, f"slot {shard.slot} was lost or missing"))
-        if found.repaired and not definition.connect.has_api:
-            for shard in map(pipeline.of, found.repaired):
-                find, send = partial(missing, shard), partial(publish, shard, found.cause)
-                published += recover_external.repair(shard, find, send)
-            return RecoveryResult(found, published, None, dead)
-        for shard, until in _skip_slots(pipeline, found):
-            rows = missing(shard, until=until)
-            held = slot_events.held_ids(conn, shard.definition)  # they committed after the cutover
-            published += publish(shard, found.cause, [row for row in rows if row.id not in held])
-            _create_stopped(shard)
+        for shard in map(pipeline.of, recovery.lost_shards):  # the slot may have held events that have no row
+            _record_gap(shard, Gap(recovery.code, f"slot {shard.slot} was lost or missing"))
+
+        missing = _MissingRowPublisher(since, delivered_until, include_unknown, rate, relayed)
+        if recovery.broken_shards and not definition.connect.has_api:
+            _repair_external(pipeline, recovery, missing)
+            return RecoveryResult(recovery, missing.published, None, missing.dead_letters)
+        _repair(pipeline, recovery, missing)
         if not relayed:
-            _start(pipeline, found)
-        if len(found.repaired) < len(definition.shards):
-            on_progress("comparing the rows with the topics")
-            cause = found.cause if found.code == EVENTS_MISSING else "not delivered"
-            rows = missing(pipeline, wait=settle_seconds)
-            with missing_rows.not_overtaken(pipeline, rows, include_unknown=include_unknown) as still_missing:
-                published += publish(pipeline, cause, still_missing)
+            _start(pipeline, recovery)
+        if len(recovery.broken_shards) < len(definition.shards):
+            _publish_beside_publisher(pipeline, recovery, missing, settle_seconds)
         report = audit.audit(
             pipeline, since=since, after=delivered_until, settle_seconds=settle_seconds, by="recover"
         )
-    return RecoveryResult(found, published, report, dead)
+    return RecoveryResult(recovery, missing.published, report, missing.dead_letters)
+
+
+def _repair(pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher) -> None:
+    """Stop the broken shards, advance their slots, and publish the missing rows that the slots have passed."""
+    for shard, last_position in _skip_slots(pipeline, recovery):
+        rows = missing.find(shard, until=last_position)
+        in_slot = slot_events.held_ids(shard.conn, shard.definition)  # they committed after the cutover
+        missing.publish(shard, recovery.cause, [row for row in rows if row.id not in in_slot])
+        _create_stopped(shard)
+
+
+def _repair_external(pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher) -> None:
+    for shard in map(pipeline.of, recovery.broken_shards):
+        recover_external.repair(
+            shard, partial(missing.find, shard), partial(missing.publish, shard, recovery.cause)
+        )
+
+
+def _publish_beside_publisher(
+    pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher, settle_seconds: float
+) -> None:
+    """Publish the rows that a running connector or relay has passed without delivering them."""
+    pipeline.on_progress("comparing the rows with the topics")
+    cause = recovery.cause if recovery.code == EVENTS_MISSING else "not delivered"
+    rows = missing.find(pipeline, wait=settle_seconds)
+    with missing_rows.not_overtaken(pipeline, rows, include_unknown=missing.include_unknown) as still_missing:
+        missing.publish(pipeline, cause, still_missing)
 
 
 def preview(
     pipeline: Pipeline,
-    found: RecoveryPlan,
+    recovery: RecoveryPlan,
     *,
     since: datetime | None,
     after: int | None,
@@ -374,28 +453,27 @@ def preview(
         after = None  # the recovery adds the column
     ids: list[EventId] = []
     for shard in definition.shards:
-        broken = shard in found.repaired
+        broken = shard in recovery.broken_shards
         wait = 0.0 if broken else PREVIEW_SECONDS
         with compare(
             definition, since=since, after=after, shard=shard.shard, final=broken, wait=wait
-        ) as rows:
-            ids += (
-                row.id for row in missing_rows.publishable(pipeline, rows, include_unknown=include_unknown)
-            )
+        ) as comparison:
+            rows = missing_rows.publishable(pipeline, comparison, include_unknown=include_unknown)
+        ids += (row.id for row in rows)
     return ids
 
 
-def _skip_slots(pipeline: Pipeline, found: RecoveryPlan) -> list[tuple[Pipeline, int]]:
-    """Stop the broken shards and advance their slots. Return each with what `cutover.establish` does."""
-    shards = [pipeline.of(shard) for shard in found.repaired]
+def _skip_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> list[tuple[Pipeline, int]]:
+    """Stop the broken shards and advance their slots. Return each with the last row that it has passed."""
+    shards = [pipeline.of(shard) for shard in recovery.broken_shards]
     before = [_stop(shard) for shard in shards]
     skipped: list[tuple[Pipeline, int]] = []
     for shard in shards:
         try:
-            skipped.append((shard, _skip_slot(shard, found)))
+            skipped.append((shard, _skip_slot(shard, recovery)))
         except TransactionStaysOpen:
             for unchanged, state in list(zip(shards, before, strict=True))[len(skipped) :]:
-                _restore(unchanged, state, drop_slot=unchanged.definition in found.lost)
+                _restore(unchanged, state, drop_slot=unchanged.definition in recovery.lost_shards)
             raise
     return skipped
 
@@ -417,22 +495,23 @@ def _restore(shard: Pipeline, before: _ConnectorState | None, *, drop_slot: bool
         client.resume(name)
 
 
-def _skip_slot(shard: Pipeline, found: RecoveryPlan) -> int:
+def _skip_slot(shard: Pipeline, recovery: RecoveryPlan) -> int:
+    """Advance the slot of a stopped connector, and return the position of the last row that it has passed."""
 
     def check() -> None:
         # An event without a row may have been written since the plan looked at the slot.
-        if reason := cutover.why_slot_has_more(shard.conn, shard.definition):
+        if risk := cutover.why_slot_has_more(shard.conn, shard.definition):
             cutover.resume(shard, _is_unfinished)
-            _refuse_to_skip_slot(shard.definition, found.cause, reason)
+            raise _refusal_to_skip_slot(shard.definition, recovery.cause, risk)
 
     _create_slot(shard)
-    if _is_corrected(shard.definition, shard.client.config(shard.connector)):
+    if _needs_new_config(shard.definition, shard.client.config(shard.connector)):
         apply_while_stopped(shard)
-    return cutover.establish(shard, check=check if shard.definition in found.readable else None)
+    return cutover.establish(shard, check=check if shard.definition in recovery.readable_shards else None)
 
 
-def _start(pipeline: Pipeline, found: RecoveryPlan) -> None:
-    if len(found.repaired) < len(pipeline.definition.shards):
+def _start(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
+    if len(recovery.broken_shards) < len(pipeline.definition.shards):
         for shard in pipeline.shards:
             cutover.stop_for_failover(shard)
         # Resuming the connector would not recreate a missing object, such as the heartbeat table.
@@ -454,12 +533,7 @@ def _start_connectors(pipeline: Pipeline) -> None:
     cutover.start_connectors(pipeline, outdated=_is_unfinished)
 
 
-def _without_repetitions(on_progress: OnProgress) -> OnProgress:
-    """Leave out what provisioning says about objects that need nothing, and its advice to recover."""
-    return lambda text: None if text.endswith((": present", f"then: {RECOVER}")) else on_progress(text)
-
-
-def _record(shard: Pipeline, gap: Gap) -> None:
+def _record_gap(shard: Pipeline, gap: Gap) -> None:
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.record(shard.conn, shard.definition, gap)
 
@@ -472,7 +546,7 @@ def _stop(shard: Pipeline) -> _ConnectorState | None:
     """
     client, name = shard.client, shard.connector
     if client.config(name) is None:
-        _record(shard, _UNFINISHED)
+        _record_gap(shard, _UNFINISHED)
         return None
     stored, status = client.offsets(name), client.status(name)
     detach(shard, lambda known: client.set_offset(known, UNFINISHED_OFFSET), again="recover")

@@ -107,7 +107,7 @@ def _skip_slot(shard: Pipeline) -> int:
         raise
 
 
-def _refuse_to_skip(shard: Pipeline, reason: str) -> None:
+def _refuse_to_skip(shard: Pipeline, reason: str | None) -> None:
     if reason:
         raise Refused(
             f"nothing reads it, and publishing its events from the table instead could lose some: {reason}",

@@ -245,15 +245,17 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
         trust.refuse_untrusted(conn, outbox)
 
 
-def missing_events(pipeline: Pipeline) -> str:
-    """Say in one line which events the checkpoint or a gap records as missing; "" if none."""
+def missing_events(pipeline: Pipeline) -> str | None:
+    """Describe in one line the events that the checkpoint or a gap records as missing, if there are any."""
     if missing := stored_missing(pipeline.conn, pipeline.definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
-    found = gap_table.open_gaps(pipeline.conn, pipeline.definition)
-    return gap_table.described(found) if found else ""
+    gaps = gap_table.open_gaps(pipeline.conn, pipeline.definition)
+    return gap_table.described(gaps) if gaps else None
 
 
 def loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:
     """Return that line with the command that recovers the events, or nothing."""
+    if pipeline.recovering:
+        return ()
     cause = missing_events(pipeline)
     return (f"{cause}; then: {RECOVER}",) if cause else ()

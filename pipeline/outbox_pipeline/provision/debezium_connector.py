@@ -315,7 +315,7 @@ def _refuse_invalid(client: ConnectClient, wanted: Mapping[str, str]) -> None:
         )
 
 
-def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> str:
+def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> str | None:
     """Return why the worker cannot deliver exactly once; "" if it can. Does not log in to the database."""
     errors = client.validate({key: config[key] for key in ("connector.class", _EXACTLY_ONCE)})
     return next(

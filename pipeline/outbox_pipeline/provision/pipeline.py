@@ -19,7 +19,7 @@ from outbox_connectors.shared.service import background_thread
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import identity
 from outbox_pipeline.destinations.kafka import event_topics
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.handle import Pipeline, silent
 from outbox_pipeline.provision import (
     auxiliary,
     debezium_connector,
@@ -32,7 +32,7 @@ from outbox_pipeline.provision import (
     server,
     tables,
 )
-from outbox_pipeline.servers import Connection, OnProgress
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, ProvisioningStep, State, blocked
@@ -248,9 +248,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         steps_to_apply = steps(pipeline, add_partitions=add_partitions)
         left = partial(debezium_connector.is_left_to_operator, definition)
         done = Plan(
-            tuple(
-                step.plan() if left(step.kind) else _apply_step(step, on_progress) for step in steps_to_apply
-            )
+            tuple(step.plan() if left(step.kind) else _apply_step(step, pipeline) for step in steps_to_apply)
         )
         # Until the operator has corrected it, an adopted connector might capture the gap table too. An
         # external one is adopted only if it does not.
@@ -261,7 +259,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
             for text in auxiliary.loss_warnings(pipeline):
                 pipeline.on_progress(f"warning: {text}")
         for step in monitoring_steps(pipeline):
-            _apply_step(step, lambda _: None)  # the grants on these tables
+            _apply_step(step, replace(pipeline, on_progress=silent))  # the grants on these tables
         return done
 
 
@@ -274,7 +272,7 @@ def awaits_operator(definition: Definition, done: Plan) -> bool:
 def apply_while_stopped(pipeline: Pipeline) -> None:
     """Create the topics and create or update a stopped connector without starting it."""
     for step in _topic_steps(pipeline.definition, add_partitions=False):
-        _apply_step(step, pipeline.on_progress)
+        _apply_step(step, pipeline)
     debezium_connector.register(pipeline, start=False)
 
 
@@ -286,7 +284,7 @@ def apply_slots_and_topics(pipeline: Pipeline) -> None:
     kinds = (auxiliary.HEARTBEAT, slots.KIND)
     of_slots = (step for step in postgres_steps(pipeline) if step.kind in kinds)
     for step in (*_topic_steps(pipeline.definition, add_partitions=False), *of_slots):
-        _apply_step(step, pipeline.on_progress)
+        _apply_step(step, pipeline)
 
 
 def apply_postgres(pipeline: Pipeline) -> Plan:
@@ -296,7 +294,7 @@ def apply_postgres(pipeline: Pipeline) -> Plan:
     """
     with pipeline.locked():
         shard_layout.refuse_other(pipeline.conn, pipeline.definition)
-        return Plan(tuple(_apply_step(step, pipeline.on_progress) for step in postgres_steps(pipeline)))
+        return Plan(tuple(_apply_step(step, pipeline) for step in postgres_steps(pipeline)))
 
 
 def apply_steps(pipeline: Pipeline, todo: Sequence[ProvisioningStep]) -> Plan:
@@ -306,7 +304,7 @@ def apply_steps(pipeline: Pipeline, todo: Sequence[ProvisioningStep]) -> Plan:
     """
     with pipeline.locked():
         refuse_blocked(step.plan() for step in todo)
-        return Plan(tuple(_apply_step(step, pipeline.on_progress) for step in todo))
+        return Plan(tuple(_apply_step(step, pipeline) for step in todo))
 
 
 def check(
@@ -357,22 +355,23 @@ def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Fai
         raise kind(first.why + also, where=f"{first.kind} {first.name}", remedy=first.remedy)
 
 
-def _apply_step(step: ProvisioningStep, on_progress: OnProgress) -> ObjectPlan:
+def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:
     """Create or update one object, and verify that it then matches the definition.
 
     Returns the plan from before the change. Raises Failed if the object cannot be changed or still differs.
     """
-    found = step.plan()
-    title = f"{found.kind} {found.name}"
-    for warning in found.warnings:
-        on_progress(f"warning: {warning}")
-    if found.state is State.PRESENT:
-        on_progress(f"{title}: present")
-        return found
-    if found.state is State.BLOCKED:
-        raise Failed(found.why, where=title, remedy=found.remedy)
+    planned = step.plan()
+    title = f"{planned.kind} {planned.name}"
+    for warning in planned.warnings:
+        pipeline.on_progress(f"warning: {warning}")
+    if planned.state is State.PRESENT:
+        if not pipeline.recovering:
+            pipeline.on_progress(f"{title}: present")
+        return planned
+    if planned.state is State.BLOCKED:
+        raise Failed(planned.why, where=title, remedy=planned.remedy)
     try:
-        step.apply(found)
+        step.apply(planned)
     except psycopg.Error as error:
         if step.plan().state is not State.PRESENT:  # another client may have created it at the same moment
             raise _failed(error, title) from error
@@ -380,8 +379,8 @@ def _apply_step(step: ProvisioningStep, on_progress: OnProgress) -> ObjectPlan:
     if after.state is not State.PRESENT:
         fields = ", ".join(f"{change.field} is {change.have}" for change in after.changes) or after.why
         raise Failed(f"is still {after.state} after the change: {fields}", where=title)
-    on_progress(f"{title}: {'created' if found.state is State.MISSING else 'changed'}")
-    return found
+    pipeline.on_progress(f"{title}: {'created' if planned.state is State.MISSING else 'changed'}")
+    return planned
 
 
 _CONTINUE = "run this command again to continue"

@@ -72,7 +72,7 @@ class Routing:
             return cls(RecordForm(HeaderNames.of({}, shape), Encoding.PLAIN, False), "")
         config = render_for_oldest(definition)
         key = why_topics_unknown(config, definition)
-        doubt = key and f"the connector's property {key} may send records to other topics"
+        doubt = f"the connector's property {key} may send records to other topics" if key else ""
         if "{aggregate_type}" in definition.kafka.topic and "aggregate_type" not in shape.columns:
             doubt = "outbox.columns.aggregate_type is not set, so the topic of a row is not known"
         # A serial id comes again after a restore or a restart of its sequence, often with the same key.

@@ -53,7 +53,7 @@ class RefusalDecision:
     wait: bool = False  # whether to wait before the batch is sent again
 
 
-def broken(rows: Sequence[Row], why: Callable[[Row], str]) -> BrokenRows | None:
+def broken(rows: Sequence[Row], why: Callable[[Row], str | None]) -> BrokenRows | None:
     """Return an error that lists the rows that cannot be converted to records, or None if all are valid."""
     found = [(at, cause) for at, row in enumerate(rows) if (cause := why(row))]
     return BrokenRows(found) if found else None

@@ -25,8 +25,6 @@ from outbox_pipeline.watch.rules import (
     rules_in,
     slot,
     tables,
-    time_left,
-    waiting,
     without_disk_size,
 )
 from outbox_pipeline.watch.sources.sample import Sample
@@ -92,7 +90,8 @@ def _setup_of(facts: Facts) -> Setup:
 
 def findings_of(facts: Facts) -> list[Finding]:
     """Run the rules, and return their findings without the redundant ones, most severe first."""
-    findings = [found for _, rule in rules_in(_setup_of(facts)) if (found := rule(facts)) is not None]
+    results = (rule(facts) for _, rule in rules_in(_setup_of(facts)))
+    findings = [finding for finding in results if finding is not None]
     findings = pins.without_explained(findings)
     hidden = {key for finding in findings for key in declared()[finding.code].hides}
     findings = [finding for finding in findings if finding.code not in hidden]
@@ -108,10 +107,17 @@ def comparing(findings: Iterable[Finding]) -> bool:
 
 def verdict_of(facts: Facts) -> Verdict:
     """Return the most severe finding as the pipeline's verdict."""
-    by_relay, findings = relay.relayed(facts), findings_of(facts)
-    findings.append(relay.in_order(facts) if by_relay else _in_order(facts))
-    findings = _said_once(_said_once(findings, waiting(facts)), time_left(facts))
-    first, *others = (replace(one, next_step=facts.names.target.address(one.next_step)) for one in findings)
+    findings = findings_of(facts)
+    unreachable = facts.sample.unreachable
+    if relay.relayed(facts):
+        findings.append(relay.in_order(facts))
+        unreachable = tuple(server for server in unreachable if server.source != "connect")
+    else:
+        findings.append(_in_order(facts))
+    first, *others = (
+        replace(finding, next_step=facts.names.target.address(finding.next_step))
+        for finding in _with_suffixes(findings)
+    )
     return Verdict(
         key=first.code,
         severity=first.severity,
@@ -119,19 +125,20 @@ def verdict_of(facts: Facts) -> Verdict:
         next_step=first.next_step,
         evidence=first.evidence,
         findings=tuple(finding for finding in others if finding.code not in delivery.NO_FAULT),
-        unreachable=tuple(
-            one for one in facts.sample.unreachable if not (by_relay and one.source == "connect")
-        ),
-        notes=(*facts.notes, *filter(None, _notes(facts))),
+        unreachable=unreachable,
+        notes=(*facts.notes, *_notes(facts)),
         seconds_left=facts.left,
         catch_up_seconds=facts.eta if first.code == "catching_up" else None,
     )
 
 
-def _said_once(findings: list[Finding], clause: str) -> list[Finding]:
-    """Leave a clause that many rules append, such as the forecast, only in the first finding that has it."""
-    first = next((found for found in findings if clause in found.cause), None)
-    return [one if one is first else replace(one, cause=one.cause.replace(clause, "")) for one in findings]
+def _with_suffixes(findings: list[Finding]) -> Iterator[Finding]:
+    """Append each suffix, such as the forecast, to the cause of the first finding that has it."""
+    appended: set[str] = set()
+    for finding in findings:
+        new = [suffix for suffix in finding.suffixes if suffix not in appended]
+        appended.update(new)
+        yield replace(finding, cause=finding.cause + "".join(new), suffixes=())
 
 
 def _in_order(facts: Facts) -> Finding:
@@ -149,12 +156,13 @@ def _in_order(facts: Facts) -> Finding:
         flow.append(f"heartbeat arrives in {facts.sample.canary_seconds * 1000:.0f} ms")
     quiet = facts.confirmed_still >= facts.thresholds.idle and not facts.waiting.count
     idle = f"nothing was written to the outbox for {duration(facts.confirmed_still)}; {waiting}"
-    return delivery.in_order(facts, ", ".join(flow), idle if quiet else "")
+    return delivery.in_order(facts, ", ".join(flow), idle if quiet else None)
 
 
 def _notes(facts: Facts) -> Iterator[str]:
     sample = facts.sample
-    yield connector.unknown_holder(facts)
+    if note := connector.unknown_holder(facts):
+        yield note
     if connector.may_be_frozen(facts):
         yield "the reader's last status update is old, or its clock is behind: the next samples will tell"
     if facts.connect is not None and not facts.connect.offset_known:
@@ -162,8 +170,9 @@ def _notes(facts: Facts) -> Iterator[str]:
     if facts.connect is not None and facts.connect.too_old:
         yield facts.connect.too_old
     if not relay.relayed(facts):
-        if sample.foreign and not sample.drift:
-            yield f"{sample.foreign}: this connector gets no heartbeats, and outboxctl watch only observes it"
+        if sample.why_foreign and not sample.drift:
+            effect = "this connector gets no heartbeats, and outboxctl watch only observes it"
+            yield f"{sample.why_foreign}: {effect}"
         elif sample.why_no_heartbeat:
             yield f"no heartbeat is sent: {sample.why_no_heartbeat}"
     if sample.disk.problem:
@@ -193,21 +202,20 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
     """Merge the assessments of a pipeline's shards into one. Performs no I/O."""
     if len(answers) == 1:
         return answers[0]
-    ranked = sorted(answers, key=lambda one: _urgency(one.verdict.all_findings[0]))
-    verdicts = tuple(one.verdict for one in answers)
-    first, *others = (found for one in ranked for found in one.verdict.all_findings)
+    ranked = sorted(answers, key=lambda answer: _urgency(answer.verdict.all_findings[0]))
+    verdicts = tuple(answer.verdict for answer in answers)
+    first, *others = (finding for answer in ranked for finding in answer.verdict.all_findings)
     named = {first.code: _named(first, verdicts)}
-    for found in sorted(others, key=_urgency):
-        if found.severity is not Severity.OK and found.code not in named:
-            named[found.code] = _named(found, verdicts)
+    for finding in sorted(others, key=_urgency):
+        if finding.severity is not Severity.OK and finding.code not in named:
+            named[finding.code] = _named(finding, verdicts)
+    unreachable = {server.source: server for verdict in verdicts for server in verdict.unreachable}
     verdict = replace(
         ranked[0].verdict,
         cause=named.pop(first.code).cause,
         findings=tuple(named.values()),
-        unreachable=tuple(
-            {unreachable.source: unreachable for one in verdicts for unreachable in one.unreachable}.values()
-        ),
-        notes=tuple(dict.fromkeys(note for one in verdicts for note in one.notes)),
+        unreachable=tuple(unreachable.values()),
+        notes=tuple(dict.fromkeys(note for shard in verdicts for note in shard.notes)),
         shards=verdicts,
     )
     return replace(ranked[0], verdict=verdict, shards=tuple(answers))

@@ -22,8 +22,8 @@ def test_what_apply_registers_is_ours_and_takes_heartbeats() -> None:
         for debezium in (Version(3, 6), Version(3, 7, 1)):
             live = render(form, debezium=debezium, postgres_major=14)
             assert foreign_properties(form, live) == ()
-            assert why_foreign(form, live) == ""
-            assert why_no_heartbeat(form, live, True) == ""
+            assert why_foreign(form, live) is None
+            assert why_no_heartbeat(form, live, True) is None
 
 
 @pytest.mark.parametrize(
@@ -48,19 +48,19 @@ def test_what_apply_registers_is_ours_and_takes_heartbeats() -> None:
     ],
 )
 def test_a_connector_that_a_heartbeat_could_stop_gets_none(key: str, value: str, why: str) -> None:
-    assert why in why_no_heartbeat(DEFINITION, {**OURS, key: value}, True)
+    assert why in (why_no_heartbeat(DEFINITION, {**OURS, key: value}, True) or "")
 
 
 def test_a_topic_that_is_missing_or_unseen_takes_no_heartbeat() -> None:
-    assert "wait for it forever" in why_no_heartbeat(DEFINITION, OURS, False)
-    assert "cannot determine whether" in why_no_heartbeat(DEFINITION, OURS, None)
-    assert "there is no connector" in why_no_heartbeat(DEFINITION, None, True)
+    assert "wait for it forever" in (why_no_heartbeat(DEFINITION, OURS, False) or "")
+    assert "cannot determine whether" in (why_no_heartbeat(DEFINITION, OURS, None) or "")
+    assert "there is no connector" in (why_no_heartbeat(DEFINITION, None, True) or "")
 
 
 def test_a_foreign_connector_is_named_by_what_differs() -> None:
     live = {**OURS, "slot.name": "debezium", "topic.prefix": "theirs"}
     assert foreign_properties(DEFINITION, live) == ("topic.prefix", "slot.name")
-    assert "its topic.prefix is theirs" in why_foreign(DEFINITION, live)
+    assert "its topic.prefix is theirs" in (why_foreign(DEFINITION, live) or "")
 
 
 @pytest.mark.parametrize(

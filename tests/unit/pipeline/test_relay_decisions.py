@@ -108,7 +108,7 @@ def test_whom_a_refusal_is_about(code: int, fault: Fault) -> None:
     ],
 )
 def test_rows_that_can_never_become_records(change: dict[str, str | None], why: str) -> None:
-    assert RowFormat.why_undeliverable(Row(**{**ROW._asdict(), **change})) == why
+    assert RowFormat.why_undeliverable(Row(**{**ROW._asdict(), **change})) == (why or None)
 
 
 def test_the_size_of_a_record_is_an_upper_bound() -> None:

@@ -68,7 +68,7 @@ def test_a_task_that_has_run_for_long_has_got_over_it() -> None:
 def test_which_failures_a_restart_may_help() -> None:
     assert failed_task(facts(HEALTHY)) is None
     assert failed_task(facts(FAILED)) == "password authentication failed"
-    assert failed_task(facts(replace(FAILED, foreign="made by another tool"))) is None
+    assert failed_task(facts(replace(FAILED, why_foreign="made by another tool"))) is None
     assert failed_task(facts(relayed(FAILED))) is None
     too_large = "RecordTooLargeException: The message is 2000000 bytes"
     large = with_connect(FAILED, tasks=(TaskSample(0, "FAILED", too_large),))

@@ -79,8 +79,8 @@ def _timestamp(printed: str) -> int | None:
     return int(moment.replace(microsecond=0).timestamp()) if moment.year >= 1970 else None
 
 
-def why_unsendable(message: AmqpMessage) -> str:
-    """Describe the AMQP size limit that a message exceeds, or return an empty string if it can be sent."""
+def why_unsendable(message: AmqpMessage) -> str | None:
+    """Describe the AMQP size limit that a message exceeds, or return None if it can be sent."""
     for name, text in (
         ("the routing key", message.routing_key),
         ("event_type", message.type),
@@ -90,7 +90,7 @@ def why_unsendable(message: AmqpMessage) -> str:
             return f"{name} has {len(text.encode()):,} bytes, AMQP allows {MAX_SHORT_STRING}"
     if sum(map(len, message.headers.values())) > MAX_HEADER_CHARACTERS:
         return f"the headers have more than {MAX_HEADER_CHARACTERS:,} characters"
-    return ""
+    return None
 
 
 def rounds(rows: Iterable[Row]) -> list[list[Row]]:

@@ -111,8 +111,8 @@ def has_own_heartbeat(survey: Survey) -> bool:
     return survey.connector.view.heartbeats and "heartbeat.action.query" in survey.connector.config
 
 
-def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str:
-    """Return why this connector should not capture the pipeline's heartbeat table, or "" if it can."""
+def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str | None:
+    """Return why this connector should not capture the pipeline's heartbeat table, or None if it can."""
     record, publication, table = definition.record, survey.publication, definition.heartbeat_table
     if survey.debezium is None or survey.debezium < PROVISIONING.debezium:
         return f"Debezium is older than {PROVISIONING.debezium.release}"

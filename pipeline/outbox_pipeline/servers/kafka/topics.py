@@ -64,13 +64,15 @@ class TopicNames:
         admin.wait(admin.client.describe_cluster(request_timeout=SECONDS), SECONDS)  # says why, if it fails
         self._names = {record.collision_key(n): n for n in admin.client.list_topics(timeout=SECONDS).topics}
 
-    def why_impossible(self, topic: str) -> str:
-        """Return why no topic can have this name, or "". From then on a possible name counts as taken."""
+    def why_impossible(self, topic: str) -> str | None:
+        """Return why no topic can have this name, or None. From then on a possible name counts as taken."""
         legal = re.fullmatch(record.AGGREGATE_TYPE_PATTERN, topic) and len(topic) <= record.MAX_TOPIC
         if not legal or topic in (".", ".."):
             return f"{topic[: record.MAX_TOPIC]!r} is not a legal name for a topic"
         taken = self._names.setdefault(record.collision_key(topic), topic)
-        return "" if taken == topic else f"topic {topic} collides with topic {taken}: Kafka takes '.' for '_'"
+        if taken != topic:
+            return f"topic {topic} collides with topic {taken}: Kafka takes '.' for '_'"
+        return None
 
 
 def inspect(

@@ -60,8 +60,8 @@ class RowFormat:
         return row_record(row, self.definition.kafka.topic_of(row.aggregate_type), self.shape.header_columns)
 
     @staticmethod
-    def why_undeliverable(row: Row) -> str:
-        """Explain why a row can never be published, or return "" if the row is valid.
+    def why_undeliverable(row: Row) -> str | None:
+        """Explain why a row can never be published, or return None if the row is valid.
 
         In the standard table, invalid rows can occur only if its constraints were disabled.
         """
@@ -84,15 +84,15 @@ class _CustomFormat(RowFormat):
         return self.router.record(texts, row.payload)
 
     @staticmethod
-    def why_undeliverable(row: Row) -> str:
+    def why_undeliverable(row: Row) -> str | None:
         return _why_no_topic(row)
 
 
-def _why_no_topic(row: Row) -> str:
+def _why_no_topic(row: Row) -> str | None:
     aggregate_type = row.aggregate_type or ""
     if aggregate_type in (".", "..") or not _AGGREGATE_TYPE.fullmatch(aggregate_type):
         return f"aggregate_type {aggregate_type[:60]!r} cannot be part of a topic name"
-    return ""
+    return None
 
 
 def read(conn: Connection, definition: Definition) -> RowFormat:

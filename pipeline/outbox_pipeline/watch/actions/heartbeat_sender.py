@@ -95,7 +95,7 @@ def run(
     report: Callable[[str], None],
     counts: HeartbeatCounts,
     on_sent: Callable[[Heartbeat], None] = lambda heartbeat: None,
-    why_not: Callable[[], str] = lambda: "",
+    why_not: Callable[[], str | None] = lambda: None,
 ) -> None:
     """Send a heartbeat every `interval_seconds` until `stopped()` is true, reconnecting as needed.
 
@@ -103,13 +103,16 @@ def run(
     connection is closed. `sleep` should return early when a stop is requested.
     """
     conn: psycopg.Connection[Any] | None = None
-    failures, withheld, due = 0, "", clock()
+    withheld: str | None = None  # why the last heartbeat was not sent
+    failures = 0
+    due = clock()
     try:
         while not stopped():
             reason = why_not()
             if reason or withheld:
                 _report_withheld(withheld, reason, report)
-                due, withheld = clock(), reason
+                due = clock()
+                withheld = reason
             if reason:
                 _close(conn)
                 conn = None
@@ -121,7 +124,8 @@ def run(
             except (psycopg.Error, Unreachable) as error:
                 _close(conn)
                 conn = None
-                failures, counts.failed = failures + 1, counts.failed + 1
+                failures += 1
+                counts.failed += 1
                 if failures == 1:
                     report(f"no heartbeat: {problem_of(error)}; trying again until it works")
                 sleep(pause_after(failures, interval_seconds))
@@ -138,10 +142,10 @@ def run(
         _close(conn)
 
 
-def _report_withheld(before: str, now: str, report: Callable[[str], None]) -> None:
+def _report_withheld(before: str | None, now: str | None, report: Callable[[str], None]) -> None:
     if now and now != before:
         report(f"no heartbeat is sent: {now}")
-    elif not now:
+    elif now is None:
         report("heartbeats have resumed: the connector captures them")
 
 

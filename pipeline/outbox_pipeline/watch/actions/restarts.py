@@ -68,7 +68,7 @@ def failed_task(facts: Facts) -> str | None:
     - The task failed on an oversized message or row, so it would only fail again.
     """
     connect = facts.connect
-    if connect is None or connect.state in (None, "STOPPED") or relayed(facts) or facts.sample.foreign:
+    if connect is None or connect.state in (None, "STOPPED") or relayed(facts) or facts.sample.why_foreign:
         return None
     traces = [task.trace_line for task in connect.tasks if task.state == "FAILED"]
     if connect.state == "FAILED":

@@ -61,11 +61,10 @@ def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
 
 
 def _heartbeat(facts: Facts) -> dict[str, Any]:
-    reason = facts.sample.why_no_heartbeat
     return {
         "wanted": bool(facts.names.heartbeat_sender),
-        "allowed": None if reason is None else not reason,
-        "why_not": reason or "",
+        "allowed": facts.sample.heartbeat_allowed,
+        "why_not": facts.sample.why_no_heartbeat or "",
     }
 
 
@@ -134,8 +133,8 @@ def _connector(facts: Facts) -> dict[str, Any] | None:
         "tasks": [asdict(task) for task in connect.tasks],
         "offset_lsn": lsn.shown(connect.offset_lsn),
         "offset_type": connect.offset_type,
-        "made_by_apply": None if facts.sample.foreign is None else not facts.sample.foreign,
-        "why_foreign": facts.sample.foreign or "",
+        "made_by_apply": facts.sample.made_by_apply,
+        "why_foreign": facts.sample.why_foreign or "",
         "drift": [asdict(one) for one in facts.sample.drift],
     }
 

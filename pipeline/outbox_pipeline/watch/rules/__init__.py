@@ -55,6 +55,7 @@ class Diagnosis:
     """What a rule has found. It has the severity of its verdict, unless it gives `severity` or `stalled`.
 
     With `stalled`, the seconds for which delivery has stood still, `urgency` raises the severity.
+    `suffixes` are those of `Finding`, such as the forecast.
     """
 
     cause: str
@@ -62,6 +63,7 @@ class Diagnosis:
     evidence: Mapping[str, object] = field(default_factory=dict)
     severity: Severity | None = None
     stalled: float | None = None
+    suffixes: tuple[str, ...] = ()
 
 
 # A check may pass on the `Finding` of a predicate that it shares with other commands.
@@ -107,13 +109,22 @@ def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
 
     def register(check: Check) -> Rule:
         def rule(facts: Facts) -> Finding | None:
-            found = check(facts)
-            if not isinstance(found, Diagnosis):
-                return found and replace(found, code=key)
-            severity = found.severity or _KINDS[key].severity
-            if found.stalled is not None:
-                severity = urgency(facts, severity, found.stalled)
-            return Finding(key, severity, found.cause, found.next_step, evidence=found.evidence)
+            result = check(facts)
+            if result is None:
+                return None
+            if isinstance(result, Finding):
+                return replace(result, code=key)
+            severity = result.severity or _KINDS[key].severity
+            if result.stalled is not None:
+                severity = urgency(facts, severity, result.stalled)
+            return Finding(
+                key,
+                severity,
+                result.cause,
+                result.next_step,
+                evidence=result.evidence,
+                suffixes=result.suffixes,
+            )
 
         _RULES.append((key, setups, rule))
         return rule
@@ -132,9 +143,9 @@ def declared() -> Mapping[str, VerdictKind]:
 @cache
 def rules_in(setup: Setup) -> tuple[tuple[str, Rule], ...]:
     """Return the rules that apply, each with its key, in the order of their precedence."""
-    places = {key: kind.precedence_in.get(setup, kind.precedence) for key, kind in declared().items()}
-    found = [(key, rule) for key, setups, rule in _RULES if setup in setups]
-    return tuple(sorted(found, key=lambda one: places[one[0]]))
+    precedence = {key: kind.precedence_in.get(setup, kind.precedence) for key, kind in declared().items()}
+    applying = [(key, rule) for key, setups, rule in _RULES if setup in setups]
+    return tuple(sorted(applying, key=lambda key_and_rule: precedence[key_and_rule[0]]))
 
 
 def urgency(facts: Facts, base: Severity, stalled: float = 0.0) -> Severity:
@@ -168,7 +179,7 @@ def time_left(facts: Facts) -> str:
     unlimited = facts.postgres is not None and facts.postgres.server.settings.slot_cap_bytes is None
     if facts.left is None and unlimited and (advice := without_disk_size(facts.sample, facts.wal_rate)):
         return f"; {advice}"
-    return worded(facts.left)
+    return forecast_suffix(facts.left)
 
 
 def without_disk_size(sample: Sample, wal_rate: float | None) -> str | None:
@@ -179,7 +190,7 @@ def without_disk_size(sample: Sample, wal_rate: float | None) -> str | None:
     return option if wal_rate is None else f"WAL grows by {size(wal_rate * 3600)} an hour, and {option}"
 
 
-def worded(left: SecondsLeft | None) -> str:
+def forecast_suffix(left: SecondsLeft | None) -> str:
     """Format a forecast as a message suffix, such as `; the slot will be invalidated in ...`.
 
     Returns an empty string if there is no forecast or it is more than FAR_SECONDS away.
@@ -208,6 +219,11 @@ def waiting(facts: Facts) -> str:
         return ""
     rate = f", growing by {size(facts.wal_rate)}/s" if facts.wal_rate and facts.wal_rate >= 1024 else ""
     return f"; {size(facts.unconfirmed)} of WAL waiting{rate}"
+
+
+def backlog_and_forecast(facts: Facts) -> tuple[str, str]:
+    """Return the suffixes of a finding that stops delivery: the WAL that waits, and the time left."""
+    return waiting(facts), time_left(facts)
 
 
 def slot_title(slot: Slot) -> str:

@@ -19,10 +19,10 @@ from outbox_pipeline.watch.rules import (
     Effect,
     Setup,
     VerdictKind,
+    backlog_and_forecast,
     delivery,
     task_failures,
     time_left,
-    waiting,
 )
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, change_setting, look_at_connector
 from outbox_pipeline.watch.rules.server import still_delivers
@@ -68,15 +68,16 @@ def down_seconds(facts: Facts) -> float:
 )
 def slot_taken(facts: Facts) -> Diagnosis | None:
     sender, slot, names = facts.sender, facts.slot, facts.names
-    found = position(facts, PositionCode.SLOT_TAKEN)
-    if slot is None or sender is None or found is None:
+    finding = position(facts, PositionCode.SLOT_TAKEN)
+    if slot is None or sender is None or finding is None:
         return None
-    held = f"slot {slot.name} is held by {sender}"
+    if finding.severity is Severity.CRITICAL:
+        effect = "the connector cannot use it, and events which that process consumes never reach Kafka"
+    else:
+        effect = f"it is not known whether that process is connector {names.connector}"
     return Diagnosis(
-        f"{held}; the connector cannot use it, and events which that process consumes never reach Kafka"
-        if found.severity is Severity.CRITICAL
-        else f"{held}; it is not known whether that process is connector {names.connector}",
-        found.next_step,
+        f"slot {slot.name} is held by {sender}; {effect}",
+        finding.next_step,
         evidence={
             "pid": sender.pid,
             "user": sender.user,
@@ -84,17 +85,17 @@ def slot_taken(facts: Facts) -> Diagnosis | None:
             "client": sender.client,
             "whose": holder(facts).value,
         },
-        severity=found.severity,
+        severity=finding.severity,
     )
 
 
-def unknown_holder(facts: Facts) -> str:
+def unknown_holder(facts: Facts) -> str | None:
     """Return a note for the user if the slot is read by an unidentified Debezium connector."""
     sender = facts.sender
     if sender is None or facts.is_copy or not sender.debezium or holder(facts) is not HolderKind.UNKNOWN:
-        return ""
+        return None
     if not task_runs(facts.connect):
-        return ""  # a finding reports it
+        return None  # a finding reports it
     return (
         f"slot {facts.names.slot} is read by {sender}: it is not known whether that process is "
         f"connector {facts.names.connector}; to find out, compare its user with the connector's database.user"
@@ -119,7 +120,7 @@ def task_failed(facts: Facts) -> Diagnosis | None:
     failed = [task for task in connect.tasks if task.state == "FAILED"]
     if not failed and connect.state != "FAILED":
         return None
-    if large := next((one for one in failed if task_failures.is_too_large(one.trace_line)), None):
+    if large := next((task for task in failed if task_failures.is_too_large(task.trace_line)), None):
         what = f"connector {names.connector} fails at every start"
         what += " because a logical message or a row is too large"
         trace, exceptions = large.trace_line, large.exceptions or (large.trace_line,)
@@ -129,30 +130,30 @@ def task_failed(facts: Facts) -> Diagnosis | None:
     else:
         what = f"connector {names.connector} has failed"
         trace, exceptions = connect.trace_line, connect.exceptions
-    found = _explained(facts, exceptions)
-    meaning = f"{found.meaning}: " if found.meaning else ""
+    failure = _explained(facts, exceptions)
+    meaning = f"{failure.meaning}: " if failure.meaning else ""
     return Diagnosis(
-        f"{what}: {meaning}{trace or 'Connect gives no reason'}{waiting(facts)}{time_left(facts)}",
-        found.next_step,
+        f"{what}: {meaning}{trace or 'Connect gives no reason'}",
+        failure.next_step,
         evidence={
             "connector_state": connect.state,
             "tasks": [task.state for task in connect.tasks],
-            "failure": found.cause.value,
+            "failure": failure.cause.value,
         },
+        suffixes=backlog_and_forecast(facts),
     )
 
 
 def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.ExplainedFailure:
     live = {topic for topic, _ in facts.kafka.ends} if facts.kafka else set()
+    publication = facts.postgres.publication if facts.postgres else None
     return task_failures.explain(
         exceptions,
         task_failures.FailureContext(
             names=facts.names,
-            column_list=bool(
-                facts.postgres and facts.postgres.publication and facts.postgres.publication.column_list
-            ),
+            column_list=bool(publication and publication.column_list),
             config=facts.connect.config if facts.connect else None,
-            foreign=bool(facts.sample.foreign),
+            foreign=bool(facts.sample.why_foreign),
             unlisted_topics=tuple(sorted(live - set(facts.names.topics))),
         ),
     )
@@ -175,10 +176,11 @@ def connector_stopped(facts: Facts) -> Diagnosis | None:
         return None
     words = "is stopped" if connect.state == "STOPPED" else "is paused (it still holds its slot)"
     return Diagnosis(
-        f"connector {facts.names.connector} {words}{waiting(facts)}{time_left(facts)}",
+        f"connector {facts.names.connector} {words}",
         RESUME,
         evidence={"connector_state": connect.state, "worker": connect.worker},
         stalled=down_seconds(facts),  # never below connector_down, which it explains
+        suffixes=backlog_and_forecast(facts),
     )
 
 
@@ -207,12 +209,13 @@ def connector_frozen(facts: Facts) -> Diagnosis | None:
     return Diagnosis(
         f"the consumer of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, "
         f"from {sender.client or 'this host'}) has not answered for {duration(silent)}: its process "
-        f"hangs or the network is cut{ending}{waiting(facts)}{time_left(facts)}",
+        f"hangs or the network is cut{ending}",
         look_at_connector(
             "if Connect does not answer either, restart the worker; otherwise check the network"
         ),
         evidence={"reply_seconds": silent, "wait_event": sender.wait_event, "flush_lag": sender.flush_lag},
         stalled=silent,
+        suffixes=backlog_and_forecast(facts),
     )
 
 
@@ -262,8 +265,7 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
     stalled = facts.sample.at - points[0].at
     return Diagnosis(
         f"slot {slot.name} decodes the same WAL again and again: {size(spilled)} spilled to disk in "
-        f"{rounds} rounds "
-        f"within {duration(stalled)}, and the position has not moved{waiting(facts)}{time_left(facts)}",
+        f"{rounds} rounds within {duration(stalled)}, and the position has not moved",
         change_setting(
             "wal_sender_timeout",
             "10min",
@@ -271,6 +273,7 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
         ),
         evidence={"rounds": rounds, "spilled_bytes": spilled, "spill_bytes": slot.spill_bytes},
         stalled=stalled,
+        suffixes=backlog_and_forecast(facts),
     )
 
 
@@ -292,15 +295,16 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
     restarts = restarts_of(facts.points, facts.thresholds.flapping)
     if restarts is None:
         return None
-    moved = facts.confirmed_still < restarts.seconds
+    progress = "and has confirmed nothing in that time"
+    if facts.confirmed_still < restarts.seconds:
+        progress = "but makes progress in between"
     return Diagnosis(
         f"slot {slot.name} was acquired {restarts.sessions} times within {duration(restarts.seconds)}: its "
-        "consumer is being stopped or is failing again and again, "
-        + ("but makes progress in between" if moved else "and has confirmed nothing in that time")
-        + f"{waiting(facts)}{time_left(facts)}",
+        f"consumer is being stopped or is failing again and again, {progress}",
         look_at_connector("see the logs of the worker and of PostgreSQL for why the sessions end"),
         evidence={"sessions": restarts.sessions, "seconds": restarts.seconds},
         stalled=facts.confirmed_still,
+        suffixes=backlog_and_forecast(facts),
     )
 
 
@@ -321,14 +325,13 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
         return None
     down = down_seconds(facts)
     flowing = facts.slot is not None and facts.slot.active
-    effect = (
-        "the slot is still in use" if flowing else f"nobody uses the slot{waiting(facts)}{time_left(facts)}"
-    )
+    effect = "the slot is still in use" if flowing else "nobody uses the slot"
     return Diagnosis(
         f"{unreachable.reason}; {effect}",
         NextStep(unreachable.remedy or "start the Connect worker"),
         evidence={"slot_active": flowing, "down_seconds": down},
         stalled=down,
+        suffixes=() if flowing else backlog_and_forecast(facts),
     )
 
 
@@ -350,13 +353,14 @@ def connector_down(facts: Facts) -> Diagnosis | None:
     why, step = _DOWN_ELSEWHERE if facts.names.external else _why_down(connect, facts.names.connector)
     seconds = f" for {duration(down)}" if down >= 1 else ""
     return Diagnosis(
-        f"nobody has used slot {slot.name}{seconds}: {why}{waiting(facts)}{time_left(facts)}",
+        f"nobody has used slot {slot.name}{seconds}: {why}",
         step,
         evidence={
             "down_seconds": down,
             "sessions_seen": len({p.pid for p in facts.past if p.pid is not None}),
         },
         stalled=down,
+        suffixes=backlog_and_forecast(facts),
     )
 
 
@@ -393,36 +397,37 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
 )
 def kafka_not_acking(facts: Facts) -> Diagnosis | None:
     slot, sender = facts.slot, facts.sender
-    if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
+    if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
         return None
     if (missing := _topic_missing(facts)) is not None:
         return missing
+    if not (_rows_waiting(facts) or sending_heartbeats(facts)):
+        return None  # there is nothing to acknowledge
     kafka = facts.unreachable("kafka")
-    kafka_down = kafka is not None and not kafka.refused
-    pending = bool(_rows_waiting(facts)) or sending_heartbeats(facts)
     stalled = unacknowledged_seconds(facts)
-    if kafka_down:
-        if still_delivers(facts) or not facts.unconfirmed or not pending:
+    if kafka is not None and not kafka.refused:
+        if still_delivers(facts) or not facts.unconfirmed:
             return None  # unreachable only from here, or nothing to deliver
-    elif stalled < facts.thresholds.stuck or not pending or not facts.undelivered:
-        return None
-    reason = kafka.reason if kafka is not None and kafka_down else _why_not_taken(facts)
+        reason = kafka.reason
+        step = NextStep("start the brokers; the connector resumes by itself")
+    else:
+        if stalled < facts.thresholds.stuck or not facts.undelivered:
+            return None
+        reason = _why_not_taken(facts)
+        advice = "check topics, rights and brokers; the connector then resumes by itself"
+        step = NextStep(advice, ("outboxctl doctor",))
     rows = f" ({count(facts.waiting.count, 'row')} written since)" if facts.waiting.count else ""
     return Diagnosis(
         f"the connector reads slot {slot.name} but has confirmed nothing for {duration(stalled)}{rows}: "
-        f"{reason}{waiting(facts)}{time_left(facts)}",
-        NextStep("start the brokers; the connector resumes by itself")
-        if kafka_down
-        else NextStep(
-            "check topics, rights and brokers; the connector then resumes by itself",
-            ("outboxctl doctor",),
-        ),
+        f"{reason}",
+        step,
         evidence={
             "stalled_seconds": stalled,
             "flush_lag": sender.flush_lag if sender else None,
             "inserted_since": facts.waiting.count,
         },
         stalled=stalled,
+        suffixes=backlog_and_forecast(facts),
     )
 
 
@@ -461,10 +466,11 @@ def _topic_missing(facts: Facts) -> Diagnosis | None:
     waits = f"; nothing was confirmed for {duration(stalled)}" if stalled >= 1 else ""
     return Diagnosis(
         f"topic {missing[0]}{others} does not exist: the next event for it blocks Connect's producer "
-        f"forever, and all later events wait behind it{waits}{waiting(facts)}{time_left(facts)}",
+        f"forever, and all later events wait behind it{waits}",
         RECREATE_TOPIC,
         evidence={"missing_topics": missing, "stalled_seconds": stalled},
         stalled=stalled,
+        suffixes=backlog_and_forecast(facts),
     )
 
 
@@ -490,7 +496,7 @@ def unacknowledged_seconds(facts: Facts) -> float:
     return stalled if facts.offset_still is None else min(stalled, facts.offset_still)
 
 
-def silent(facts: Facts) -> bool:
+def is_frozen(facts: Facts) -> bool:
     """Return whether the connector has stopped sending status updates to PostgreSQL."""
     return connector_frozen(facts) is not None
 
@@ -520,48 +526,45 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
     if table := facts.sample.lost_heartbeat_table:
         cause = (
             f"table {table} is missing, or not in publication {facts.names.publication}: the slot does not "
-            f"advance while the outbox is quiet{time_left(facts)}"
+            f"advance while the outbox is quiet"
         )
-        return Diagnosis(cause, SET_UP, stalled=0.0)
-    if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
+        return Diagnosis(cause, SET_UP, stalled=0.0, suffixes=(time_left(facts),))
+    if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
         return None
-    if (
-        facts.unconfirmed < facts.thresholds.quiet_bytes
-        or _rows_waiting(facts) != 0
-        or sending_heartbeats(facts)
-    ):
+    if facts.unconfirmed < facts.thresholds.quiet_bytes:
         return None
-    lag = facts.flush_lag
-    long_enough = facts.confirmed_still >= facts.thresholds.stuck or (lag or 0.0) >= facts.thresholds.stuck
+    if _rows_waiting(facts) != 0 or sending_heartbeats(facts):
+        return None
+    lag, limit = facts.flush_lag, facts.thresholds.stuck
+    long_enough = facts.confirmed_still >= limit or (lag or 0.0) >= limit
     # If only other databases write WAL, the slot sends nothing: it has no lag and decodes no transactions.
-    unsent = lag is None and facts.decoded_since == 0
-    unsent = unsent and facts.confirmed_still >= facts.thresholds.stuck / 3
-    if not (long_enough or unsent):
+    sends_nothing = lag is None and facts.decoded_since == 0 and facts.confirmed_still >= limit / 3
+    if not (long_enough or sends_nothing):
         return None
-    who = (
-        f"no heartbeat sender ({facts.names.heartbeat_sender}) is connected"
-        if facts.names.heartbeat_sender
-        else "no heartbeat arrives"
-    )
     if facts.sample.why_no_heartbeat:
         who = f"no heartbeat is sent ({facts.sample.why_no_heartbeat})"
+    elif facts.names.heartbeat_sender:
+        who = f"no heartbeat sender ({facts.names.heartbeat_sender}) is connected"
+    else:
+        who = "no heartbeat arrives"
     quiet = "the outbox is" if facts.names.capture is Capture.OUTBOX else "the captured tables are"
     why = f"{quiet} quiet and {who}; other tables or databases keep writing WAL"
     outlook = "the next event will advance the slot"
     if facts.on_standby:
         outlook = "or else Kafka accepts nothing: a standby counts no rows, so it cannot tell the two apart"
     return Diagnosis(
-        f"slot {slot.name} does not advance, because {why}{waiting(facts)}{time_left(facts)}; {outlook}",
+        f"slot {slot.name} does not advance, because {why}",
         _bring_heartbeats_back(facts),
         evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "heartbeat_senders": 0},
         stalled=0.0,
+        suffixes=(*backlog_and_forecast(facts), f"; {outlook}"),
     )
 
 
 def _bring_heartbeats_back(facts: Facts) -> NextStep:
     if facts.names.heartbeat_sender and not facts.sample.why_no_heartbeat:
         return NextStep("keep the watch running, as a service: it sends the heartbeats", ("outboxctl watch",))
-    if facts.sample.why_no_heartbeat and not facts.sample.foreign:
+    if facts.sample.why_no_heartbeat and not facts.sample.why_foreign:
         return SET_UP
     return NextStep("find out why the connector gets no heartbeat", ("outboxctl doctor",))
 

@@ -63,13 +63,18 @@ LATE_COUNT_SECONDS = 12.0
     alerts=("OutboxEventsAtRisk",),
 )
 def events_missing(facts: Facts) -> Diagnosis | None:
-    status, gaps = facts.sample.reconciliation or ReconciliationStatus(), remembered(facts)
-    causes = [*([_missing(status)] if status.missing else []), *([described(gaps)] if gaps else [])]
+    status = facts.sample.reconciliation or ReconciliationStatus()
+    gaps = remembered(facts)
+    causes = []
+    if status.missing:
+        causes.append(_describe_missing(status))
+    if gaps:
+        causes.append(described(gaps))
     if not causes:
         return None
     return Diagnosis(
         "; ".join(causes),
-        _bring_back(facts, status),
+        _recovery_step(facts, status),
         evidence={
             "missing": status.missing,
             "ids": list(status.missing_ids),
@@ -79,31 +84,35 @@ def events_missing(facts: Facts) -> Diagnosis | None:
 
 
 def _groups(status: ReconciliationStatus, *outcomes: Outcome) -> list[Unconfirmed]:
-    return sorted((one for one in status.groups if one.outcome in outcomes), key=lambda one: -one.count)
+    """Return the groups with these outcomes, largest first."""
+    groups = [group for group in status.groups if group.outcome in outcomes]
+    return sorted(groups, key=lambda group: -group.count)
 
 
-def _some(names: list[str], total: int) -> str:
+def _first_few(names: list[str], total: int) -> str:
     return ", ".join(names[:SHOWN]) + (", ..." if total > min(SHOWN, len(names)) else "")
 
 
-def _missing(status: ReconciliationStatus) -> str:
+def _describe_missing(status: ReconciliationStatus) -> str:
     groups = _groups(status, Outcome.MISSING)
-    topics = list(dict.fromkeys(one.topic for one in groups))
-    noticed = min((one.since for one in groups), default=status.at)
-    said = (
-        f"{count(status.missing, 'event is', 'events are')} missing from {_some(topics, len(topics))}, "
+    topics = list(dict.fromkeys(group.topic for group in groups))
+    noticed = min((group.since for group in groups), default=status.at)
+    text = (
+        f"{count(status.missing, 'event is', 'events are')} missing from {_first_few(topics, len(topics))}, "
         f"noticed {duration(max(0.0, status.at - noticed))} ago"
     )
-    reasons = [one.reason for one in groups if one.reason][:1]
-    ids = [f"id {_some(list(status.missing_ids), status.missing)}"] if status.missing_ids else []
-    return "; ".join([said, *reasons, *ids])
+    if reasons := [group.reason for group in groups if group.reason]:
+        text += f"; {reasons[0]}"
+    if status.missing_ids:
+        text += f"; id {_first_few(list(status.missing_ids), status.missing)}"
+    return text
 
 
-def _bring_back(facts: Facts, status: ReconciliationStatus) -> NextStep:
+def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
     """Return the step that publishes the missing events, after repairing what still loses new ones."""
     for rule in (slot.table_missing, slot.publication_missing, slot.table_not_published):
-        if facts.slot is not None and (cause := rule(facts)) is not None:
-            return cause.next_step
+        if facts.slot is not None and (fault := rule(facts)) is not None:
+            return fault.next_step
     if facts.slot is not None and facts.sample.drift:
         return restore(facts, lost=True)
     if facts.slot and facts.kafka and facts.kafka.missing_topics:
@@ -190,7 +199,7 @@ def reconciliation_stale(facts: Facts) -> Diagnosis | None:
         age = lasted(facts.points, lambda point: point.in_first_pass)
     if age < facts.thresholds.reconciliation_stale:
         return None
-    return Diagnosis(_behind(facts, status), CATCH_UP, evidence={"seconds": age})
+    return Diagnosis(_describe_behind(facts, status), CATCH_UP, evidence={"seconds": age})
 
 
 def _rows_without_records(facts: Facts) -> Diagnosis | None:
@@ -202,7 +211,8 @@ def _rows_without_records(facts: Facts) -> Diagnosis | None:
     if quiet is None or facts.slot is None or not facts.past:
         return None
     # A record is on Kafka before the slot passes it, but within one sample Kafka may be read first.
-    confirmed, old = facts.past[-1].confirmed or 0, facts.sample.at - facts.thresholds.reconciliation_stale
+    confirmed = facts.past[-1].confirmed or 0
+    old = facts.sample.at - facts.thresholds.reconciliation_stale
     due = [
         (point.inserted, point.kept_or_deleted)
         for point in facts.past
@@ -213,9 +223,10 @@ def _rows_without_records(facts: Facts) -> Diagnosis | None:
     ]
     # The first counter also grows with a rollback, the second with a new estimate by ANALYZE.
     rises = [max(0, min(now[0] - before[0], now[1] - before[1])) for before, now in pairwise(due)]
-    if sum(map(bool, rises)) < facts.thresholds.looks_without_records:
+    if sum(rise > 0 for rise in rises) < facts.thresholds.looks_without_records:
         return None
-    seconds, rows = facts.sample.at - quiet.at, sum(rises)
+    seconds = facts.sample.at - quiet.at
+    rows = sum(rises)
     return Diagnosis(
         f"nothing seems to be delivered: in the last {duration(seconds)}, about {count(rows, 'row')} were "
         f"written to {facts.names.table}, and no record has reached its topics",
@@ -224,7 +235,7 @@ def _rows_without_records(facts: Facts) -> Diagnosis | None:
     )
 
 
-def _behind(facts: Facts, status: ReconciliationStatus) -> str:
+def _describe_behind(facts: Facts, status: ReconciliationStatus) -> str:
     age = comparison_age(facts)
     what = "not every event" if age is None else f"not every event of the last {duration(age)}"
     flight = f", {status.in_flight:,} in flight" if status.in_flight else ""
@@ -232,22 +243,25 @@ def _behind(facts: Facts, status: ReconciliationStatus) -> str:
     return f"{what} has been found on Kafka yet{flight}{waits}"
 
 
-def in_order(facts: Facts, flow: str, idle: str = "") -> Finding:
+def in_order(facts: Facts, flow: str, idle: str | None = None) -> Finding:
     """Return the finding of a pipeline without faults: `healthy`, `idle`, `verifying` or `unverified`.
 
     `flow` describes the traffic. `idle` does so instead if no events are being written.
     """
     status = facts.sample.reconciliation
-    key, step = "idle" if idle else "healthy", NextStep()
+    key = "idle" if idle else "healthy"
+    step = NextStep()
     if status is None:  # only PostgreSQL is watched
         known = "" if idle else "events flow: "
     elif status.unavailable:
-        key, step = "unverified", NextStep(status.remedy)
+        key = "unverified"
+        step = NextStep(status.remedy)
         known = f"{_not_compared(status)}; otherwise nothing is wrong: "
     elif status.unknown or not is_current(facts):
-        key, known = "verifying", f"{_behind(facts, status)}; otherwise nothing is wrong: "
+        key = "verifying"
+        known = f"{_describe_behind(facts, status)}; otherwise nothing is wrong: "
     else:
-        known = f"{_proven(facts, status)}; "
+        known = f"{_describe_delivered(facts, status)}; "
     evidence = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
     return Finding(key, Severity.OK, known + (idle or flow), step, evidence=evidence)
 
@@ -256,7 +270,7 @@ def _not_compared(status: ReconciliationStatus) -> str:
     return f"events are not compared with Kafka: {status.unavailable}"
 
 
-def _proven(facts: Facts, status: ReconciliationStatus) -> str:
+def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
     until = f"up to {duration(comparison_age(facts) or 0.0)} ago"
     others = {
         "superseded by compaction": status.superseded,
@@ -286,20 +300,20 @@ def configuration_drift(facts: Facts) -> Diagnosis | None:
     The finding is critical if the live value keeps events from reaching their topics, and a warning if it
     only removes a safeguard.
     """
-    found = facts.sample.drift
-    if not found:
+    drift = facts.sample.drift
+    if not drift:
         return None
-    routes = [one for one in found if one.routes]
-    first = found[0]
-    others = f" (and {count(len(found) - 1, 'more property', 'more properties')})" if len(found) > 1 else ""
+    misroutes = any(difference.routes for difference in drift)
+    first = drift[0]
+    others = f" (and {count(len(drift) - 1, 'more property', 'more properties')})" if len(drift) > 1 else ""
     effect = "events written now do not arrive in their topics"
-    if not routes:
+    if not misroutes:
         effect = f"why the setting matters: {first.why}"
     return Diagnosis(
         f"connector {facts.names.connector} differs from its definition: {first}{others}; {effect}",
-        restore(facts, lost=bool(routes)),
-        evidence={"drift": [str(one) for one in found[:SHOWN]]},
-        severity=Severity.CRITICAL if routes else Severity.WARNING,
+        restore(facts, lost=misroutes),
+        evidence={"drift": [str(difference) for difference in drift[:SHOWN]]},
+        severity=Severity.CRITICAL if misroutes else Severity.WARNING,
     )
 
 

@@ -23,5 +23,5 @@ def other_database(facts: Facts) -> Diagnosis | None:
     reason = facts.sample.other_database
     if reason is None:
         return None
-    cause = f"database {facts.names.database} is a copy, or was moved: {reason}{time_left(facts)}"
-    return Diagnosis(cause, NextStep(identity.advice(relayed=relayed(facts))))
+    cause = f"database {facts.names.database} is a copy, or was moved: {reason}"
+    return Diagnosis(cause, NextStep(identity.advice(relayed=relayed(facts))), suffixes=(time_left(facts),))

@@ -14,11 +14,11 @@ from outbox_pipeline.watch.rules import (
     Setup,
     VerdictKind,
     declared,
+    forecast_suffix,
     severity_by_time,
     slot_title,
     time_left,
     urgency,
-    worded,
 )
 from outbox_pipeline.watch.rules.next_steps import look_at, look_at_connector, look_at_slot
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
@@ -50,12 +50,14 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
     left = facts.left
     near = left is not None and left.earliest is not None and left.earliest < facts.thresholds.warn_left
     gap = facts.retained - facts.unconfirmed
-    if not near and (gap < _many(facts) or facts.unconfirmed > max(gap, facts.thresholds.quiet_bytes)):
+    if not near and (
+        gap < _pinned_bytes_limit(facts) or facts.unconfirmed > max(gap, facts.thresholds.quiet_bytes)
+    ):
         return None
     age = f", open for {duration(oldest.seconds)}" if oldest.seconds is not None else ""
     return Diagnosis(
         f"{oldest.title}{age} keeps {size(max(gap, facts.retained if near else 0))} of WAL for slot "
-        f"{slot.name}; the connector is not at fault and restarting it will not help{time_left(facts)}",
+        f"{slot.name}; the connector is not at fault and restarting it will not help",
         look_at(oldest),
         evidence={
             "xid": oldest.xid,
@@ -66,10 +68,11 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
             "database": oldest.database,
         },
         stalled=0.0,
+        suffixes=(time_left(facts),),
     )
 
 
-def _many(facts: Facts) -> int:
+def _pinned_bytes_limit(facts: Facts) -> int:
     """Return the threshold, in bytes of retained WAL, for reporting an open transaction.
 
     The threshold is `thresholds.pinned_bytes`, but at most a tenth of max_slot_wal_keep_size.
@@ -91,7 +94,7 @@ def _many(facts: Facts) -> int:
 )
 def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
     other, postgres = facts.other, facts.postgres
-    end = next((found for found in facts.reserve if found.end is End.DISK), None)
+    end = next((forecast for forecast in facts.reserve if forecast.end is End.DISK), None)
     if other is None or postgres is None or end is None:
         return None
     severity = severity_by_time(end, Severity.OK, facts.thresholds)
@@ -99,11 +102,14 @@ def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
         return None
     kept = retained_bytes(postgres, other) or 0
     return Diagnosis(
-        f"{slot_title(other)} keeps {size(kept)} of WAL and does not move"
-        f"{worded(end)}; a full disk stops every database on this server, including this pipeline's",
+        f"{slot_title(other)} keeps {size(kept)} of WAL and does not move",
         look_at_slot(other),
         evidence={"slot": other.name, "retained": kept, "pid": other.active_pid},
         severity=severity,
+        suffixes=(
+            forecast_suffix(end),
+            "; a full disk stops every database on this server, including this pipeline's",
+        ),
     )
 
 
@@ -123,16 +129,17 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
     severity = urgency(facts, Severity.OK)
     if severity is Severity.OK:
         return None
-    seen = list(_seen(facts, slot, left))
-    causes = "; ".join(said for said, _ in seen)
-    words = f"Likely cause: {causes}" if seen else "No cause was found"
-    step = seen[0][1] if seen else NextStep("see which slot keeps WAL", ("outboxctl slots",))
+    explanation = "No cause was found"
+    step = NextStep("see which slot keeps WAL", ("outboxctl slots",))
+    if causes := list(_likely_causes(facts, slot, left)):
+        explanation = "Likely cause: " + "; ".join(cause for cause, _ in causes)
+        _, step = causes[0]
     return Diagnosis(
-        f"slot {slot.name} keeps {size(facts.retained or 0)} of WAL and does not advance{time_left(facts)}. "
-        f"{words}",
+        f"slot {slot.name} keeps {size(facts.retained or 0)} of WAL and does not advance",
         step,
         evidence={"retained": facts.retained, "wal_rate": facts.wal_rate, "end": left.end.value},
         severity=severity,
+        suffixes=(time_left(facts), f". {explanation}"),
     )
 
 
@@ -142,12 +149,16 @@ def without_explained(findings: list[Finding]) -> list[Finding]:
     `time_running_out` is a general warning that WAL is piling up. It is redundant if another finding names
     the cause and is at least as severe.
     """
-    others = [found for found in findings if Effect.WAL_GROWS in declared()[found.code].effect]
-    worst = max((rank(found.severity) for found in others), default=-1)
-    return [found for found in findings if found.code != "time_running_out" or rank(found.severity) > worst]
+    others = [finding for finding in findings if Effect.WAL_GROWS in declared()[finding.code].effect]
+    worst = max((rank(finding.severity) for finding in others), default=-1)
+    return [
+        finding
+        for finding in findings
+        if finding.code != "time_running_out" or rank(finding.severity) > worst
+    ]
 
 
-def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, NextStep]]:
+def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, NextStep]]:
     postgres = facts.postgres
     if postgres is None:
         return

@@ -14,10 +14,10 @@ from outbox_pipeline.watch.rules import (
     Effect,
     Setup,
     VerdictKind,
+    backlog_and_forecast,
     since,
     slot_title,
     time_left,
-    waiting,
 )
 from outbox_pipeline.watch.rules.next_steps import (
     change_setting,
@@ -47,12 +47,12 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     unreachable = facts.sample.postgres
     if not isinstance(unreachable, UnreachableSource):
         return None
-    gone = facts.unreachable_seconds("postgres")
+    seconds = facts.unreachable_seconds("postgres")
     subject = "outbox" if facts.names.destination.only_relay else "slot"
     return Diagnosis(
-        f"{unreachable.reason}{since(gone)}; the state of the {subject} is unknown",
+        f"{unreachable.reason}{since(seconds)}; the state of the {subject} is unknown",
         NextStep(unreachable.remedy or "check that PostgreSQL runs"),
-        severity=Severity.CRITICAL if gone >= facts.thresholds.stuck else Severity.WARNING,
+        severity=Severity.CRITICAL if seconds >= facts.thresholds.stuck else Severity.WARNING,
     )
 
 
@@ -71,7 +71,7 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
     unreachable = facts.unreachable("kafka")
     if unreachable is None:
         return None
-    gone = facts.unreachable_seconds("kafka")
+    seconds = facts.unreachable_seconds("kafka")
     if unreachable.refused:
         effect = "it is not known whether events arrive and are read"
     elif still_delivers(facts):
@@ -81,10 +81,11 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
     else:
         effect = "nothing can be delivered"
     return Diagnosis(
-        f"{unreachable.reason}{since(gone)}; {effect}{waiting(facts)}{time_left(facts)}",
+        f"{unreachable.reason}{since(seconds)}; {effect}",
         NextStep(unreachable.remedy or "start the brokers; the connector resumes by itself"),
-        evidence={"seconds": gone},
-        stalled=gone,
+        evidence={"seconds": seconds},
+        stalled=seconds,
+        suffixes=backlog_and_forecast(facts),
     )
 
 
@@ -109,8 +110,7 @@ def wal_unbounded(facts: Facts) -> Diagnosis | None:
         return None
     return Diagnosis(
         "max_slot_wal_keep_size is -1: a slot that does not advance keeps WAL until the disk is full and "
-        "PostgreSQL "
-        f"stops; slot {slot.name} keeps {size(facts.retained or 0)} now{time_left(facts)}{_kept_most(facts)}",
+        f"PostgreSQL stops; slot {slot.name} keeps {size(facts.retained or 0)} now",
         change_setting(
             "max_slot_wal_keep_size",
             "10GB",
@@ -121,6 +121,7 @@ def wal_unbounded(facts: Facts) -> Diagnosis | None:
             "wal_status": slot.wal_status,
             "kept_most_by": facts.other.name if facts.other else slot.name,
         },
+        suffixes=(time_left(facts), _kept_most(facts)),
     )
 
 
@@ -148,30 +149,35 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
     if postgres is None or postgres.server.in_recovery:
         return None
     server = postgres.server
-    found = server.wal_dir_bytes
-    excess = found - explained_bytes(postgres) if found is not None else 0
-    if found is None or excess < facts.thresholds.unexplained_bytes:
+    if server.wal_dir_bytes is None:
         return None
-    failing = server.archive_failing
-    return Diagnosis(
-        f"pg_wal holds {size(found)}, which is {size(excess)} more than expected from the slots, "
-        "wal_keep_size and max_wal_size: "
-        + (
-            "archive_command fails"
-            if failing
-            else "the cause may be a base backup, slow archiving, or an idle server "
-            "that will not free its WAL until a transaction runs"
-        ),
-        NextStep(
+    excess = server.wal_dir_bytes - explained_bytes(postgres)
+    if excess < facts.thresholds.unexplained_bytes:
+        return None
+    if server.archive_failing:
+        reason = "archive_command fails"
+        step = NextStep(
             "repair archive_command; the server's log says why it fails",
             (psql("SELECT * FROM pg_stat_archiver"),),
         )
-        if failing
-        else NextStep(
+    else:
+        reason = (
+            "the cause may be a base backup, slow archiving, or an idle server "
+            "that will not free its WAL until a transaction runs"
+        )
+        step = NextStep(
             "let the server free the WAL that it no longer needs",
             (psql("SELECT pg_current_xact_id()", "CHECKPOINT"),),
-        ),
-        evidence={"wal_dir_bytes": found, "excess": excess, "archive_failing": failing},
+        )
+    return Diagnosis(
+        f"pg_wal holds {size(server.wal_dir_bytes)}, which is {size(excess)} more than expected from the "
+        f"slots, wal_keep_size and max_wal_size: {reason}",
+        step,
+        evidence={
+            "wal_dir_bytes": server.wal_dir_bytes,
+            "excess": excess,
+            "archive_failing": server.archive_failing,
+        },
     )
 
 
@@ -225,16 +231,16 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
     (from hot_standby_feedback). Sessions in other databases do not block this vacuum (measured). Neither does
     a logical slot's catalog_xmin.
     """
-    found: list[tuple[int, OpenTransaction | Slot]] = []
+    holders: list[tuple[int, OpenTransaction | Slot]] = []
     for holder in postgres.transactions:
         age = max(holder.xid_age or 0, holder.xmin_age or 0)
         old = holder.seconds is None or holder.seconds >= facts.thresholds.vacuum_holder
         if holder.database == facts.names.database and old:
-            found.append((age, holder))
-    found += [(s.xmin_age, s) for s in postgres.slots if s.kind == "physical" and s.xmin_age and not s.lost]
-    if not found:
+            holders.append((age, holder))
+    holders += [(s.xmin_age, s) for s in postgres.slots if s.kind == "physical" and s.xmin_age and not s.lost]
+    if not holders:
         return None
-    age, oldest = max(found, key=lambda pair: pair[0])
+    age, oldest = max(holders, key=lambda pair: pair[0])
     if isinstance(oldest, Slot):
         title = f"a query on the standby that uses slot {oldest.name} (hot_standby_feedback)"
         step = NextStep("end the long query on that standby, or drop the slot if the standby is gone")
@@ -260,13 +266,15 @@ def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
     if age < limits.catalog_xmin_warn:
         return None
     holders = facts.postgres.transactions if facts.postgres else ()
-    holder = next((one for one in holders if (one.xid_age or 0) >= limits.catalog_xmin_warn), None)
+    old = [holder for holder in holders if (holder.xid_age or 0) >= limits.catalog_xmin_warn]
+    if old:
+        step = look_at(old[0])
+    else:
+        step = look_at_connector("catalog_xmin is released when the slot is consumed or dropped")
     return Diagnosis(
         f"the catalog_xmin of slot {slot.name} is {number(age / 1e6)} million transactions old: the system "
         "catalogs bloat, query plans get worse, and in the end PostgreSQL stops to avoid wraparound",
-        look_at(holder)
-        if holder
-        else look_at_connector("catalog_xmin is released when the slot is consumed or dropped"),
+        step,
         evidence={"catalog_xmin_age": age},
         severity=Severity.CRITICAL if age >= limits.catalog_xmin_critical else Severity.WARNING,
     )
@@ -323,10 +331,11 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
     if slot.failover and absent:
         return Diagnosis(
             f"synchronized_standby_slots lists {', '.join(absent)}, which no standby uses: all failover "
-            f"slots, including {slot.name}, send nothing until that standby connects{time_left(facts)}",
+            f"slots, including {slot.name}, send nothing until that standby connects",
             NextStep("start the standby, or take it out of synchronized_standby_slots and reload"),
             evidence={"waits_for": absent},
             stalled=facts.confirmed_still,
+            suffixes=(time_left(facts),),
         )
     if facts.names.failover and not slot.failover:
         return Diagnosis(

@@ -266,26 +266,26 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     advice = "repair the publication, then publish the rows that were skipped"
     if not publication.covers_table and postgres.outbox.unlogged:
         problem = f"table {names.table} is unlogged, so it cannot be in publication {names.publication}"
-        mend = f"ALTER TABLE {table(names.table)} SET LOGGED; {add_table(names)}"
+        repair = f"ALTER TABLE {table(names.table)} SET LOGGED; {add_table(names)}"
         advice = f"choose a time at which writers may wait while the table is rewritten; {advice}"
     elif not publication.covers_table:
         problem = f"table {names.table} is not in publication {names.publication}"
-        mend = add_table(names)
+        repair = add_table(names)
     elif "insert" not in publication.operations:
         problem = f"publication {names.publication} does not publish inserts"
-        mend = f"ALTER PUBLICATION {name} SET (publish = 'insert')"
+        repair = f"ALTER PUBLICATION {name} SET (publish = 'insert')"
     elif publication.row_filter:
         problem = f"publication {names.publication} lets only some rows through (it has a WHERE clause)"
         if names.shard:
             problem = f"publication {names.publication} does not have the row filter of its shard"
         # SET TABLE would take the publication's other tables out of it.
-        mend = f"ALTER PUBLICATION {name} DROP TABLE {table(names.table)}; "
-        mend += add_table(names)
+        repair = f"ALTER PUBLICATION {name} DROP TABLE {table(names.table)}; "
+        repair += add_table(names)
     else:
         return None
     return Diagnosis(
         f"{problem}; rows written meanwhile are skipped without any error and never reach Kafka",
-        NextStep(advice, (psql(mend), RECOVER)),
+        NextStep(advice, (psql(repair), RECOVER)),
     )
 
 
@@ -389,4 +389,4 @@ def shards_differ(facts: Facts) -> Finding | None:
     finding = shard_layout.judge(facts.postgres.layout, facts.names.shard_count)
     if finding is None or not others_are_live(facts):
         return finding
-    return replace(finding, severity=Severity.CRITICAL, cause=finding.cause + time_left(facts))
+    return replace(finding, severity=Severity.CRITICAL, suffixes=(time_left(facts),))

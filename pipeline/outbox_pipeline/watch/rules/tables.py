@@ -14,12 +14,11 @@ from outbox_pipeline.watch.rules import (
     Diagnosis,
     Setup,
     VerdictKind,
+    backlog_and_forecast,
     connector,
     rule_of,
     slot,
     slot_title,
-    time_left,
-    waiting,
 )
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 
@@ -66,10 +65,10 @@ def snapshot_running(facts: Facts) -> Diagnosis | None:
         cause = f"connector {name} is taking an incremental snapshot, and reads the slot meanwhile"
     else:
         return None
-    return Diagnosis(f"{cause}{waiting(facts)}{time_left(facts)}")
+    return Diagnosis(cause, suffixes=backlog_and_forecast(facts))
 
 
-def _reader_stands(key: str, facts: Facts) -> Finding | None:
+def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     """Report a slot that does not advance, without assuming what kind of program reads it."""
     found = (
         connector.connector_down(facts)
@@ -93,12 +92,13 @@ def _reader_stands(key: str, facts: Facts) -> Finding | None:
             "give its reader a heartbeat that writes to this database",
         ),
     }[key]
-    cause = f"{slot_title(facts.slot)} {words}{waiting(facts)}{time_left(facts)}"
-    return replace(found, cause=cause, next_step=NextStep(advice, (show_slot(facts.slot.name),)))
+    cause = f"{slot_title(facts.slot)} {words}"
+    step = NextStep(advice, (show_slot(facts.slot.name),))
+    return replace(found, cause=cause, next_step=step, suffixes=backlog_and_forecast(facts))
 
 
 for _key in ("connector_down", "kafka_not_acking", "heartbeat_missing"):
-    rule_of(_key, Setup.UNKNOWN)(partial(_reader_stands, _key))
+    rule_of(_key, Setup.UNKNOWN)(partial(_reader_stalled, _key))
 
 
 def in_order(facts: Facts) -> Finding:

@@ -145,7 +145,7 @@ class GapMemory:
 
     def _store_unstored(self, facts: Facts) -> None:
         table = facts.postgres.gap_table if facts.postgres else None
-        if self._unstored and table and table.writable and self._store and not facts.sample.foreign:
+        if self._unstored and table and table.writable and self._store and not facts.sample.why_foreign:
             with (
                 suppress(OutboxError, psycopg.Error),
                 postgres.as_admin(self._definition, APPLICATION_NAME) as conn,

@@ -183,7 +183,7 @@ class _WatchedShard:
             self._assessor.history = history.shifted(self._assessor.history, origin - self._clock_origin)
         self._clock_origin = origin
 
-    def _why_no_heartbeat(self, check: HeartbeatCheck) -> str:
+    def _why_no_heartbeat(self, check: HeartbeatCheck) -> str | None:
         if self._relayed:
             return "the relay publishes the outbox, and there is no slot to advance"
         return check.why_not(only_ours=self._options.only_ours)
@@ -364,15 +364,15 @@ class RunningWatch:
             runs=self._maintenance_runs,
         )
 
-    def _not_ours(self) -> str:
-        """Return the reason to skip outbox maintenance, or "" if maintenance should run.
+    def _not_ours(self) -> str | None:
+        """Return the reason to skip outbox maintenance, or None if maintenance should run.
 
         Maintenance runs only on pipelines that outboxctl manages. This means that either the connector was
         created by `outboxctl apply`, or the events are published by the built-in relay.
         """
         with postgres.as_admin(self._definition, APPLICATION_NAME) as conn:
             if publisher.read_current(conn, self._definition) is Publisher.RELAY:
-                return ""
+                return None
         with closing(HeartbeatCheck(self._definition.shards[0])) as check:
             return check.why_foreign()
 

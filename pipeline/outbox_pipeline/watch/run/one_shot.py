@@ -65,9 +65,8 @@ def look(
         sleep(REPLY_POLL_SECONDS)
         answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
     if wait_seconds and sampler.reconciliation is not None and _undecided(answer):
-        may_send_heartbeat = (
-            sample.why_no_heartbeat == "" and not sample.foreign and answer.facts.slot is not None
-        )
+        allowed = sample.heartbeat_allowed is True and sample.why_foreign is None
+        may_send_heartbeat = allowed and answer.facts.slot is not None
         sampler.reconciliation.settle(wait_seconds, send_heartbeats=may_send_heartbeat)
         answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
     if history_file is not None:

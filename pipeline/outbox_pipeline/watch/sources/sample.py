@@ -332,9 +332,11 @@ class Sample:
     destination: DestinationSample | UnreachableSource | None = None
     disk: DiskSample = DiskSample()
     canary_seconds: float | None = None  # from the commit of a heartbeat to Kafka; None: not measured
-    why_no_heartbeat: str | None = None  # empty: one may be sent; None: not known or not wanted
+    heartbeat_allowed: bool | None = None  # None: not known, or no heartbeats are wanted
+    why_no_heartbeat: str | None = None
     lost_heartbeat_table: str = ""  # its name, if our connector needs it and the publication lacks it
-    foreign: str | None = None  # evidence that apply did not create the connector; None: unknown
+    made_by_apply: bool | None = None  # of the connector; None: not known
+    why_foreign: str | None = None  # the evidence that apply did not create it
     drift: tuple[Drift, ...] = ()  # safety-related properties that differ from the definition
     reconciliation: ReconciliationStatus | None = None  # of the whole pipeline; None: it was not asked
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's

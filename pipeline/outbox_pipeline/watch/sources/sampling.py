@@ -414,11 +414,12 @@ def _compared(sample: Sample, config: Mapping[str, str] | None, definition: Defi
     """Add what follows from the live connector's `config` and the definition."""
     if definition.watch.heartbeat_interval is not None and isinstance(sample.kafka, KafkaSample):
         reason = ownership.why_no_heartbeat(definition, config, sample.kafka.heartbeat_topic)
-        sample = replace(sample, why_no_heartbeat=reason)
+        sample = replace(sample, heartbeat_allowed=reason is None, why_no_heartbeat=reason)
     if config is None:
         return sample
     seen = sample.postgres if isinstance(sample.postgres, PostgresSample) else None
-    major, foreign = seen.server.major if seen else ANY_MAJOR, ownership.why_foreign(definition, config)
+    major = seen.server.major if seen else ANY_MAJOR
+    foreign = ownership.why_foreign(definition, config)
     unpublished = seen and seen.publication and not seen.publication.covers_heartbeat
     if unpublished and not foreign and ownership.has_heartbeat_table(definition):
         sample = replace(sample, lost_heartbeat_table=str(definition.heartbeat_table))
@@ -427,4 +428,4 @@ def _compared(sample: Sample, config: Mapping[str, str] | None, definition: Defi
         sample = replace(
             sample, drift=found, drift_guarded=bool(registration.foreign(config, wanted, definition))
         )
-    return replace(sample, foreign=foreign)
+    return replace(sample, made_by_apply=foreign is None, why_foreign=foreign)
