@@ -91,7 +91,7 @@ def recover_(
             moved=moved,
         )
     if done.report is None:
-        slots = ", ".join(shard.postgres.slot for shard in done.plan.repaired)
+        slots = ", ".join(shard.postgres.slot for shard in done.plan.broken_shards)
         unread = f"nothing reads slot {slots}: it keeps all WAL until the connector runs"
         title = f"{done.published:,} events published; {unread}"
         return CommandResult(done.document(), [title, *done.instructions], done.exit_code)

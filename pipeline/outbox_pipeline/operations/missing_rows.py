@@ -228,7 +228,7 @@ def write_off(
                 if numbers and not dry_run:
                     _refuse_without_table(pipeline, comparison)
                     comparison.write_off(conn, numbers, reason)
-                comparison.correct(reconciler)
+                comparison.update_checkpoint(reconciler)
         if not wanted:
             events += reconciler.count_without_row(*outcomes)
             if not dry_run:

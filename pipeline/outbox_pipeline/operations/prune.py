@@ -193,11 +193,11 @@ def _find_deletable(run: _Run) -> _Deletable:
         with compare(
             definition, before=run.before, wait=SETTLE_SECONDS, send_heartbeat=send_heartbeat
         ) as comparison:
-            comparison.correct(reconciler)
+            comparison.update_checkpoint(reconciler)
             numbers = comparison.numbers(*delivery.DELETABLE)
             if not definition.outbox.prune_expired:
-                numbers -= comparison.believed
-                run.done.expired = len(comparison.believed)
+                numbers -= comparison.delivered_earlier
+                run.done.expired = len(comparison.delivered_earlier)
             return _Deletable(comparison.session(conn), numbers)
 
 

@@ -411,7 +411,7 @@ def recover(
 
 
 def _repair(pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher) -> None:
-    """Stop the broken shards, advance their slots, and publish the missing rows that the slots have passed."""
+    """Stop the broken shards, advance their slots, and publish the missing rows that these have passed."""
     for shard, last_position in _skip_slots(pipeline, recovery):
         rows = missing.find(shard, until=last_position)
         in_slot = slot_events.held_ids(shard.conn, shard.definition)  # they committed after the cutover

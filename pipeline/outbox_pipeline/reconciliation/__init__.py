@@ -6,15 +6,15 @@
 from outbox_pipeline.reconciliation.comparison import Comparison, compare
 from outbox_pipeline.reconciliation.reconciler import Reconciler
 from outbox_pipeline.reconciliation.rows import in_outbox
-from outbox_pipeline.reconciliation.status import OutboxRow, Outcome, ReconciliationStatus, Unconfirmed
+from outbox_pipeline.reconciliation.status import OutboxRow, Outcome, OutcomeCount, ReconciliationStatus
 
 __all__ = [
     "Comparison",
     "OutboxRow",
     "Outcome",
+    "OutcomeCount",
     "Reconciler",
     "ReconciliationStatus",
-    "Unconfirmed",
     "compare",
     "in_outbox",
 ]

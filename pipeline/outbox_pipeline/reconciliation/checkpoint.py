@@ -1,39 +1,41 @@
 """The state of the reconciliation, and every decision about it. No I/O.
 
 Rows enter as in flight, in the order of their positions, and leave when their record is read or when they are
-judged. A `Mark` ties the three logs together: the outbox's sequence, the WAL and the topics.
+given an outcome. A row's *position* is the value that the outbox's sequence gave it. A `Mark` ties the three
+logs together: that sequence, the WAL and the topics.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from outbox_pipeline.reconciliation.deletions import DeletionCounts
 from outbox_pipeline.reconciliation.expiry import PartitionProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import (
     CATCHING_UP,
-    KEPT_IN_DOUBT,
     OPEN_TRANSACTION,
     PUBLISHER,
+    SURVIVE_START_OVER,
     UNRESOLVED,
     Outcome,
+    OutcomeCount,
     ReconciliationStatus,
-    Unconfirmed,
 )
-from outbox_pipeline.reconciliation.tally import Tally
 
 EVERYTHING: Final = 2**63 - 1  # beyond every position and every LSN
-MARKS: Final = 24
-HOLE_POSITIONS: Final = 20_000
+MAX_MARKS: Final = 24
+HOLE_POSITIONS: Final = 20_000  # how far back a row that fills a hole is noticed
 # Why a row is unknown.
 BEFORE_FIRST_LOOK: Final = "they are older than the records with ids that Kafka had at the first comparison"
 EXPIRED_UNREAD: Final = "Kafka has removed records of their age before they were compared"
 REMOVED_EARLY: Final = "they are older than their partition's records, but younger than its retention"
 KEY_DELETED: Final = "their keys were deleted from the compacted topic before they were compared"
 OLDER_RECORD: Final = "the record with their id may be older than they are: a reused id, or a wrong clock"
-_RECOVERED: Final = "-1/"  # how pg_locks names a prepared transaction after a restart
+_PREPARED_BEFORE_RESTART: Final = "-1/"  # how pg_locks names a prepared transaction after a restart
 
 
 @dataclass(slots=True)
@@ -45,9 +47,7 @@ class Mark:
     """
 
     at: float
-    confirmed: list[
-        int
-    ]  # the LSN that each shard's slot has confirmed; empty if slots say nothing about rows
+    confirmed: list[int]  # the LSN that each shard's slot has confirmed; empty: slots do not count
     ends: dict[str, list[int]]  # the end offset of each partition of each topic
     position: int  # the last value of the sequence
     writers: list[str]  # the transactions that were writing to the outbox
@@ -64,8 +64,8 @@ class TopicProgress:
 
 
 @dataclass(slots=True)
-class Group:
-    """The rows behind an `Unconfirmed`. `unlisted` counts lost records whose rows no longer exist."""
+class OutcomeGroup:
+    """Rows with the same outcome, topic and reason. `unlisted` counts more events, which have no row."""
 
     outcome: Outcome
     topic: str
@@ -80,7 +80,12 @@ class Group:
         """A time after each of the rows was written."""
         return max(self.since, self.extended_at)
 
-    def keep_only(self, existing: PositionSet) -> None:
+    def counted(self) -> OutcomeCount:
+        return OutcomeCount(
+            self.outcome, self.topic, self.reason, self.since, len(self.positions) + self.unlisted
+        )
+
+    def restrict_to(self, existing: PositionSet) -> None:
         """Give up the positions of rows that are gone, and remember their number."""
         self.unlisted += len(self.positions - existing)
         self.positions &= existing
@@ -101,14 +106,14 @@ class Checkpoint:
     position: int = 0
     delivered: int = 0
     in_flight: PositionSet = field(default_factory=PositionSet)
-    groups: list[Group] = field(default_factory=list)
+    groups: list[OutcomeGroup] = field(default_factory=list)
     topics: dict[str, TopicProgress] = field(default_factory=dict)
     marks: list[Mark] = field(default_factory=list)  # oldest first
     compared_until: float | None = None
     first_look: bool = True  # no pass over all rows has ended yet
     server: str = ""  # changes with every restart, failover and restore
     relayed: bool = False
-    tally: Tally = field(default_factory=Tally)
+    deletions: DeletionCounts = field(default_factory=DeletionCounts)
     # If writers may take a position long before their INSERT: the recent positions that have no row, and for
     # each row in flight that has filled one, its position and an LSN after its commit.
     holes: PositionSet = field(default_factory=PositionSet)
@@ -125,13 +130,14 @@ class Checkpoint:
     def follow_server(self, server: str) -> None:
         """Drop the marks of another server: their LSNs and transactions may be those of another history."""
         if server != self.server:
-            self.server, self.marks = server, []
+            self.server = server
+            self.marks = []
 
     def follow_publisher(self, *, relayed: bool) -> None:
         """Note who publishes. A relay that takes over publishes every row that is left in the outbox."""
         if relayed and not self.relayed:
             missing = self.positions(Outcome.MISSING)
-            self.forget(missing)
+            self.clear_outcome(missing)
             self.in_flight |= missing.up_to(self.position)
         self.relayed = relayed
 
@@ -140,32 +146,34 @@ class Checkpoint:
         self.groups = [
             group
             for group in self.groups
-            if group.outcome in KEPT_IN_DOUBT and (group.positions or group.unlisted)
+            if group.outcome in SURVIVE_START_OVER and (group.positions or group.unlisted)
         ]
         self.position = self.delivered = 0
         self.in_flight = self.holes = PositionSet()
         self.marks = []
         self.late = []
         self.compared_until = self.last_row = None
-        self.tally = Tally(unkept_at=self.tally.unkept_at)
+        self.deletions = DeletionCounts(unkept_at=self.deletions.unkept_at)
         for topic in self.topics.values():
             topic.partitions = [PartitionProgress(partition.start) for partition in topic.partitions]
         self.started_over = why
 
     def note_deleted_topic(self, name: str, rows: PositionSet, at: float) -> None:
         """Call missing what a deleted topic had. `rows` are its rows that still exist."""
-        before, proven = self.topics[name], self.proven(rows)
-        self.delivered = max(0, self.delivered - len(proven))
+        before = self.topics[name]
+        delivered = self.delivered_among(rows)
+        self.delivered = max(0, self.delivered - len(delivered))
         self.topics[name] = TopicProgress(routed=before.routed)
         for mark in self.marks:
             mark.ends.pop(name, None)
-        self.record(Outcome.MISSING, name, f"topic {name} was deleted", proven, at)
+        self.set_outcome(Outcome.MISSING, name, f"topic {name} was deleted", delivered, at)
         records = sum(max(0, partition.offset - partition.start) for partition in before.partitions)
-        if records and not rows - self.in_flight and self.numbering:  # a comparison has no numbering
+        has_rows = bool(rows - self.in_flight)
+        if records and not has_rows and self.numbering:  # a comparison has no numbering
             reason = f"topic {name} was deleted, and the outbox no longer has its rows"
-            self.groups.append(Group(Outcome.MISSING, name, reason, at, unlisted=records))
+            self.groups.append(OutcomeGroup(Outcome.MISSING, name, reason, at, unlisted=records))
 
-    def track(self, name: str, topic_id: str, starts: Sequence[int]) -> None:
+    def track_topic(self, name: str, topic_id: str, starts: Sequence[int]) -> None:
         """Note a topic's id and where its partitions start. New ones are read from their beginning."""
         topic = self.topics[name]
         topic.id = topic_id
@@ -177,25 +185,28 @@ class Checkpoint:
 
     def add_mark(self, mark: Mark) -> None:
         """Add the newest mark, and thin out the others so that marks of every age remain."""
-        marks, target = self.marks, self.target
+        target = self.target
+        marks = self.marks
         marks.append(mark)
-        if len(marks) > MARKS:
-            gaps = {
-                at: (marks[at + 1].at - marks[at - 1].at) / max(mark.at - marks[at - 1].at, 1e-6)
-                for at in range(1, len(marks) - 1)
-                if marks[at] is not target
-            }
-            del marks[min(gaps, key=gaps.__getitem__)]
+
+        def gap_without(index: int) -> float:
+            """Return the time between a mark's neighbours, relative to their age."""
+            older, newer = marks[index - 1], marks[index + 1]
+            return (newer.at - older.at) / max(mark.at - older.at, 1e-6)
+
+        if len(marks) > MAX_MARKS:
+            removable = [index for index in range(1, len(marks) - 1) if marks[index] is not target]
+            del marks[min(removable, key=gap_without)]
 
     def settle(self, writers: Collection[str], lsn: int) -> None:
         """Settle the marks whose writers have ended. `lsn` must have been read after `writers`."""
-        if any(writer.startswith(_RECOVERED) for writer in writers):
+        if any(writer.startswith(_PREPARED_BEFORE_RESTART) for writer in writers):
             return
         for mark in self.marks:
             if mark.lsn is None and not any(writer in writers for writer in mark.writers):
                 mark.lsn = lsn
         settled = [mark for mark in self.marks if mark.lsn is not None]
-        for mark in settled[:-1]:
+        for mark in settled[:-1]:  # records are read only up to the newest
             mark.ends = {}
 
     @property
@@ -203,12 +214,12 @@ class Checkpoint:
         """The newest settled mark. Neither rows nor records are read beyond it."""
         return next((mark for mark in reversed(self.marks) if mark.lsn is not None), None)
 
-    def passed(self, confirmed: int) -> int:
+    def passed_position(self, confirmed: int) -> int:
         """Return the position up to which a slot that has confirmed this LSN will send no more rows."""
         settled = (mark for mark in self.marks if mark.lsn is not None and mark.lsn <= confirmed)
         return max((mark.position for mark in settled), default=-EVERYTHING)
 
-    def prove(self) -> None:
+    def advance_compared_until(self) -> None:
         """Move `compared_until` to the newest mark whose rows are all decided, and drop older marks."""
         decided = self.decided
         done = [mark for mark in self.marks if mark.lsn is not None and mark.position <= decided]
@@ -230,30 +241,31 @@ class Checkpoint:
 
     # -- rows
 
-    def admit(self, rows: Mapping[str, PositionSet], position: int) -> None:
+    def add_rows(self, rows: Mapping[str, PositionSet], position: int) -> None:
         """Add all rows, by topic, between the checkpoint's position and `position`."""
         for name in rows:
             self.topics.setdefault(name, TopicProgress())
         new = PositionSet.union(rows.values())
-        self.tally.positions += position - self.position
-        self.tally.rows += len(new)
+        self.deletions.positions += position - self.position
+        self.deletions.rows += len(new)
         self.in_flight |= new - self.positions(*Outcome)
         self.position = position
 
-    def keep_holes(self, after: int, rows: Mapping[str, PositionSet]) -> None:
+    def note_holes(self, after: int, rows: Mapping[str, PositionSet]) -> None:
         """Remember which positions above `after` were passed without a row, and forget the older ones."""
         oldest = self.position - HOLE_POSITIONS
         passed = PositionSet.of(range(max(after, oldest) + 1, self.position + 1))
         self.holes = (self.holes - self.holes.up_to(oldest)) | (passed - PositionSet.union(rows.values()))
 
-    def admit_late(self, rows: Mapping[str, PositionSet], lsn: int) -> None:
+    def add_late_rows(self, rows: Mapping[str, PositionSet], lsn: int) -> None:
         """Add rows that have appeared in `holes`. `lsn` must have been read after them."""
         new = PositionSet.union(rows.values())
-        self.late = [one for one in self.late if one[0] in self.in_flight] + [[one, lsn] for one in new]
+        self.late = [[position, end] for position, end in self.late if position in self.in_flight]
+        self.late += [[position, lsn] for position in new]
         self.holes -= new
-        self.admit(rows, self.position)
+        self.add_rows(rows, self.position)
 
-    def proven(self, rows: PositionSet) -> PositionSet:
+    def delivered_among(self, rows: PositionSet) -> PositionSet:
         """Return those of these existing rows that are delivered."""
         return rows.up_to(self.position) - self.in_flight - self.positions(*Outcome)
 
@@ -262,33 +274,36 @@ class Checkpoint:
         """The rows whose records are still looked for."""
         return self.in_flight | self.positions(*UNRESOLVED)
 
-    def find(self, rows: PositionSet) -> PositionSet:
+    def note_found(self, rows: PositionSet) -> PositionSet:
         """Note that the records of `rows` were read, and return the rows for which that is news."""
         new = rows & self.unresolved
-        count = len(new.up_to(self.position))  # the others are found again once they are admitted
+        count = len(new.up_to(self.position))  # the others are found again once they are added
         self.delivered += count
-        self.tally.found += count
-        self.forget(new)
+        self.deletions.found += count
+        self.clear_outcome(new)
         return new
 
-    def show_routed(self, name: str, doubt: str, at: float) -> None:
-        """Note that a row's record was found in its topic, which ends the `doubt` of `judge`."""
+    def note_routed(self, name: str, why_elsewhere: str | None, at: float) -> None:
+        """Note that a row's record was found in its topic. Rows thought to be elsewhere are then missing."""
         self.topics[name].routed = True
-        for group in [one for one in self.groups if (one.topic, one.reason) == (name, doubt) and doubt]:
-            self.record(Outcome.MISSING, name, "", group.positions, at)
+        for group in list(self.groups):
+            if group.topic == name and group.reason == why_elsewhere:
+                self.set_outcome(Outcome.MISSING, name, "", group.positions, at)
 
     def advance(self, name: str, number: int, offset: int) -> None:
+        """Note that a partition has been read up to `offset`."""
         partition = self.topics[name].partitions[number]
-        self.tally.offsets += max(0, offset - partition.offset)
+        self.deletions.offsets += max(0, offset - partition.offset)
         partition.offset = max(offset, partition.offset)
 
     def has_read(self, name: str, mark: Mark) -> bool:
+        """Return whether every partition of a topic has been read up to where it ended at `mark`."""
         if name not in mark.ends or name not in self.topics:
             return False
         pairs = zip(mark.ends[name], self.topics[name].partitions, strict=False)
         return all(end <= partition.offset for end, partition in pairs)
 
-    def due(self, rows: PositionSet, name: str, shard: int, *, archived: bool) -> PositionSet:
+    def due_among(self, rows: PositionSet, name: str, shard: int, *, archived: bool) -> PositionSet:
         """Return those of `rows` whose records would have been read by now if they had been published.
 
         `archived` means that the relay had archived the rows before the target was taken.
@@ -301,35 +316,38 @@ class Checkpoint:
         if shard >= len(target.confirmed):
             return PositionSet()
         confirmed = target.confirmed[shard]
-        return rows.up_to(self.passed(confirmed)) - PositionSet.of(
-            one for one, lsn in self.late if lsn > confirmed
-        )
+        committed_later = PositionSet.of(position for position, lsn in self.late if lsn > confirmed)
+        return rows.up_to(self.passed_position(confirmed)) - committed_later
 
-    def judge(self, name: str, due: PositionSet, expired: PositionSet, at: float, doubt: str = "") -> None:
-        """Decide rows that are due and were not found.
+    def note_not_found(
+        self, name: str, due: PositionSet, expired: PositionSet, at: float, why_elsewhere: str | None = None
+    ) -> None:
+        """Give an outcome to rows that are due and were not found: missing, unless there is an explanation.
 
-        `expired` are those whose records may have expired unread. `doubt` is why records may be elsewhere.
+        `expired` are those whose records may have expired unread. `why_elsewhere` is why records may be in
+        another topic.
         """
-        if self.topics[name].routed:
-            doubt = ""
-        self.record(
-            Outcome.UNKNOWN, name, BEFORE_FIRST_LOOK if self.first_look else EXPIRED_UNREAD, expired, at
-        )
-        self.record(Outcome.UNKNOWN if doubt else Outcome.MISSING, name, doubt, due - expired, at)
+        why_expired = BEFORE_FIRST_LOOK if self.first_look else EXPIRED_UNREAD
+        self.set_outcome(Outcome.UNKNOWN, name, why_expired, expired, at)
+        if why_elsewhere and not self.topics[name].routed:
+            self.set_outcome(Outcome.UNKNOWN, name, why_elsewhere, due - expired, at)
+        else:
+            self.set_outcome(Outcome.MISSING, name, "", due - expired, at)
 
-    def record(self, outcome: Outcome, topic: str, reason: str, rows: PositionSet, at: float) -> None:
+    def set_outcome(self, outcome: Outcome, topic: str, reason: str, rows: PositionSet, at: float) -> None:
         """Give rows an outcome, in place of the one that they had."""
         if not rows:
             return
-        self.forget(rows)
+        self.clear_outcome(rows)
         for group in self.groups:
             if (group.outcome, group.topic, group.reason) == (outcome, topic, reason):
                 group.positions |= rows
                 group.extended_at = at
                 return
-        self.groups.append(Group(outcome, topic, reason, at, rows))
+        self.groups.append(OutcomeGroup(outcome, topic, reason, at, rows))
 
-    def forget(self, rows: PositionSet) -> None:
+    def clear_outcome(self, rows: PositionSet) -> None:
+        """Take rows out of `in_flight` and `groups`. Up to `position`, they then count as delivered."""
         self.in_flight -= rows
         for group in self.groups:
             group.positions -= rows
@@ -341,32 +359,36 @@ class Checkpoint:
             if group.outcome in outcomes:
                 group.outcome, group.reason, group.since = Outcome.WRITTEN_OFF, reason, at
 
-    def learn(self, compared: Checkpoint, found: PositionSet, at: float) -> None:
+    def apply_comparison(self, compared: Checkpoint, found: PositionSet, at: float) -> None:
         """Take over the result of a comparison, which has looked on Kafka itself and `found` these rows."""
-        known = self.unresolved
-        suspect = compared.positions(Outcome.MISSING) | compared.positions(
-            Outcome.UNKNOWN, reason=REMOVED_EARLY
-        )
-        missed = (suspect - known).up_to(self.position)
-        passed = PositionSet.union(
-            group.positions & found
-            for group in self.groups
-            if group.outcome in UNRESOLVED
-            and compared.marks
-            and self.has_read(group.topic, compared.marks[-1])
-        )
+        unresolved = self.unresolved
+        disagrees = self._disagrees_with(compared, found)
         # A row counts as delivered only once a step has read its record, or a truncation would go unnoticed.
-        again = found & known
-        self.forget(again)
-        self.in_flight |= again.up_to(self.position)
+        to_read_again = found & unresolved
+        self.clear_outcome(to_read_again)
+        self.in_flight |= to_read_again.up_to(self.position)
         for group in compared.groups:
             if group.outcome is Outcome.MISSING:
-                news = group.positions - self.positions(Outcome.MISSING)
-                self.record(group.outcome, group.topic, group.reason, news, at)
+                newly_missing = group.positions - self.positions(Outcome.MISSING)
+                self.set_outcome(group.outcome, group.topic, group.reason, newly_missing, at)
             elif group.outcome is Outcome.WRITTEN_OFF:
-                self.record(group.outcome, group.topic, group.reason, group.positions & known, at)
-        if missed or passed:
+                self.set_outcome(group.outcome, group.topic, group.reason, group.positions & unresolved, at)
+        if disagrees:
             self.start_over("the checkpoint did not agree with what is on Kafka")
+
+    def _disagrees_with(self, compared: Checkpoint, found: PositionSet) -> bool:
+        """Return whether a row that counts as delivered has no record, or a step has overlooked a record."""
+        absent = compared.positions(Outcome.MISSING)
+        absent |= compared.positions(Outcome.UNKNOWN, reason=REMOVED_EARLY)
+        if (absent - self.unresolved).up_to(self.position):
+            return True
+        if not compared.marks:
+            return False
+        return any(
+            group.positions & found
+            for group in self.groups
+            if group.outcome in UNRESOLVED and self.has_read(group.topic, compared.marks[-1])
+        )
 
     # -- results
 
@@ -386,11 +408,10 @@ class Checkpoint:
         return Outcome.DELIVERED
 
     def status(self, at: float) -> ReconciliationStatus:
-        groups = tuple(
-            Unconfirmed(one.outcome, one.topic, one.reason, one.since, len(one.positions) + one.unlisted)
-            for one in self.groups
-        )
-        counts = {outcome: sum(one.count for one in groups if one.outcome is outcome) for outcome in Outcome}
+        groups = tuple(group.counted() for group in self.groups)
+        counts: Counter[Outcome] = Counter()
+        for group in groups:
+            counts[group.outcome] += group.count
         return ReconciliationStatus(
             delivered=self.delivered,
             in_flight=len(self.in_flight),

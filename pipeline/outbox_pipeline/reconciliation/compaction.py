@@ -15,7 +15,7 @@ from outbox_connectors.errors import Failed
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm, RecordIds, Topics
-from outbox_pipeline.reconciliation.rounds import Routing, lender
+from outbox_pipeline.reconciliation.rounds import Routing, kafka_lender
 from outbox_pipeline.reconciliation.rows import Rows, read_state
 from outbox_pipeline.reconciliation.status import OutboxRow
 from outbox_pipeline.servers import Connection
@@ -28,7 +28,7 @@ Ranks = Callable[[Sequence[bytes]], Mapping[int, Rank]]  # by the index of each 
 
 def compacted_topics(definition: Definition, names: Iterable[str]) -> list[str]:
     """Return those of these topics that exist and are compacted. Raises Unreachable."""
-    with lender(definition)() as kafka:
+    with kafka_lender(definition)() as kafka:
         described = kafka.describe(set(names))
         existing = (name for name, state in described.items() if state.id)
         return [name for name in existing if kafka.retention(name, required=True).may_compact]
@@ -47,7 +47,7 @@ def possibly_superseded(
         session = _session(conn, definition)
         ranked = _ranked(session, [row for row in rows if row.topic == name])
         keys = {(row.key or "").encode() for row, _ in ranked}
-        with lender(definition)() as kafka:
+        with kafka_lender(definition)() as kafka:
             newest = _newest(kafka, Routing.of(definition, session.shape).form, name, keys, session.ranks)
         for row, rank in ranked:  # in the order in which they would be published
             key = (row.key or "").encode()

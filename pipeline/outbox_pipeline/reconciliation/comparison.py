@@ -34,7 +34,7 @@ from outbox_pipeline.reconciliation.checkpoint import (
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Reconciler
 from outbox_pipeline.reconciliation.records import OnRecords, RecordIds, Topics
-from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
+from outbox_pipeline.reconciliation.rounds import Round, Routing, attempts_until, kafka_lender
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.status import OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.servers import Connection, postgres
@@ -54,7 +54,9 @@ class Comparison:
     _all: PositionSet
     checkpoint: Checkpoint  # of these rows alone
     found: PositionSet  # the rows whose records are on Kafka now
-    believed: PositionSet  # the rows that count as delivered on the stored checkpoint's word alone
+    delivered_earlier: (
+        PositionSet  # the rows that the stored checkpoint has found, and whose records have expired since
+    )
     status: ReconciliationStatus
     duplicated: int  # records beyond the first of their row
     earliest: float | None  # when the oldest row occurred, in epoch seconds
@@ -69,7 +71,7 @@ class Comparison:
         if Outcome.IN_FLIGHT in outcomes:
             numbers |= self.checkpoint.in_flight
         if Outcome.DELIVERED in outcomes:
-            numbers |= self.found | self.believed
+            numbers |= self.found | self.delivered_earlier
         return numbers
 
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
@@ -86,11 +88,13 @@ class Comparison:
         for group in list(self.checkpoint.groups):
             why = f"{reason} ({self._rows.state.role})"
             rows = group.positions & numbers
-            self.checkpoint.record(Outcome.WRITTEN_OFF, group.topic, why, rows, self._rows.state.at)
+            self.checkpoint.set_outcome(Outcome.WRITTEN_OFF, group.topic, why, rows, self._rows.state.at)
 
-    def correct(self, reconciler: Reconciler) -> bool:
+    def update_checkpoint(self, reconciler: Reconciler) -> bool:
         """Bring the stored checkpoint into line with this result. Returns whether that is possible."""
-        return self._rows.state.sequence is not None and reconciler.learn(self.checkpoint, self.found)
+        return self._rows.state.sequence is not None and reconciler.apply_comparison(
+            self.checkpoint, self.found
+        )
 
 
 @contextmanager
@@ -132,15 +136,18 @@ def compare(
             rows = Rows(conn, whole, shape, read_state(conn, whole, shape), condition)
             routing = Routing.of(whole, shape)
             form = replace(routing.form, dated=on_records is not None)
-            routing = replace(routing, form=replace(form, since=time_text(since).encode()) if since else form)
-            run = Run(whole, rows, routing, stored)
-            if (renumbered := rows.if_renumbered(share_positions=run.shares_positions)) is not rows:
-                run = Run(whole, renumbered, routing, None)
+            if since:
+                form = replace(form, since=time_text(since).encode())
+            routing = replace(routing, form=form)
+            run = ComparisonRun(whole, rows, routing, stored)
+            renumbered = rows.if_renumbered(share_positions=run.shares_positions)
+            if renumbered is not rows:  # the stored checkpoint knows rows only by their positions
+                run = ComparisonRun(whole, renumbered, routing, None)
             if before:
                 run.select_older(before.timestamp())
             if on_records:
                 run.observe(on_records, other_topics, messages=messages)
-            with lender(whole)() as kafka:
+            with kafka_lender(whole)() as kafka:
                 comparison = run.compare(kafka, wait, send_heartbeat, lock_holder, final=final)
         except psycopg.Error as error:
             raise postgres.failure(error) from error
@@ -155,13 +162,15 @@ def _condition(
     return shape.statement("reconcile_range", of_shard=of_shard, **limits)
 
 
-class Run:
+class ComparisonRun:
     """One comparison. All rows take part, since a record may be that of another row with the same id."""
 
     def __init__(
         self, definition: Definition, rows: Rows, routing: Routing, stored: Checkpoint | None
     ) -> None:
-        self._definition, self._rows, self._routing = definition, rows, routing
+        self._definition = definition
+        self._rows = rows
+        self._routing = routing
         self._stored = stored or Checkpoint()
         self._lsn = rows.log_end()
         self._by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
@@ -176,11 +185,11 @@ class Run:
         self._all = self._wanted = PositionSet.union(self._by_topic.values())
         self.shares_positions = count > len(self._all)  # only `setval` or a writer can cause that
         self._checkpoint = Checkpoint(first_look=False, restarted_at=self._stored.restarted_at)
-        self._checkpoint.admit(self._by_topic, self._all.last if self._all else 0)
+        self._checkpoint.add_rows(self._by_topic, self._all.last if self._all else 0)
         self._on_records: OnRecords | None = None
         self._messages = False
         self._matched = 0
-        self._believed = PositionSet()
+        self._delivered_earlier = PositionSet()
 
     def select_older(self, before: float) -> None:
         """Judge only the rows from before an epoch time."""
@@ -209,76 +218,84 @@ class Run:
         final: bool,
     ) -> Comparison:
         """Take rounds until no row is in flight, or `wait` seconds after the first."""
-        rows, checkpoint, sequence = self._rows, self._checkpoint, self._rows.state.sequence
-        this = Round(
+        rows, checkpoint = self._rows, self._checkpoint
+        sequence = rows.state.sequence
+        round_ = Round(
             self._definition,
             self._routing,
             checkpoint,
             rows,
             kafka,
-            inf,
+            deadline=inf,
             on_batch=self._on_records,
-            keeps_messages=self._messages,
+            with_messages=self._messages,
             wanted=self._wanted,
             stored=self._stored,
         )
-        checkpoint.relayed = not final and this.is_relayed()
+        checkpoint.relayed = not final and round_.is_relayed()
         deadline = inf
-        for number, _ in enumerate(pauses(inf, send_heartbeat, lambda: not checkpoint.relayed)):
+        for number, _ in enumerate(attempts_until(inf, send_heartbeat, lambda: not checkpoint.relayed)):
             rows.refresh()
             rows.state = replace(rows.state, sequence=sequence)
             shards = self._definition.postgres.shards
-            confirmed = [EVERYTHING] * shards if final else this.confirmed(lock_holder)
-            mark = Mark(rows.state.at, confirmed, this.ends(), checkpoint.position, [], self._lsn)
+            confirmed = [EVERYTHING] * shards if final else round_.confirmed(lock_holder)
+            mark = Mark(
+                rows.state.at, confirmed, round_.ends(), checkpoint.position, writers=[], lsn=self._lsn
+            )
             checkpoint.marks = [mark]
-            self._take_round(this, mark, first=not number)
+            self._take_round(round_, mark, first=number == 0)
             deadline = min(deadline, time.monotonic() + wait)
-            awaited = (checkpoint.in_flight & self._wanted) - self._believed
+            awaited = (checkpoint.in_flight & self._wanted) - self._delivered_earlier
             if not awaited - self._stored.positions(Outcome.MISSING):
                 break
             if time.monotonic() >= deadline and (number >= REREADS or not self._was_overtaken(kafka, mark)):
-                self._judge_passed(this, mark)
+                self._judge_passed(round_, mark)
                 break
-        checkpoint.prove()
+        checkpoint.advance_compared_until()
         return self._result()
 
-    def _judge_passed(self, this: Round, mark: Mark) -> None:
+    def _judge_passed(self, round_: Round, mark: Mark) -> None:
         """Judge the rows that the steps have seen the publisher pass, though it confirms nothing now."""
         if self._rows.state.always:  # otherwise a writer may just have filled such a position
-            self._checkpoint.marks = [Mark(0.0, [], {}, self._stored.decided, [], lsn=0), mark]
-            self._take_round(this, mark, first=False)
+            passed = Mark(at=0.0, confirmed=[], ends={}, position=self._stored.decided, writers=[], lsn=0)
+            self._checkpoint.marks = [passed, mark]
+            self._take_round(round_, mark, first=False)
 
-    def _take_round(self, this: Round, mark: Mark, *, first: bool) -> None:
+    def _take_round(self, round_: Round, mark: Mark, *, first: bool) -> None:
         checkpoint = self._checkpoint
         if first and not self._on_records:
-            self._read_by_time(this, mark)
-        this.read(mark)
+            self._read_by_time(round_, mark)
+        round_.read(mark)
         if checkpoint.unresolved & self._wanted:  # otherwise the reading may have ended early
-            this.judge(mark)
+            round_.judge(mark)
         if checkpoint.started_over:
             raise Failed(f"during the comparison, {checkpoint.started_over}", remedy="run the command again")
         for name, rows in self._by_topic.items():
             if first:
-                this.note_written_off(name, rows & checkpoint.unresolved & self._wanted)
+                round_.note_written_off(name, rows & checkpoint.unresolved & self._wanted)
             if checkpoint.has_read(name, mark):
-                self._believed |= self._delivered_before(this, name, rows & self._wanted)
+                self._delivered_earlier |= self._delivered_before(round_, name, rows & self._wanted)
 
-    def _read_by_time(self, this: Round, mark: Mark) -> None:
+    def _read_by_time(self, round_: Round, mark: Mark) -> None:
         """Read from the time of the oldest row on, and then what lies before if rows are left."""
         if self._earliest is None or not MARGIN_SECONDS < self._earliest < mark.at:
             return
         topics = self._checkpoint.topics
-        progress = {(name, at): read for name in mark.ends for at, read in enumerate(topics[name].partitions)}
+        progress = {
+            (name, number): partition
+            for name in mark.ends
+            for number, partition in enumerate(topics[name].partitions)
+        }
         skipped = {name: [0] * len(ends) for name, ends in mark.ends.items()}
-        offsets = this.kafka.offsets_at(progress, self._earliest - MARGIN_SECONDS)
+        offsets = round_.kafka.offsets_at(progress, self._earliest - MARGIN_SECONDS)
         for (name, number), offset in offsets.items():
             if progress[name, number].start < offset <= mark.ends[name][number]:
                 progress[name, number].offset = skipped[name][number] = offset
-        this.read(mark)
+        round_.read(mark)
         for (name, number), partition in progress.items():
             if skipped[name][number] and self._checkpoint.unresolved & self._wanted:
                 topics[name].partitions[number] = expiry.PartitionProgress(partition.start)
-        this.read(replace(mark, ends=skipped))
+        round_.read(replace(mark, ends=skipped))
         for (name, number), partition in progress.items():
             again = topics[name].partitions[number]
             if again.offset >= skipped[name][number] and not partition.expired_position:
@@ -294,26 +311,31 @@ class Run:
             for start, partition in zip(state.starts, topics[name].partitions, strict=False)
         )
 
-    def _delivered_before(self, this: Round, name: str, rows: PositionSet) -> PositionSet:
+    def _delivered_before(self, round_: Round, name: str, rows: PositionSet) -> PositionSet:
         """Return the rows that the stored checkpoint has found, and whose records must be gone by now."""
         checkpoint, stored = self._checkpoint, self._stored
         topic = checkpoint.topics[name]
         if stored.topics.get(name, TopicProgress()).id != topic.id:
             return PositionSet()
-        claimed = (rows & checkpoint.unresolved).up_to(stored.position) - stored.unresolved - self._believed
-        gone = claimed & checkpoint.positions(Outcome.UNKNOWN, reason=KEY_DELETED)
-        if claimed - gone and any(partition.expired_position for partition in topic.partitions):
-            places = self._rows.places(claimed - gone, keyed=self._routing.keyed)
-            by_size = this.kafka.retention(name).by_size
+        found_before = (
+            (rows & checkpoint.unresolved).up_to(stored.position)
+            - stored.unresolved
+            - self._delivered_earlier
+        )
+        gone = found_before & checkpoint.positions(Outcome.UNKNOWN, reason=KEY_DELETED)
+        if found_before - gone and any(partition.expired_position for partition in topic.partitions):
+            places = self._rows.places(found_before - gone, keyed=self._routing.keyed)
+            by_size = round_.kafka.retention(name).by_size
             gone |= expiry.expired_by_now(
-                topic.partitions, places, this.retained_since(name), by_size=by_size
+                topic.partitions, places, round_.retained_since(name), by_size=by_size
             )
         return gone
 
     def _missed_before(self, name: str) -> PositionSet:
         """Return the rows of a topic that the stored checkpoint has missed while Kafka still had more."""
         checkpoint, stored = self._checkpoint, self._stored
-        rows, topic = self._by_topic[name], checkpoint.topics[name]
+        rows = self._by_topic[name]
+        topic = checkpoint.topics[name]
         expired = checkpoint.positions(Outcome.UNKNOWN, reason=EXPIRED_UNREAD)
         expired |= checkpoint.positions(Outcome.UNKNOWN, reason=REMOVED_EARLY)
         missed = rows & (checkpoint.in_flight | expired) & stored.positions(Outcome.MISSING)
@@ -325,19 +347,26 @@ class Run:
             missed |= unfound & expired
         return missed
 
+    def _rows_are_unkept(self) -> bool:
+        """Return whether the application deletes its rows as it writes them (`keep=False`)."""
+        if self._stored.position:
+            return bool(self._stored.deletions.unkept_at)
+        return bool(self._rows.state.deleted) and not self._all and not self._rows.is_relayed()
+
     def _result(self) -> Comparison:
-        checkpoint, rows, stored = self._checkpoint, self._rows, self._stored
+        checkpoint, rows = self._checkpoint, self._rows
         duplicated = max(0, self._matched - checkpoint.delivered)
-        checkpoint.forget(self._all - self._wanted)
+        checkpoint.clear_outcome(self._all - self._wanted)
         found = self._wanted - checkpoint.in_flight - checkpoint.positions(*Outcome)
-        believed = self._believed & checkpoint.unresolved
-        checkpoint.forget(believed)
-        checkpoint.delivered = len(found) + len(believed)
+        delivered_earlier = self._delivered_earlier & checkpoint.unresolved
+        checkpoint.clear_outcome(delivered_earlier)
+        checkpoint.delivered = len(found) + len(delivered_earlier)
         for name in self._by_topic:
-            checkpoint.record(Outcome.MISSING, name, "", self._missed_before(name), rows.state.at)
+            checkpoint.set_outcome(Outcome.MISSING, name, "", self._missed_before(name), rows.state.at)
         status = checkpoint.status(rows.state.at)
         status = replace(status, missing_ids=rows.first_ids(checkpoint.positions(Outcome.MISSING)))
-        emptied = rows.state.deleted and not self._all and not rows.is_relayed()
-        if stored.tally.unkept_at if stored.position else emptied:
+        if self._rows_are_unkept():
             status = replace(status, unavailable=UNKEPT.cause, remedy=UNKEPT.remedy)
-        return Comparison(rows, self._wanted, checkpoint, found, believed, status, duplicated, self._earliest)
+        return Comparison(
+            rows, self._wanted, checkpoint, found, delivered_earlier, status, duplicated, self._earliest
+        )

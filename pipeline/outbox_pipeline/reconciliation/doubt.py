@@ -14,7 +14,7 @@ from outbox_pipeline.reconciliation.expiry import RecordDigest
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm, Topics
 from outbox_pipeline.reconciliation.rows import Rows
-from outbox_pipeline.reconciliation.status import KEPT_IN_DOUBT
+from outbox_pipeline.reconciliation.status import SURVIVE_START_OVER
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 
 
@@ -24,8 +24,8 @@ def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
     surplus = state.inserted - (state.last or 0)
     if sign := _sign_of_reused_positions(checkpoint, rows):
         for group in checkpoint.groups:
-            if group.outcome in KEPT_IN_DOUBT and group.positions:
-                group.keep_only(_older_rows(rows, group.positions, group.judged_at))
+            if group.outcome in SURVIVE_START_OVER and group.positions:
+                group.restrict_to(_older_rows(rows, group.positions, group.judged_at))
         checkpoint.start_over(sign)
         checkpoint.restarted_at = state.at
     if sign or not checkpoint.last_known or checkpoint.relayed:  # with a relay, rows move between tables
@@ -39,7 +39,8 @@ def _older_rows(rows: Rows, positions: PositionSet, before: float) -> PositionSe
 
 
 def _sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
-    state, known = rows.state, checkpoint.last_known
+    state = rows.state
+    known = checkpoint.last_known
     if not known:
         return None
     last = state.last or 0

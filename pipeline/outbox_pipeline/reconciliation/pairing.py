@@ -24,9 +24,9 @@ class Matches:
 
     def only(self, pairs: Sequence[int]) -> Matches:
         return Matches(
-            [self.numbers[at] for at in pairs],
-            [self.places[at] for at in pairs],
-            [self.occurred[at] for at in pairs],
+            [self.numbers[pair] for pair in pairs],
+            [self.places[pair] for pair in pairs],
+            [self.occurred[pair] for pair in pairs],
         )
 
 
@@ -42,19 +42,19 @@ def without_older(
     A row's clock may be `skew` seconds ahead. A record from before `restarted_at` gets no such allowance: if
     it is older, it is that of an earlier row.
     """
-    proving, doubted = [], []
-    for at, (place, occurred) in enumerate(zip(matches.places, matches.occurred, strict=True)):
+    proving, undecided = [], []
+    for pair, (place, occurred) in enumerate(zip(matches.places, matches.occurred, strict=True)):
         written = _seconds(times[place])
         if written >= restarted_at:
             if occurred is not None and written + skew < occurred:
-                doubted.append(matches.numbers[at])
+                undecided.append(matches.numbers[pair])
             else:
-                proving.append(at)
+                proving.append(pair)
         elif occurred is None or (written < occurred and skew == inf):
-            doubted.append(matches.numbers[at])
+            undecided.append(matches.numbers[pair])
         elif written >= occurred:
-            proving.append(at)
-    return matches.only(proving), PositionSet.of(doubted)
+            proving.append(pair)
+    return matches.only(proving), PositionSet.of(undecided)
 
 
 def without_earlier(
@@ -62,13 +62,13 @@ def without_earlier(
 ) -> Matches:
     """Leave out the records that were written before a missing row. They are those of a row that is gone."""
 
-    def is_earlier(at: int) -> bool:
-        occurred = matches.occurred[at]
-        if occurred is None or matches.numbers[at] not in missing:
+    def is_earlier(pair: int) -> bool:
+        occurred = matches.occurred[pair]
+        if occurred is None or matches.numbers[pair] not in missing:
             return False
-        return _seconds(times[matches.places[at]]) < min(occurred, judged_at)
+        return _seconds(times[matches.places[pair]]) < min(occurred, judged_at)
 
-    return matches.only([at for at in range(len(matches.numbers)) if not is_earlier(at)])
+    return matches.only([pair for pair in range(len(matches.numbers)) if not is_earlier(pair)])
 
 
 def one_row_each(matches: Matches, times: Sequence[int], unresolved: PositionSet) -> Matches:
@@ -76,13 +76,13 @@ def one_row_each(matches: Matches, times: Sequence[int], unresolved: PositionSet
     if len(set(matches.places)) == len(matches.places):
         return matches
     pairs: defaultdict[int, list[int]] = defaultdict(list)
-    for at, place in enumerate(matches.places):
-        pairs[place].append(at)
+    for pair, place in enumerate(matches.places):
+        pairs[place].append(pair)
     taken: set[int] = set()
 
-    def rank(at: int) -> tuple[bool, bool, int]:
-        number, occurred = matches.numbers[at], matches.occurred[at]
-        before = occurred is not None and occurred <= _seconds(times[matches.places[at]])
+    def rank(pair: int) -> tuple[bool, bool, int]:
+        number, occurred = matches.numbers[pair], matches.occurred[pair]
+        before = occurred is not None and occurred <= _seconds(times[matches.places[pair]])
         return number in unresolved and number not in taken, before, number if before else -number
 
     chosen = []

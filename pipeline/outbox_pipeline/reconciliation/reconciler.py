@@ -25,7 +25,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation import doubt, stored_form
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
+from outbox_pipeline.reconciliation.rounds import Round, Routing, attempts_until, kafka_lender
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
 from outbox_pipeline.reconciliation.status import PUBLISHER, OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
@@ -42,7 +42,7 @@ _AUDIT: Final = "outboxctl audit compares the rows all at once"
 
 
 @dataclass(frozen=True, slots=True)
-class Obstacle:
+class Blocker:
     """Why rows cannot be compared step by step. It is a fault if there are commands that `repair` it."""
 
     cause: str
@@ -50,7 +50,7 @@ class Obstacle:
     repair: tuple[str, ...] = ()
 
 
-UNKEPT: Final = Obstacle(
+UNKEPT: Final = Blocker(
     "rows are deleted before they can be compared with Kafka (keep=False)",
     "keep the rows, and let outboxctl prune delete them",
 )
@@ -66,24 +66,33 @@ class _MissingRows:
     read_at: float = -inf
 
 
-def obstacle(state: ServerState, definition: Definition, shape: OutboxShape) -> Obstacle | None:
+@dataclass(frozen=True, slots=True)
+class _Database:
+    """The open connection, and what was read once about the outbox."""
+
+    conn: Connection
+    shape: OutboxShape
+    routing: Routing
+
+
+def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -> Blocker | None:
     """Return why rows cannot be compared step by step, if there is a reason. Pure."""
     table = definition.outbox.table
-    if "" not in state.present:
-        return Obstacle(f"table {table} does not exist", "run outboxctl plan to see what is missing")
+    if "" not in state.present:  # the outbox itself has no suffix
+        return Blocker(f"table {table} does not exist", "run outboxctl plan to see what is missing")
     if state.standby:
         why = "the server is a standby, which does not know the open transactions"
-        return Obstacle(why, "connect to the primary")
+        return Blocker(why, "connect to the primary")
     if hidden := unreadable(state, definition):
-        return Obstacle(f"role {state.role} may not read table {hidden}", f"grant it SELECT on {hidden}")
+        return Blocker(f"role {state.role} may not read table {hidden}", f"grant it SELECT on {hidden}")
     if "id" not in shape.columns:
-        return Obstacle(f"the rows of {table} have no id", "set outbox.columns.id")
+        return Blocker(f"the rows of {table} have no id", "set outbox.columns.id")
     if state.cached_sequence:
         why = (
             f"sequence {state.cached_sequence} has a CACHE above 1, so positions are not in the order of rows"
         )
         repair = psql(f"ALTER SEQUENCE {state.cached_sequence} CACHE 1")
-        return Obstacle(why, "take its cache away", (repair,))
+        return Blocker(why, "take its cache away", (repair,))
     if state.sequence is None:
         why = f"table {table} has no column that a sequence fills in the order of the INSERTs"
         remedy = "set outbox.add_position: true and run outboxctl apply"
@@ -92,10 +101,10 @@ def obstacle(state: ServerState, definition: Definition, shape: OutboxShape) -> 
                 f"make column {shape.columns['position']} NOT NULL, and let a sequence that it owns fill it, "
                 "with INCREMENT 1, MINVALUE 1 and NO CYCLE"
             )
-        return Obstacle(why, f"{remedy}; until then {_AUDIT}")
+        return Blocker(why, f"{remedy}; until then {_AUDIT}")
     if state.last is None:
         why = f"role {state.role} may not read sequence {state.sequence}"
-        return Obstacle(why, f"grant it SELECT on {state.sequence}")
+        return Blocker(why, f"grant it SELECT on {state.sequence}")
     return None
 
 
@@ -130,13 +139,15 @@ class Reconciler:
     """
 
     def __init__(self, definition: Definition, *, store: bool = True, lock_holder: int | None = None) -> None:
-        self._definition, self._store, self._lock_holder = definition.whole, store, lock_holder
-        self._borrow_kafka = lender(definition)
-        self._session: tuple[Connection, OutboxShape, Routing] | None = None
+        self._definition = definition.whole
+        self._store = store
+        self._lock_holder = lock_holder
+        self._borrow_kafka = kafka_lender(definition)
+        self._database: _Database | None = None
         self._checkpoint = Checkpoint()
         self._version: UUID | None = None  # of the stored checkpoint from which this one descends
-        self._saved: dict[str, Any] = {}
-        self._obstacle: Obstacle | None = None
+        self._saved: dict[str, Any] = {}  # what was last stored, without its times
+        self._blocker: Blocker | None = None
         self._table_usable = True
         self._missing = _MissingRows(PositionSet())
         self._started_over: tuple[str, float] = ("", 0.0)  # why, and when
@@ -148,9 +159,9 @@ class Reconciler:
         self.close()
 
     def close(self) -> None:
-        if self._session:
-            self._session[0].close()
-        self._session = None
+        if self._database:
+            self._database.conn.close()
+        self._database = None
 
     def step(
         self, seconds: float = 2.0, *, wait: bool = False, send_heartbeat: Callable[[], object] | None = None
@@ -167,21 +178,23 @@ class Reconciler:
             return self._checkpoint.waiting_for == PUBLISHER and not self._checkpoint.relayed
 
         with self._loaded() as rows:
-            if self._obstacle:
-                if self._checkpoint.started_over:  # the sign for it may be gone once the obstacle is
+            if self._blocker:
+                if self._checkpoint.started_over:  # the sign for it may be gone once the blocker is
                     self._save(rows)
                 return self._status(rows)
-            assert self._session is not None
-            began, checkpoint, routing = rows.state.at, self._checkpoint, self._session[2]
-            for _ in pauses(deadline, send_heartbeat, awaits_slot):
+            assert self._database is not None
+            began = rows.state.at
+            checkpoint = self._checkpoint
+            routing = self._database.routing
+            for _ in attempts_until(deadline, send_heartbeat, awaits_slot):
                 with self._borrow_kafka() as kafka:
                     Round(self._definition, routing, checkpoint, rows, kafka, deadline).run(self._lock_holder)
-                if (checkpoint.compared_until or 0) >= began or not (
-                    wait or _needs_another_round(checkpoint)
-                ):
+                if (checkpoint.compared_until or 0) >= began:
+                    break
+                if not wait and not _needs_another_round(checkpoint):
                     break
                 rows.refresh()
-                if obstacle(rows.state, self._definition, rows.shape):
+                if blocker_of(rows.state, self._definition, rows.shape):
                     break
             self._save(rows)
             return self._status(rows)
@@ -194,53 +207,58 @@ class Reconciler:
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
         """Yield the existing rows with these outcomes (not DELIVERED) in batches, by position."""
         with self._loaded() as rows:
-            flying = self._checkpoint.in_flight if Outcome.IN_FLIGHT in outcomes else PositionSet()
-            yield from rows.listed(self._checkpoint.positions(*outcomes) | flying)
+            positions = self._checkpoint.positions(*outcomes)
+            if Outcome.IN_FLIGHT in outcomes:
+                positions |= self._checkpoint.in_flight
+            yield from rows.listed(positions)
 
     def outcome_of(self, position: int) -> Outcome:
         """Return the outcome of the existing row at `position`, as of the last step."""
         with self._loaded():
-            return Outcome.UNKNOWN if self._obstacle else self._checkpoint.outcome_of(position)
+            return Outcome.UNKNOWN if self._blocker else self._checkpoint.outcome_of(position)
 
-    def learn(self, compared: Checkpoint, found: PositionSet) -> bool:
-        """Store the result of a comparison (see `Checkpoint.learn`). Returns whether that is possible."""
+    def apply_comparison(self, compared: Checkpoint, found: PositionSet) -> bool:
+        """Store the result of a comparison in the checkpoint. Returns whether that is possible."""
         stored = self.stored_checkpoint()
         if stored and self._store and found & stored.unresolved:
             self.step()
-        while True:
+        while True:  # again if another process has stored a checkpoint first
             with self._loaded() as rows:
-                if self._obstacle or not self._stores(rows.state):
+                if self._blocker or not self._stores(rows.state):
                     return False
-                self._checkpoint.learn(compared, found, rows.state.at)
+                self._checkpoint.apply_comparison(compared, found, rows.state.at)
                 if self._save(rows):
                     return self._stores(rows.state)
 
     def note_pruned(self, count: int, verified: PositionSet) -> None:
         """Store that `count` rows were deleted, out of the positions that a comparison had `verified`."""
-        while True:
+        while True:  # again if another process has stored a checkpoint first
             with self._loaded() as rows:
-                self._checkpoint.find(verified)
-                self._checkpoint.tally.note_pruned(count, rows.state.deleted, rows.state.live, rows.state.at)
-                if self._obstacle or self._save(rows):
+                self._checkpoint.note_found(verified)
+                self._checkpoint.deletions.note_pruned(
+                    count, rows.state.deleted, rows.state.live, rows.state.at
+                )
+                if self._blocker or self._save(rows):
                     return
 
     def count_without_row(self, *outcomes: Outcome) -> int:
         """Count the events with these outcomes that no row stands for, so that no comparison sees them."""
         with self._loaded() as rows:
             positions = self._checkpoint.positions(*outcomes)
-            gone = PositionSet() if self._obstacle else positions - rows.existing(positions)
+            gone = PositionSet() if self._blocker else positions - rows.existing(positions)
             groups = self._checkpoint.groups
             return len(gone) + sum(group.unlisted for group in groups if group.outcome in outcomes)
 
     def write_off(self, reason: str, outcomes: Collection[Outcome]) -> None:
         """End the alarm for all events with these outcomes. Raises Refused if that cannot be stored."""
-        while True:
+        while True:  # again if another process has stored a checkpoint first
             with self._loaded() as rows:
                 changed = deepcopy(self._checkpoint)
                 changed.write_off(outcomes, f"{reason} ({rows.state.role})", rows.state.at)
                 if changed == self._checkpoint:
                     return
-                before, self._checkpoint = self._checkpoint, changed
+                before = self._checkpoint
+                self._checkpoint = changed
                 if not self._save(rows):
                     continue
                 if self._stores(rows.state):
@@ -256,39 +274,40 @@ class Reconciler:
     def stored_checkpoint(self) -> Checkpoint | None:
         """Return the checkpoint, or None if it says nothing about the present rows."""
         with self._loaded():
-            return None if self._obstacle else self._checkpoint
+            return None if self._blocker else self._checkpoint
 
     @contextmanager
     def _loaded(self) -> Iterator[Rows]:
+        """Connect, read the stored checkpoint, and check that it still applies to this server and table."""
         try:
             rows = self._connected()
             state = rows.state
-            self._obstacle = obstacle(state, self._definition, rows.shape)
+            self._blocker = blocker_of(state, self._definition, rows.shape)
             self._load(rows)
             self._checkpoint.follow_server(state.server)
-            self._obstacle = self._obstacle or self._follow_sequence(rows)
+            self._blocker = self._blocker or self._follow_sequence(rows)
             yield rows
         except psycopg.Error as error:
             self.close()
             raise postgres.failure(error) from error
 
-    def _follow_sequence(self, rows: Rows) -> Obstacle | None:
-        """Start over if positions were used again. Returns an obstacle if the sequence lags."""
+    def _follow_sequence(self, rows: Rows) -> Blocker | None:
+        """Start over if positions were used again. Returns a blocker if the sequence lags."""
         doubt.follow_sequence(self._checkpoint, rows)
         if not rows.is_ahead_of_sequence():
             return None
         why = f"rows have positions that sequence {rows.state.sequence} has not reached"
         if not rows.state.always:
-            return Obstacle(why, f"let only the sequence number the rows (setval); until then {_AUDIT}")
+            return Blocker(why, f"let only the sequence number the rows (setval); until then {_AUDIT}")
         setval = sql.SQL("SELECT setval({0}, greatest(nextval({0}), {1}))")
         statement = setval.format(rows.state.sequence, rows.last_number()).as_string(None)
         remedy = "move the sequence past these rows; if a topic is compacted, recover missing events first"
-        return Obstacle(why, remedy, (psql(statement),))
+        return Blocker(why, remedy, (psql(statement),))
 
     def _connected(self) -> Rows:
         definition = self._definition
-        if self._session:
-            conn, shape, _ = self._session
+        if self._database:
+            conn, shape = self._database.conn, self._database.shape
             try:
                 state = read_state(conn, definition, shape)
                 if state.sequence:  # otherwise it may have been added since
@@ -300,18 +319,22 @@ class Reconciler:
         conn = postgres.as_admin(definition, APPLICATION, only_look=True)
         try:
             shape = open_session(conn, definition, STATEMENT_SECONDS)
-            self._session = conn, shape, Routing.of(definition, shape)
+            self._database = _Database(conn, shape, Routing.of(definition, shape))
         finally:
-            if not self._session:
+            if not self._database:
                 conn.close()
         state = read_state(conn, definition, shape)
         if state.server != self._checkpoint.server:  # what is only in memory may be of a lost history
-            self._checkpoint, self._version, self._saved = Checkpoint(), None, {}
+            self._checkpoint = Checkpoint()
+            self._version = None
+            self._saved = {}
         return Rows(conn, definition, shape, state)
 
     def _load(self, rows: Rows) -> None:
         if "checkpoint" not in rows.state.readable:
-            self._version, self._saved, self._table_usable = None, {}, False
+            self._version = None
+            self._saved = {}
+            self._table_usable = False
             return
         try:
             version, text = self._execute(rows, "checkpoint_read", {"version": self._version}) or (None, None)
@@ -357,8 +380,9 @@ class Reconciler:
             self._note_locked(rows)
             return True
         if stored:
-            self._version, self._saved = stored[0], stored_form.without_times(document)
-        return bool(stored)
+            self._version = stored[0]
+            self._saved = stored_form.without_times(document)
+        return stored is not None
 
     def _execute(self, rows: Rows, name: LiteralString, values: dict[str, Any]) -> tuple[Any, ...] | None:
         table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
@@ -367,18 +391,20 @@ class Reconciler:
 
     def _status(self, rows: Rows) -> ReconciliationStatus:
         checkpoint, state = self._checkpoint, rows.state
-        status, missing = checkpoint.status(state.at), checkpoint.positions(Outcome.MISSING)
+        status = checkpoint.status(state.at)
+        missing = checkpoint.positions(Outcome.MISSING)
         outdated = missing != self._missing.positions or state.at > self._missing.read_at + ROWS_SECONDS
-        if outdated and not self._obstacle:
+        if outdated and not self._blocker:
             existing = rows.existing(missing)
             self._missing = _MissingRows(missing, rows.first_ids(existing), len(existing), state.at)
         if checkpoint.started_over:
             self._started_over = checkpoint.started_over, state.at
             checkpoint.started_over = ""
-        if hindrance := self._obstacle or (UNKEPT if checkpoint.tally.unkept_at else None):
-            status = replace(
-                status, unavailable=hindrance.cause, remedy=hindrance.remedy, repair=hindrance.repair
-            )
+        blocker = self._blocker
+        if blocker is None and checkpoint.deletions.unkept_at:
+            blocker = UNKEPT
+        if blocker is not None:
+            status = replace(status, unavailable=blocker.cause, remedy=blocker.remedy, repair=blocker.repair)
         with_row = self._missing.existing if missing == self._missing.positions else len(missing)
         why, when = self._started_over
         unarchived = checkpoint.relayed and "history" not in state.present

@@ -1,10 +1,10 @@
-"""One round of the reconciliation: take a mark, admit rows, read records, judge what is due."""
+"""One round: take a mark, add the new rows, read the new records, decide what is due."""
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -25,8 +25,8 @@ from outbox_pipeline.reconciliation.checkpoint import (
     OLDER_RECORD,
     REMOVED_EARLY,
     Checkpoint,
-    Group,
     Mark,
+    OutcomeGroup,
     RowDigest,
     TopicProgress,
 )
@@ -58,10 +58,10 @@ POOLS: Final[PerCluster[ClientPool[KafkaClients]]] = PerCluster(ClientPool)
 
 @dataclass(frozen=True, slots=True)
 class Routing:
-    """What the definition says about records. `doubt` is why a row's record may be in another topic."""
+    """What the definition says about records."""
 
     form: RecordForm
-    doubt: str
+    why_elsewhere: str | None  # why a row's record may be in another topic
     skew: float | None = None  # seconds by which a row may seem newer than its record; None: ids are UUIDs
     declared: tuple[str, ...] = ()  # topics
     keyed: bool = False  # whether a row's key tells its partition
@@ -69,30 +69,51 @@ class Routing:
     @classmethod
     def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
         if not definition.has_kafka:
-            return cls(RecordForm(HeaderNames.of({}, shape), Encoding.PLAIN, False), "")
+            return cls(RecordForm(HeaderNames.of({}, shape), Encoding.PLAIN, False), None)
         config = render_for_oldest(definition)
-        key = why_topics_unknown(config, definition)
-        doubt = f"the connector's property {key} may send records to other topics" if key else ""
-        if "{aggregate_type}" in definition.kafka.topic and "aggregate_type" not in shape.columns:
-            doubt = "outbox.columns.aggregate_type is not set, so the topic of a row is not known"
-        # A serial id comes again after a restore or a restart of its sequence, often with the same key.
         record = definition.record
-        verbatim = record.value is Encoding.PLAIN and not (record.expand_json or record.envelope or doubt)
-        payloads = shape.id_kind is IdKind.NUMBER and verbatim and "payload" in shape.columns
-        converted = "key.converter" in definition.connect.config and definition.ownership.our_connector
-        keys = Encoding.OTHER if converted else record.key
-        zoned = shape.type_of("occurred_at") == "timestamp with time zone"
-        skew = SKEW_SECONDS + (0 if zoned else ZONE_SECONDS)
-        if record.timestamp not in ("", shape.columns.get("occurred_at")):
-            skew = inf  # the records have the time of another column
-        form = RecordForm(HeaderNames.of(config, shape), keys, payloads)
-        declared = tuple(spec.name for spec in definition.kafka.aggregates.values())
-        placed = any("partitioner" in name or ":partition" in value for name, value in config.items())
-        keyed = keys is Encoding.PLAIN and not (doubt or placed)
-        return cls(form, doubt, None if shape.id_kind is IdKind.UUID else skew, declared, keyed)
+        why_elsewhere = _why_records_may_be_elsewhere(definition, config, shape)
+        # A serial id comes again after a restore or a restart of its sequence, often with the same key.
+        verbatim = record.value is Encoding.PLAIN and not (
+            record.expand_json or record.envelope or why_elsewhere
+        )
+        compares_payloads = shape.id_kind is IdKind.NUMBER and verbatim and "payload" in shape.columns
+        key_encoding = record.key
+        if "key.converter" in definition.connect.config and definition.ownership.our_connector:
+            key_encoding = Encoding.OTHER
+        own_partitioner = any(
+            "partitioner" in name or ":partition" in value for name, value in config.items()
+        )
+        return cls(
+            RecordForm(HeaderNames.of(config, shape), key_encoding, compares_payloads),
+            why_elsewhere,
+            skew=_allowed_skew(definition, shape),
+            declared=tuple(spec.name for spec in definition.kafka.aggregates.values()),
+            keyed=key_encoding is Encoding.PLAIN and not (why_elsewhere or own_partitioner),
+        )
 
 
-def lender(definition: Definition) -> Callable[[], AbstractContextManager[Topics]]:
+def _why_records_may_be_elsewhere(
+    definition: Definition, config: Mapping[str, str], shape: OutboxShape
+) -> str | None:
+    if "{aggregate_type}" in definition.kafka.topic and "aggregate_type" not in shape.columns:
+        return "outbox.columns.aggregate_type is not set, so the topic of a row is not known"
+    if key := why_topics_unknown(config, definition):
+        return f"the connector's property {key} may send records to other topics"
+    return None
+
+
+def _allowed_skew(definition: Definition, shape: OutboxShape) -> float | None:
+    if shape.id_kind is IdKind.UUID:
+        return None
+    if definition.record.timestamp not in ("", shape.columns.get("occurred_at")):
+        return inf  # the records have the time of another column
+    if shape.type_of("occurred_at") == "timestamp with time zone":
+        return SKEW_SECONDS
+    return SKEW_SECONDS + ZONE_SECONDS
+
+
+def kafka_lender(definition: Definition) -> Callable[[], AbstractContextManager[Topics]]:
     """Return a function that lends Kafka clients, or no topics for a pipeline without Kafka.
 
     Idle clients are kept as long as the function. A failed request raises Unreachable.
@@ -111,7 +132,7 @@ def _borrowed(pool: ClientPool[KafkaClients], settings: Kafka) -> Iterator[Kafka
             raise Unreachable(error.args[0].str(), where=kafka.servers, remedy="run it again") from error
 
 
-def pauses(
+def attempts_until(
     deadline: float, send_heartbeat: Callable[[], object] | None, wanted: Callable[[], bool]
 ) -> Iterator[None]:
     """Yield at once, and then after each short pause until `deadline`. Sends heartbeats if `wanted`."""
@@ -145,24 +166,35 @@ class Round:
     kafka: Topics
     deadline: float
     on_batch: OnRecords | None = None  # if set, every record is read
-    keeps_messages: bool = False
+    with_messages: bool = False
     wanted: PositionSet | None = None  # if set, reading ends once these rows are found
     stored: Checkpoint | None = None  # of the same rows, if this is a comparison
-    _found: dict[str, int] = field(default_factory=dict)  # the lowest row found in each topic
+    _lowest_found: dict[str, int] = field(default_factory=dict)  # a position for each topic
 
     def run(self, lock_holder: int | None) -> None:
         """Take a mark, and move the checkpoint to the newest mark that is settled."""
         checkpoint, rows, state = self.checkpoint, self.rows, self.rows.state
         doubt.follow_sequence(checkpoint, rows)
         checkpoint.follow_publisher(relayed=self.is_relayed())
-        mark = Mark(state.at, self.confirmed(lock_holder), self.ends(), rows.last_position(), rows.writers())
+        mark = Mark(  # the order of these readings matters
+            at=state.at,
+            confirmed=self.confirmed(lock_holder),
+            ends=self.ends(),
+            position=rows.last_position(),
+            writers=rows.writers(),
+        )
         checkpoint.add_mark(mark)
         checkpoint.settle(mark.writers, rows.log_end())
-        if (target := checkpoint.target) and self.admit(target):
-            self.read(target)
-            self.judge(target)
-            checkpoint.tally.note_counters(state.deleted, state.live, state.at, relayed=checkpoint.relayed)
-            checkpoint.prove()
+        target = checkpoint.target
+        if target is None:
+            return
+        self.add_rows(target)
+        if checkpoint.position < target.position:
+            return  # the time is up
+        self.read(target)
+        self.judge(target)
+        checkpoint.deletions.note_counters(state.deleted, state.live, state.at, relayed=checkpoint.relayed)
+        checkpoint.advance_compared_until()
 
     def is_relayed(self) -> bool:
         return not self.definition.has_kafka or self.rows.is_relayed()
@@ -179,7 +211,8 @@ class Round:
         checkpoint = self.checkpoint
         for name in self.routing.declared:
             checkpoint.topics.setdefault(name, TopicProgress())
-        described, grown = self._describe(), list[Partition]()
+        described = self._describe()
+        grown: list[Partition] = []
         for name, state in described.items():
             if checkpoint.topics[name].id not in ("", state.id):
                 rows = self.rows.by_topic(-EVERYTHING, checkpoint.position).get(name, PositionSet())
@@ -187,21 +220,27 @@ class Round:
             if shortened := doubt.shortened_partition(checkpoint, name, state.ends):
                 self._start_over(shortened)
                 del checkpoint.topics[name].partitions[len(state.ends) :]
-            checkpoint.track(name, state.id, state.starts)
-            partitions = enumerate(checkpoint.topics[name].partitions)
-            grown += ((name, number) for number, read in partitions if read.offset < state.ends[number])
-        self._starts_over_for(grown)
+            checkpoint.track_topic(name, state.id, state.starts)
+            for number, partition in enumerate(checkpoint.topics[name].partitions):
+                if partition.offset < state.ends[number]:
+                    grown.append((name, number))
+        self._start_over_if_truncated(grown)
         return {name: list(state.ends) for name, state in described.items()}
 
-    def _starts_over_for(self, partitions: Collection[Partition]) -> bool:
-        """Start over if one of the partitions was truncated and has grown again."""
+    def _start_over_if_truncated(self, partitions: Collection[Partition]) -> bool:
+        """Start over if one of the partitions was truncated and has grown again. Returns whether it did."""
         rewritten = doubt.rewritten_partition(self.checkpoint, self.kafka, self.routing.form, partitions)
         if rewritten:
             self._start_over(rewritten)
         return rewritten is not None
 
     def _start_over(self, truncated: Partition) -> None:
-        self.checkpoint.start_over(f"partition {truncated[1]} of topic {truncated[0]} has lost records")
+        name, number = truncated
+        self.checkpoint.start_over(f"partition {number} of topic {name} has lost records")
+
+    def _progress(self, partition: Partition) -> expiry.PartitionProgress:
+        name, number = partition
+        return self.checkpoint.topics[name].partitions[number]
 
     def _describe(self) -> dict[str, TopicOffsets]:
         deadline = time.monotonic() + time_limits.KAFKA_OFFSETS
@@ -213,20 +252,20 @@ class Round:
                     raise
             time.sleep(POLL_SECONDS)
 
-    def admit(self, target: Mark) -> bool:
-        """Add the rows up to the target as in flight. Returns False if time ran out before."""
+    def add_rows(self, target: Mark) -> None:
+        """Add the rows up to the target as in flight, or as many as there is time for."""
         checkpoint = self.checkpoint
         holes = checkpoint.holes
         if holes and (filled := self.rows.by_topic(holes.first, holes.last, holes)):
-            checkpoint.admit_late(filled, self.rows.log_end())
+            checkpoint.add_late_rows(filled, self.rows.log_end())
         while checkpoint.position < target.position:
-            self._admit_next(target.position)
+            self._add_next_rows(target.position)
             if time.monotonic() > self.deadline:
                 break
-        return checkpoint.position >= target.position
 
-    def _admit_next(self, limit: int) -> None:
-        checkpoint, after = self.checkpoint, self.checkpoint.position
+    def _add_next_rows(self, limit: int) -> None:
+        checkpoint = self.checkpoint
+        after = checkpoint.position
         last = min(after + WINDOW, limit)
         by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         count = 0
@@ -234,46 +273,48 @@ class Round:
             by_topic[group.topic] |= group.numbers
             count += group.count
         new = PositionSet.union(by_topic.values())
-        if not new and last < limit:
+        if not new and last < limit:  # skip a long range without rows
             last = min((self.rows.first_after(last) or EVERYTHING) - 1, limit)
         if new and (fingerprint := self.rows.fingerprint(new.last)):
             checkpoint.last_row = RowDigest(new.last, fingerprint)
-        checkpoint.admit(by_topic, last)
-        if not self.rows.state.always:
-            checkpoint.keep_holes(after, by_topic)
+        checkpoint.add_rows(by_topic, last)
+        if not self.rows.state.always:  # a writer may take a position long before its INSERT
+            checkpoint.note_holes(after, by_topic)
         if count > len(new):
             reason = "they share their positions with other rows; outboxctl audit compares them"
             checkpoint.groups.append(
-                Group(Outcome.UNKNOWN, "", reason, self.rows.state.at, unlisted=count - len(new))
+                OutcomeGroup(Outcome.UNKNOWN, "", reason, self.rows.state.at, unlisted=count - len(new))
             )
 
     def read(self, target: Mark) -> None:
-        """Read the records up to the target's ends. All rows up to its position must have been admitted."""
+        """Read the records up to the target's ends. All rows up to its position must have been added."""
         if self._needs_records():
             self._skip_expired(target)
-            if unread := self._unread(target):
-                reading = self.kafka.read(
-                    unread, self.routing.form, self.deadline, messages=self.keeps_messages
-                )
-                with closing(reading), closing(_ahead(reading) if self.on_batch else reading) as ahead:
-                    for batches in ahead:
-                        self._match(batches)
-                        if not self._needs_records():
-                            break
+            self._read_and_match(self._unread(target))
         if not self._needs_records():  # the remaining records belong to no row that is looked for
-            for at, offsets in self._unread(target).items():
-                self.checkpoint.advance(*at, offsets.stop)
-                self.checkpoint.topics[at[0]].partitions[at[1]].awaits_record = False
+            for partition, offsets in self._unread(target).items():
+                self.checkpoint.advance(*partition, offsets.stop)
+                self._progress(partition).awaits_record = False
+
+    def _read_and_match(self, unread: dict[Partition, range]) -> None:
+        if not unread:
+            return
+        reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=self.with_messages)
+        with closing(reading), closing(_ahead(reading) if self.on_batch else reading) as arriving:
+            for batches in arriving:
+                self._match(batches)
+                if not self._needs_records():
+                    break
 
     def _unread(self, target: Mark) -> dict[Partition, range]:
-        return {
-            (name, number): range(partition.offset, end)
-            for name, ends in target.ends.items()
-            for number, (partition, end) in enumerate(
-                zip(self.checkpoint.topics[name].partitions, ends, strict=False)
-            )
-            if partition.offset < end
-        }
+        """Return the offsets of each partition that are still to be read up to the target."""
+        unread = {}
+        for name, ends in target.ends.items():
+            partitions = self.checkpoint.topics[name].partitions
+            for number, (progress, end) in enumerate(zip(partitions, ends, strict=False)):
+                if progress.offset < end:
+                    unread[name, number] = range(progress.offset, end)
+        return unread
 
     def _needs_records(self) -> bool:
         if self.on_batch:
@@ -295,33 +336,38 @@ class Round:
         return max(0.0, self.rows.state.at - self.kafka.retention(name).seconds)
 
     def _match(self, batches: Batches) -> None:
-        checkpoint, at_time = self.checkpoint, self.rows.state.at
+        """Find the rows of these records, then note that the records have been read."""
         by_topic: defaultdict[str, RecordIds] = defaultdict(RecordIds)
-        for at, batch in batches.items():
-            self._note_oldest(at, batch)
+        for partition, batch in batches.items():
+            self._note_oldest(partition, batch)
             if not self.rows.has_times:
-                self._note_order(at, batch)
-            by_topic[at[0]].extend(batch)
+                self._note_order(partition, batch)
+            name, _ = partition
+            by_topic[name].extend(batch)
         for name, batch in by_topic.items():
-            unresolved = checkpoint.unresolved
-            if not batch.ids or not (unresolved or self.on_batch):
-                continue
-            span = (-EVERYTHING, EVERYTHING) if self.on_batch else (unresolved.first, unresolved.last)
-            matches, doubted = self._rows_of(name, batch, span)
-            matches = one_row_each(matches, batch.times, unresolved)
-            for group in (self.stored or checkpoint).groups:
-                if group.outcome is Outcome.MISSING and group.topic == name:
-                    matches = without_earlier(matches, batch.times, group.positions, group.judged_at)
-            checkpoint.record(Outcome.UNKNOWN, name, OLDER_RECORD, doubted & checkpoint.in_flight, at_time)
-            if found := checkpoint.find(PositionSet.of(matches.numbers)):
-                self._found[name] = min(found.first, self._found.get(name, EVERYTHING))
-                checkpoint.show_routed(name, self.routing.doubt, at_time)
-            if self.on_batch:
-                self.on_batch(batch, matches.places)
-        for at, batch in batches.items():
-            checkpoint.advance(*at, batch.next_offset)
+            self._match_topic(name, batch)
+        for partition, batch in batches.items():
+            self.checkpoint.advance(*partition, batch.next_offset)
             if batch.last_record:
-                checkpoint.topics[at[0]].partitions[at[1]].last_record = batch.last_record
+                self._progress(partition).last_record = batch.last_record
+
+    def _match_topic(self, name: str, batch: RecordIds) -> None:
+        checkpoint, now = self.checkpoint, self.rows.state.at
+        unresolved = checkpoint.unresolved
+        if not batch.ids or not (unresolved or self.on_batch):
+            return
+        span = (-EVERYTHING, EVERYTHING) if self.on_batch else (unresolved.first, unresolved.last)
+        matches, maybe_newer = self._rows_of(name, batch, span)
+        matches = one_row_each(matches, batch.times, unresolved)
+        for group in (self.stored or checkpoint).groups:
+            if group.outcome is Outcome.MISSING and group.topic == name:
+                matches = without_earlier(matches, batch.times, group.positions, group.judged_at)
+        checkpoint.set_outcome(Outcome.UNKNOWN, name, OLDER_RECORD, maybe_newer & checkpoint.in_flight, now)
+        if delivered := checkpoint.note_found(PositionSet.of(matches.numbers)):
+            self._lowest_found[name] = min(delivered.first, self._lowest_found.get(name, EVERYTHING))
+            checkpoint.note_routed(name, self.routing.why_elsewhere, now)
+        if self.on_batch:
+            self.on_batch(batch, matches.places)
 
     def _rows_of(self, name: str, batch: RecordIds, span: tuple[int, int]) -> tuple[Matches, PositionSet]:
         """Return the rows of the records, and the rows that a record may be too old for."""
@@ -333,7 +379,7 @@ class Round:
 
     def _note_oldest(self, at: Partition, batch: RecordIds) -> None:
         """Learn from the oldest records that are left which rows can have lost theirs."""
-        partition = self.checkpoint.topics[at[0]].partitions[at[1]]
+        partition = self._progress(at)
         if batch.first_time is None or (partition.offset and not partition.awaits_record):
             return
         oldest = batch.first_time
@@ -348,66 +394,86 @@ class Round:
         if partition.awaits_record and self.rows.has_times:
             partition.note_oldest_record(oldest)
 
-    def _note_order(self, at: Partition, batch: RecordIds) -> None:
+    def _note_order(self, partition: Partition, batch: RecordIds) -> None:
         """Where rows have no time, take the rows of the oldest records for the limit of what has expired."""
-        partitions = self.checkpoint.topics[at[0]].partitions
-        emptied = [other for other in partitions if other.expired_position and other.offset == other.start]
-        if not (batch.ids and self.rows.state.sequence and (emptied or partitions[at[1]].awaits_record)):
+        name, _ = partition
+        progress = self._progress(partition)
+        siblings = self.checkpoint.topics[name].partitions
+        emptied = [other for other in siblings if other.expired_position and other.offset == other.start]
+        if not (batch.ids and self.rows.state.sequence and (emptied or progress.awaits_record)):
             return
-        matches, _ = self._rows_of(at[0], batch, (-EVERYTHING, self.checkpoint.position))
-        found = [
-            (batch.times[place], number)
-            for number, place in zip(matches.numbers, matches.places, strict=True)
-        ]
-        if partitions[at[1]].awaits_record:
-            partitions[at[1]].note_oldest_rows(found)
+        matches, _ = self._rows_of(name, batch, (-EVERYTHING, self.checkpoint.position))
+        times = [batch.times[place] for place in matches.places]
+        oldest = list(zip(times, matches.numbers, strict=True))
+        if progress.awaits_record:
+            progress.note_oldest_rows(oldest)
         for other in emptied:
             if not other.awaits_record:  # it has lost only what is older than the retention
-                other.note_oldest_rows([pair for pair in found if pair[0] >= other.expired_before * 1000])
+                limit = other.expired_before * 1000
+                other.note_oldest_rows([(written, number) for written, number in oldest if written >= limit])
 
     def judge(self, target: Mark) -> None:
         """Decide the rows whose records would have been read by now."""
-        checkpoint, at = self.checkpoint, self.rows.state.at
-        if checkpoint.unresolved:
-            dead = self.rows.dead_letters() & checkpoint.unresolved  # they are reported as such
-            checkpoint.forget(dead - self.rows.existing(dead))  # another row may have taken the position
-        for group in [one for one in checkpoint.groups if one.outcome is Outcome.MISSING and one.positions]:
-            if group.topic in self._found:
-                self._without_compacted(
-                    group.topic, group.positions, self._found[group.topic], first_time=False
-                )
-        passed = max(map(checkpoint.passed, target.confirmed), default=-EVERYTHING)
-        candidates = checkpoint.in_flight if checkpoint.relayed else checkpoint.in_flight.up_to(passed)
+        checkpoint, now = self.checkpoint, self.rows.state.at
+        self._leave_out_dead_letters()
+        self._note_newly_superseded()
+        candidates = checkpoint.in_flight
+        if not checkpoint.relayed:
+            passed = max(map(checkpoint.passed_position, target.confirmed), default=-EVERYTHING)
+            candidates = candidates.up_to(passed)
         for part in candidates.parts(WINDOW if self.rows.state.sequence else EVERYTHING):
-            before = len(checkpoint.in_flight)
+            in_flight_before = len(checkpoint.in_flight)
             due, gone = self._due(part, target)
             # A partition may have grown again to exactly the offset up to which it was read.
-            if self._starts_over_for([at for name in due for at in self._partitions(name)]):
+            if self._start_over_if_truncated(
+                [partition for name in due for partition in self._partitions(name)]
+            ):
                 return
             for name, rows in due.items():
                 self._decide(name, rows)
             if checkpoint.relayed:
-                checkpoint.find(gone)  # the relay deletes a row once the broker has confirmed it
+                checkpoint.note_found(gone)  # the relay deletes a row once the broker has confirmed it
             else:
-                checkpoint.record(Outcome.UNKNOWN, "", "deleted before their records were found", gone, at)
-            if self.deadline < inf and (
-                before == len(checkpoint.in_flight) or time.monotonic() > self.deadline
-            ):
+                checkpoint.set_outcome(
+                    Outcome.UNKNOWN, "", "deleted before their records were found", gone, now
+                )
+            decided_none = len(checkpoint.in_flight) == in_flight_before
+            if self.deadline < inf and (decided_none or time.monotonic() > self.deadline):
                 break
+
+    def _leave_out_dead_letters(self) -> None:
+        """Stop looking for the records of dead letters, which are reported as such."""
+        if unresolved := self.checkpoint.unresolved:
+            dead = self.rows.dead_letters() & unresolved
+            self.checkpoint.clear_outcome(
+                dead - self.rows.existing(dead)
+            )  # another row may have taken the position
+
+    def _note_newly_superseded(self) -> None:
+        """Decide missing rows again in the topics in which this round has found records."""
+        missing = [
+            group for group in self.checkpoint.groups if group.outcome is Outcome.MISSING and group.positions
+        ]
+        for group in missing:
+            if group.topic in self._lowest_found:
+                self._without_compacted(
+                    group.topic, group.positions, self._lowest_found[group.topic], first_time=False
+                )
 
     def _partitions(self, name: str) -> list[Partition]:
         return [(name, number) for number in range(len(self.checkpoint.topics[name].partitions))]
 
     def _decide(self, name: str, due: PositionSet) -> None:
+        """Give an outcome to a topic's rows that are due, trying each harmless explanation first."""
         due -= self.note_written_off(name, due)
         if due:
             due = self._without_compacted(name, due, due.first, first_time=True)
         partitions = self.checkpoint.topics[name].partitions
         old = due.up_to(max((partition.expired_position for partition in partitions), default=0))
         expired = expiry.possibly_expired(partitions, self.rows.places(old, keyed=self.routing.keyed))
-        self.checkpoint.judge(name, due, expired, self.rows.state.at, self.routing.doubt)
+        self.checkpoint.note_not_found(name, due, expired, self.rows.state.at, self.routing.why_elsewhere)
         early = self._within_retention(name, expired)
-        self.checkpoint.record(Outcome.UNKNOWN, name, REMOVED_EARLY, early, self.rows.state.at)
+        self.checkpoint.set_outcome(Outcome.UNKNOWN, name, REMOVED_EARLY, early, self.rows.state.at)
 
     def _within_retention(self, name: str, rows: PositionSet) -> PositionSet:
         """Return the rows whose records only a person can have removed, by hand or by a former retention."""
@@ -423,8 +489,8 @@ class Round:
     def note_written_off(self, name: str, rows: PositionSet) -> PositionSet:
         """Give that outcome to those of a topic's rows that are written off, and return them."""
         by_reason = self.rows.written_off(rows)
-        for reason, some in by_reason.items():
-            self.checkpoint.record(Outcome.WRITTEN_OFF, name, reason, some, self.rows.state.at)
+        for reason, written_off in by_reason.items():
+            self.checkpoint.set_outcome(Outcome.WRITTEN_OFF, name, reason, written_off, self.rows.state.at)
         return PositionSet.union(by_reason.values())
 
     def _due(self, rows: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
@@ -435,8 +501,10 @@ class Round:
             if group.archived and not self.definition.has_kafka:
                 continue
             gone -= group.numbers
-            if some := self.checkpoint.due(group.numbers, group.topic, group.shard, archived=group.archived):
-                due[group.topic] |= some
+            if group_due := self.checkpoint.due_among(
+                group.numbers, group.topic, group.shard, archived=group.archived
+            ):
+                due[group.topic] |= group_due
         return due, gone
 
     def _without_compacted(
@@ -446,19 +514,19 @@ class Round:
         checkpoint, at = self.checkpoint, self.rows.state.at
         exists = name in checkpoint.topics and checkpoint.topics[name].id
         # Without the right to ask, the loss must still be named; `recover` asks before it publishes.
-        retention = self.kafka.retention(name).tombstones_ms if exists else None
-        if retention is None:
+        tombstones_ms = self.kafka.retention(name).tombstones_ms if exists else None
+        if tombstones_ms is None:  # it is not compacted
             return rows
         if not self.rows.has_ranks:
-            checkpoint.record(
+            checkpoint.set_outcome(
                 Outcome.UNKNOWN, name, f"topic {name} is compacted, and rows have no order", rows, at
             )
             return PositionSet()
         unfound = checkpoint.in_flight | checkpoint.positions(*UNRESOLVED, Outcome.WRITTEN_OFF)
         later = (after if self.rows.state.sequence else -EVERYTHING, checkpoint.position)
         superseded, deleted = self.rows.compacted(
-            name, rows, unfound, later, retention if first_time else None
+            name, rows, unfound, later, tombstones_ms if first_time else None
         )
-        checkpoint.record(Outcome.SUPERSEDED, name, f"topic {name} is compacted", superseded, at)
-        checkpoint.record(Outcome.UNKNOWN, name, KEY_DELETED, deleted, at)
+        checkpoint.set_outcome(Outcome.SUPERSEDED, name, f"topic {name} is compacted", superseded, at)
+        checkpoint.set_outcome(Outcome.UNKNOWN, name, KEY_DELETED, deleted, at)
         return rows - superseded - deleted

@@ -27,7 +27,7 @@ class Outcome(StrEnum):
 # The rows that are not deleted, and whose records are still looked for.
 UNRESOLVED: Final = (Outcome.MISSING, Outcome.UNKNOWN)
 # What a checkpoint still remembers when it compares again from the start.
-KEPT_IN_DOUBT: Final = (Outcome.MISSING, Outcome.WRITTEN_OFF)
+SURVIVE_START_OVER: Final = (Outcome.MISSING, Outcome.WRITTEN_OFF)
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class OutboxRow:
 
 
 @dataclass(frozen=True, slots=True)
-class Unconfirmed:
+class OutcomeCount:
     """Rows that are neither delivered nor in flight, and share an outcome, a topic and a reason."""
 
     outcome: Outcome
@@ -69,7 +69,7 @@ class ReconciliationStatus:
     unknown: int = 0
     superseded: int = 0
     written_off: int = 0
-    groups: tuple[Unconfirmed, ...] = ()
+    groups: tuple[OutcomeCount, ...] = ()
     missing_ids: tuple[str, ...] = ()  # the first few
     position: int = 0
     compared_until: float | None = None

@@ -17,7 +17,7 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import Outcome
 
 FORMAT: Final = 2
-_STORED_AS: Final = {"compared_until": "proven_at"}  # fields that have another name in the stored form
+_STORED_AS: Final = {"compared_until": "proven_at", "deletions": "tally"}  # names in the stored form
 
 
 class MalformedCheckpoint(ValueError):

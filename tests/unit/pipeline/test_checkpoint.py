@@ -15,17 +15,17 @@ from outbox_connectors.definition import CaptureShard
 from outbox_pipeline.reconciliation import Outcome, stored_form
 from outbox_pipeline.reconciliation.checkpoint import (
     EVERYTHING,
-    MARKS,
+    MAX_MARKS,
     Checkpoint,
     Mark,
     RowDigest,
     TopicProgress,
 )
+from outbox_pipeline.reconciliation.deletions import DeletionCounts
 from outbox_pipeline.reconciliation.expiry import PartitionProgress, RecordDigest
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import confirmed
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
-from outbox_pipeline.reconciliation.tally import Tally
 
 POSITIONS = st.integers(-5, 20) | st.integers(4090, 4100) | st.integers(-(2**62), 2**62)
 SETS = st.sets(POSITIONS)
@@ -56,8 +56,8 @@ def test_a_slow_slot_reaches_a_mark_while_an_old_row_stays_in_flight(lag: int) -
     for now in range(1, 2000):
         checkpoint.add_mark(Mark(now, [], {}, now, []))
         checkpoint.settle([], now)
-    assert len(checkpoint.marks) == MARKS
-    assert checkpoint.passed(1999 - lag) >= 1999 - 3 * lag
+    assert len(checkpoint.marks) == MAX_MARKS
+    assert checkpoint.passed_position(1999 - lag) >= 1999 - 3 * lag
 
 
 def test_a_prepared_transaction_from_before_a_restart_settles_nothing() -> None:
@@ -88,17 +88,17 @@ def test_another_server_keeps_the_rows_and_drops_the_marks() -> None:
 def test_unkept_rows_are_told_from_rollbacks(
     rows: int, offsets: int, deleted: int, live: int, unkept: bool
 ) -> None:
-    tally = Tally(live_before=100, positions=10, rows=rows, offsets=offsets, found=rows)
-    assert tally.shows_unkept_rows(deleted, live) is unkept
+    counts = DeletionCounts(live_before=100, positions=10, rows=rows, offsets=offsets, found=rows)
+    assert counts.shows_unkept_rows(deleted, live) is unkept
 
 
 def test_pruned_rows_are_not_unkept_rows() -> None:
-    tally = Tally(since=1, positions=10)
-    tally.note_counters(5, 0, 2, relayed=False)
-    assert tally.unkept_at == 2
-    tally.note_pruned(5, 5, 0, 3)
-    tally.note_counters(5, 0, 4, relayed=False)
-    assert tally.unkept_at is None
+    counts = DeletionCounts(since=1, positions=10)
+    counts.note_counters(5, 0, 2, relayed=False)
+    assert counts.unkept_at == 2
+    counts.note_pruned(5, 5, 0, 3)
+    counts.note_counters(5, 0, 4, relayed=False)
+    assert counts.unkept_at is None
 
 
 def stored_example() -> dict[str, Any]:
@@ -110,7 +110,7 @@ def stored_example() -> dict[str, Any]:
         last_row=RowDigest(5, "ab"),
         late=[[2, 8]],
     )
-    checkpoint.record(Outcome.MISSING, "t", "", PositionSet.of([2]), 1.0)
+    checkpoint.set_outcome(Outcome.MISSING, "t", "", PositionSet.of([2]), 1.0)
     assert stored_form.parse(json.dumps(stored_form.document(checkpoint))) == checkpoint
     return stored_form.document(checkpoint)
 
@@ -130,7 +130,7 @@ def test_a_damaged_checkpoint_is_refused_or_can_be_used(wrong: Any) -> None:
         with suppress(MalformedCheckpoint):
             checkpoint = stored_form.parse(json.dumps(document))
             json.dumps(checkpoint.status(2.0).document(), allow_nan=False)
-            checkpoint.due(PositionSet.of([2]), "t", 0, archived=False)
+            checkpoint.due_among(PositionSet.of([2]), "t", 0, archived=False)
             checkpoint.start_over("a test")
     with pytest.raises(MalformedCheckpoint, match=r"^state\.position is not valid$"):
         stored_form.parse(json.dumps({**stored_example(), "position": wrong}))

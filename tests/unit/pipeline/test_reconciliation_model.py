@@ -15,7 +15,7 @@ from outbox_connectors.definition import Encoding
 from outbox_pipeline.operations.delivery import DELETABLE
 from outbox_pipeline.reconciliation import Comparison, Outcome, doubt, stored_form
 from outbox_pipeline.reconciliation.checkpoint import REMOVED_EARLY, Checkpoint, TopicProgress
-from outbox_pipeline.reconciliation.comparison import Run
+from outbox_pipeline.reconciliation.comparison import ComparisonRun
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm
 from outbox_pipeline.reconciliation.rounds import SKEW_SECONDS, Round, Routing
@@ -166,10 +166,10 @@ class Life:
         """Make the checkpoint claim that everything was delivered, or written off."""
         checkpoint = self.checkpoint()
         claimed = PositionSet.of(self.servers.rows)
-        checkpoint.forget(claimed)
+        checkpoint.clear_outcome(claimed)
         checkpoint.position = self.servers.sequence
         if pick % 2:
-            checkpoint.record(Outcome.WRITTEN_OFF, TOPIC, "forged", claimed, self.servers.now)
+            checkpoint.set_outcome(Outcome.WRITTEN_OFF, TOPIC, "forged", claimed, self.servers.now)
         self._store(checkpoint)
         self.forged = True
 
@@ -177,7 +177,7 @@ class Life:
 
     def _routing(self) -> Routing:
         form = RecordForm(HeaderNames(), Encoding.PLAIN)
-        return Routing(form, "", SKEW_SECONDS if self.serial_ids else None, (TOPIC,), keyed=True)
+        return Routing(form, None, SKEW_SECONDS if self.serial_ids else None, (TOPIC,), keyed=True)
 
     def checkpoint(self) -> Checkpoint:
         checkpoint = stored_form.parse(self.stored)
@@ -223,7 +223,7 @@ class Life:
 
     def _compare(self, before: float | None = None, *, whole_topic: bool = False) -> Comparison:
         checkpoint = self.checkpoint()
-        run = Run(DEFINITION, ModelRows(self.servers), self._routing(), checkpoint)
+        run = ComparisonRun(DEFINITION, ModelRows(self.servers), self._routing(), checkpoint)
         if before:
             run.select_older(before)
         if whole_topic:
@@ -235,7 +235,7 @@ class Life:
         if comparison.found & checkpoint.unresolved:
             self.step(ALL_RECORDS)
             checkpoint = self.checkpoint()
-        checkpoint.learn(comparison.checkpoint, comparison.found, self.servers.now)
+        checkpoint.apply_comparison(comparison.checkpoint, comparison.found, self.servers.now)
         self._store(checkpoint)
         return comparison
 
@@ -245,7 +245,7 @@ class Life:
         assert row.position not in comparison.numbers(Outcome.WRITTEN_OFF) or row.written_off
         if row.position in comparison.numbers(Outcome.MISSING):
             assert row.harmed or self.forged or self.misled, "a false alarm"
-        elif row.position in comparison.believed:
+        elif row.position in comparison.delivered_earlier:
             by_size = self.servers.by_size and self._may_have_expired(row)
             assert by_size or row.occurred_at < self.servers.now - RETENTION
             assert row.reached_kafka or self.forged or row.written_off
@@ -258,7 +258,7 @@ class Life:
     def prune(self, pick: int) -> None:
         self.step(ALL_RECORDS)
         comparison = self._compare(self.servers.now - KEEP)
-        for position in comparison.numbers(*DELETABLE) - comparison.believed:
+        for position in comparison.numbers(*DELETABLE) - comparison.delivered_earlier:
             row = self.servers.rows.pop(position)
             assert self.servers.has_record(row) or row.written_off, "an undelivered row was pruned"
             assert row.occurred_at < self.servers.now - KEEP

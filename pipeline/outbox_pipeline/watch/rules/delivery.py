@@ -7,7 +7,7 @@ from itertools import pairwise
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration
-from outbox_pipeline.reconciliation import Outcome, ReconciliationStatus, Unconfirmed
+from outbox_pipeline.reconciliation import Outcome, OutcomeCount, ReconciliationStatus
 from outbox_pipeline.reconciliation.checkpoint import EXPIRED_UNREAD, REMOVED_EARLY
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.state.gap_table import described
@@ -83,7 +83,7 @@ def events_missing(facts: Facts) -> Diagnosis | None:
     )
 
 
-def _groups(status: ReconciliationStatus, *outcomes: Outcome) -> list[Unconfirmed]:
+def _groups(status: ReconciliationStatus, *outcomes: Outcome) -> list[OutcomeCount]:
     """Return the groups with these outcomes, largest first."""
     groups = [group for group in status.groups if group.outcome in outcomes]
     return sorted(groups, key=lambda group: -group.count)

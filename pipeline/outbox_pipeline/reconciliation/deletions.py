@@ -13,7 +13,7 @@ UNKEPT_SECONDS: Final = 600.0  # how long the finding lasts while rows are kept 
 
 
 @dataclass(slots=True)
-class Tally:
+class DeletionCounts:
     """What has happened since the time `since`, when PostgreSQL's counters had the values `*_before`."""
 
     since: float = 0.0
