@@ -157,10 +157,9 @@ def test_outboxctl_behind_manage_py_uses_the_project_s_database_definition_and_i
     (project.folder / "outbox.yaml").rename(project.folder / "pipeline.yaml")
     project.configure({"DEFINITION": "pipeline.yaml", "INBOX": "seen"})
     project.manage("migrate")
-    listed = project.manage("outboxctl", "dead-letters", "list")
-    assert f"of seen in database {project.site.database.name}" in listed
+    assert project.manage("outboxctl", "dead-letters", "list", "--json") == "[]\n"
     project.manage("outboxctl", "inbox", "status")
-    assert "other" in project.manage("outboxctl", "dead-letters", "list", "--table", "other", code=1)
+    assert "inbox_dead" in project.manage("outboxctl", "dead-letters", "list", "--table", "inbox", code=1)
     assert "run outboxctl itself" in project.manage("outboxctl", "status", "--slot", "theirs", code=2)
     project.configure({"DEFINITION": "pipeline.yaml"}, NAME="postgres")
     assert "the project's database is postgres" in project.manage("outboxctl", "relay", code=2)
