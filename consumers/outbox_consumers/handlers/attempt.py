@@ -3,8 +3,8 @@
     fresh context --> handler --> verify its transaction --> record that the event is done --> COMMIT
                       '--------------------------- inside the middleware ---------------------------'
 
-The handler's first statement begins the transaction. The record is the fence: if another process was quicker,
-it fails, and the handler's writes are rolled back.
+The handler's first statement begins the transaction. Recording that the event is done (for a consumer, its
+claim in the inbox) fails if another process was quicker, and the handler's writes are then rolled back.
 """
 
 from __future__ import annotations
@@ -23,9 +23,8 @@ from outbox_consumers.handlers.middleware import Attempt, MiddlewareStack
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.transaction import FoundAsynchronous, HandlerTransaction, NewTransaction
 
-OwnWork: TypeAlias = Callable[
-    [HandlerTransaction], Awaitable[None]
-]  # our statements in a handler's transaction
+# Runs this library's statements in a handler's transaction.
+OwnWork: TypeAlias = Callable[[HandlerTransaction], Awaitable[None]]
 
 
 class Superseded(Exception):
@@ -33,7 +32,7 @@ class Superseded(Exception):
 
 
 class Attempts:
-    """Makes attempts, each in a transaction of its own and in a copy of the context of this constructor."""
+    """Makes attempts, each with its own transaction and a copy of the creator's context variables."""
 
     def __init__(self, new_transaction: NewTransaction, executor: Executor) -> None:
         self._new_transaction = new_transaction
@@ -51,8 +50,9 @@ class Attempts:
     ) -> None:
         """Call a handler with one event, or a batch handler with several. Returns once that is committed.
 
-        `record` runs after the handler. `before` runs before it, and so begins the transaction early. If the
-        handler is asynchronous and `call` is not, this blocks while the attempt runs in the event loop.
+        `record` runs after the handler, to write down that the event is done. `before` runs before it, and so
+        begins the transaction early. If the handler is asynchronous and `call` is not, this blocks while the
+        attempt runs in the event loop.
 
         Any error is raised after a rollback: NoConnection for a lost connection, after which the commit may
         have happened, and HandlerCancelled if the call was cancelled.
@@ -90,7 +90,7 @@ class Attempts:
         attempt = Attempt(events)
         stack = MiddlewareStack(attempt)
         try:
-            if await _enter(stack, call, route, events):
+            if await _enter_middleware(stack, call, route, events):
                 skipped = await self._attempt(call, route, events, record, before, attempt._settings)
             else:
                 skipped = await self._attempt(call, None, events, record, before, {})
@@ -144,7 +144,9 @@ class Attempts:
         return skipped
 
 
-async def _enter(stack: MiddlewareStack, call: Call, route: Route, events: Sequence[Event]) -> bool:
+async def _enter_middleware(
+    stack: MiddlewareStack, call: Call, route: Route, events: Sequence[Event]
+) -> bool:
     """Enter the middleware. Returns whether the handler is to be called: none of them has raised Skip."""
     try:
         await stack.enter(route.middleware)
@@ -183,7 +185,10 @@ async def _call_handler(
 
 
 async def _returning_errors(attempt: Awaitable[None]) -> BaseException | None:
-    """A task that raises KeyboardInterrupt ends its event loop, which may be the application's."""
+    """Return the attempt's error instead of raising it.
+
+    A task that raises KeyboardInterrupt ends its event loop, which may be the application's.
+    """
     try:
         await attempt
     except BaseException as error:

@@ -170,7 +170,7 @@ class Dispatcher:
 
     @property
     def wants_events(self) -> bool:
-        """Whether more calls could be submitted than there are queues ready."""
+        """Whether the executor would still have room after a call for each ready queue."""
         if self.outage.waiting():
             return False
         return self.schedule.ready + len(self._executor.calls) < self._max_calls
@@ -205,7 +205,8 @@ class Dispatcher:
     def _start_parked(self) -> bool:
         """Start parked events that are due. Returns True if the next free handler is reserved for one.
 
-        They get up to half of the handlers, and while other events are ready, only in even seconds.
+        They get up to half of the handlers. While scheduled events are ready too, the two kinds take turns:
+        parked events start only in the even seconds of the clock.
         """
         now = time.monotonic()
         if self.schedule.ready and int(now) % 2 == 1:
@@ -302,7 +303,7 @@ class Dispatcher:
         return self._gather_batch(queue, route)
 
     def _gather_batch(self, first: EventQueue, route: Route) -> _Work:
-        """Gather events for one call of a batch handler, from the next queues that begin with such."""
+        """Gather events for one call of a batch handler, as long as the next queue begins with its route."""
         limit = min(route.batch_of, self._batch_size)
         events_by_queue: dict[EventQueue, list[Event]] = {}
         batch: list[Event] = []
@@ -327,7 +328,8 @@ class Dispatcher:
     def _start_after_crash(self, queue: EventQueue) -> bool:
         """Count an attempt in the database and begin it, to find the event that crashes the process.
 
-        An event that was running at an earlier crash runs alone. Returns False if it has to wait for that.
+        An event that was running at an earlier crash runs alone. Returns False if it has to wait for the
+        running calls to end.
         """
         event = queue.events[0]
         submitted = False
@@ -453,7 +455,10 @@ class Dispatcher:
                 self.schedule.put_back(queue, due)
 
     def _clear_crash_count(self, work: _Work) -> None:
-        """Delete the count of an attempt that has not crashed. After an outage, `join` does it."""
+        """Delete the count of an attempt that has not crashed.
+
+        Without a connection this does nothing: `ProcessCrashes.join` deletes it on the next one.
+        """
         if work.has_crash_count and self._bookkeeping.usable():
             self._crashes.clear_attempts(self._bookkeeping.connection(), work.attempts[0])
 
@@ -512,7 +517,7 @@ class Dispatcher:
             if decision.disposition is Disposition.DEAD_LETTER:
                 self._tables.add_dead_letter(event, history, error)
                 return None
-        except Exception as problem:  # which is no further attempt of the event
+        except Exception as problem:  # parking it or adding its dead letter failed; this is not an attempt
             failure = classify(problem, connected=self._bookkeeping.usable())
             self._tables.count_failure(failure)
             error = problem
@@ -527,7 +532,7 @@ class Dispatcher:
         return Retry(time.monotonic() + delay, history)
 
     def _back_off_or_raise(self, error: Exception) -> None:
-        """Wait after an error that is no event's fault. Raises it if waiting cannot help."""
+        """Put off the next try after an error that is no event's fault. Raises it if that cannot help."""
         kind = classify(error, connected=self._bookkeeping.usable()).kind
         if isinstance(error, NotDelivered):
             self._next_unpark = time.monotonic() + UNPARK_SECONDS

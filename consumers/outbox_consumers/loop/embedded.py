@@ -55,12 +55,11 @@ class Host:
     """What a consumer or worker needs of the program around it. It calls `started` once its checks passed."""
 
     stopping: Callable[[], bool]
-    started: Callable[[], object] = bool
+    started: Callable[[], object] = bool  # the default does nothing
     loop: asyncio.AbstractEventLoop | None = None  # None: the program has no event loop
     cancelling: Callable[[], bool] | None = None  # whether handlers are to be cancelled
-    waiting: Callable[[OutboxError], None] | None = (
-        None  # is told why a start is delayed; None: it fails then
-    )
+    # Is told why a start is delayed. Without it, the start fails instead.
+    waiting: Callable[[OutboxError], None] | None = None
 
     def executor(self, concurrency: int) -> Executor:
         return Executor(concurrency, self.loop, self.cancelling)
@@ -114,7 +113,8 @@ class Embedded:
             finally:
                 self._ending = self._cancelling = True
                 # Closing the Kafka client and waiting for the lease's thread have time limits of their own.
-                if (await asyncio.wait(threads, timeout=6 * CANCEL_SECONDS))[1]:
+                _, still_running = await asyncio.wait(threads, timeout=6 * CANCEL_SECONDS)
+                if still_running:
                     log.error(
                         "%s: a handler or a server does not answer; leaving its thread behind", self._name
                     )

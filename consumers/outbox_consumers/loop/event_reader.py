@@ -79,7 +79,7 @@ class EventReader:
         self._id_rules = id_rules
         self._counters = counters
         self._layout = layout
-        self._failure: Exception | None = None  # of a decoder in this batch, for a reason outside the record
+        self._decoder_error: Exception | None = None  # in this batch, for a reason outside the record
         self._id_location = f"header {ID_HEADER}"
         self._type_location = f"header {TYPE_HEADER}"
         if layout is not None:
@@ -100,10 +100,10 @@ class EventReader:
         """
         handlers = self._routes.by_type
         new = Event.__new__
-        usual_type = TYPE_HEADER if self._layout is None else None
+        type_header = TYPE_HEADER if self._layout is None else None
         events: list[Event] = []
         batch = RecordBatch(messages, events, [])
-        self._failure = None
+        self._decoder_error = None
         next_headers = map(Message.headers, messages).__next__  # see `ask_headers`; this costs less
         for index, message in enumerate(messages):
             try:
@@ -113,22 +113,22 @@ class EventReader:
                 headers = None
             # Fast path for native outbox records. It is inlined because it runs for every event.
             if headers.__class__ is list and len(headers) > 1:
-                (first, text) = headers[0]
+                (first, id_text) = headers[0]
                 (second, raw_type) = headers[1]
-                route = handlers.get(raw_type) if second == usual_type and first == ID_HEADER else None
-                if route is not None and text.__class__ is bytes and len(text) == 36:
+                route = handlers.get(raw_type) if second == type_header and first == ID_HEADER else None
+                if route is not None and id_text.__class__ is bytes and len(id_text) == 36:
                     event = new(Event)
                     event.message = message
                     event._index = index
-                    event._packed_id = packed = packed_uuid(text)
+                    event._packed_id = packed = packed_uuid(id_text)
                     event._route = route
                     if packed > NIL:
                         events.append(event)
                         continue
-                elif route is None and second == usual_type and self._is_unhandled(raw_type):
+                elif route is None and second == type_header and self._is_unhandled(raw_type):
                     batch.unhandled.append((index, raw_type))
                     continue
-            self._read_other(batch, index)
+            self._read_slow_path(batch, index)
         if not self._typed:
             self._require_types(batch)
         return batch
@@ -173,7 +173,7 @@ class EventReader:
     def _is_unhandled(self, raw_type: bytes | None) -> bool:
         return self._typed and unless_blank(raw_type) is not None and self._routes.find(raw_type) is None
 
-    def _read_other(self, batch: RecordBatch, index: int) -> None:
+    def _read_slow_path(self, batch: RecordBatch, index: int) -> None:
         if self._layout is not None and self._layout.holds_no_event(batch.records[index].value()):
             return
         event = self._identified(batch.records[index])
@@ -208,12 +208,12 @@ class EventReader:
         if self._layout is None:
             return Event._from_message(message, self._id_rules)
         event = MappedEvent(message, self._layout)
-        if self._failure is None:
+        if self._decoder_error is None:
             event.identify(self._id_rules)
             if not isinstance(event.error, Reject):
-                self._failure = event.error
+                self._decoder_error = event.error
         else:
-            event.fail(self._failure, self._id_rules)
+            event.fail(self._decoder_error, self._id_rules)
         return event
 
     def _has_type(self, event: Event) -> bool:

@@ -112,7 +112,7 @@ class GroupMember:
         # Without a logger the client writes to stderr, in a format of its own.
         self._settings = {"logger": log} | settings | {"on_commit": self._on_commit}
         self._client: Consumer | None = None
-        self._changed: list[Partition] = []
+        self._changed: list[Partition] = []  # see `changed_partitions`
         self._paused: set[Partition] = set()
         self._paused_before: set[Partition] = set()  # every partition that was ever paused
         self._to_resume: set[Partition] = set()
@@ -179,7 +179,7 @@ class GroupMember:
             raise self._listing.unreachable(reason) from None
 
     def _rejoin(self) -> None:
-        """Replace the client: it cannot seek in a partition whose offset it has given up."""
+        """Replace the client: it cannot seek in a partition after Kafka has refused its offset there."""
         self._forget([*self._stored])
         self.close()
         self._rejoin_at = math.inf
@@ -199,25 +199,25 @@ class GroupMember:
             raise self._fatal
         if time.monotonic() >= self._rejoin_at:
             self._rejoin()
-        client = self._open_client()
+        client = self._require_client()
         self._pause_while_commits_stall(client)
         self._fetching = True
         first = client.poll(timeout)
         self._resume_assigned()
-        before = len(self._changed)
+        changes_before = len(self._changed)
         messages = client.consume(limit - 1, 0) if first is not None and limit > 1 else []
         # consume() leaves out records of revoked partitions; the record of poll() has to be checked here.
-        if first is not None and partition_of(first) not in self._changed[before:]:
+        if first is not None and partition_of(first) not in self._changed[changes_before:]:
             messages.insert(0, first)
         if any(error is not None for error in map(Message.error, messages)):
             messages = self._without_errors(messages)
         partitions: Any = zip(map(Message.topic, messages), map(Message.partition, messages), strict=True)
-        last = dict(zip(partitions, messages, strict=True))
-        self._unstored |= last
+        last_records = dict(zip(partitions, messages, strict=True))
+        self._unstored |= last_records
         self._fetching = False
-        if time.monotonic() >= self._next_check or any(topic in self._deleted for topic, _ in last):
+        if time.monotonic() >= self._next_check or any(topic in self._deleted for topic, _ in last_records):
             self._check_topics_and_offsets(client)
-        if last.keys() <= self._stored.keys():
+        if last_records.keys() <= self._stored.keys():
             return messages
         return [message for message in messages if partition_of(message) in self._stored]
 
@@ -229,13 +229,12 @@ class GroupMember:
             topics = self._listing.described(assigned or self._first_topics[:1], CHECK_SECONDS * 2)
             self._failed_checks = 0
             self._deleted = assigned - topics.keys()
-            changed = {
+            recreated = {
                 name for name in assigned & topics.keys() if topics[name][0] != self._offsets.topic_ids[name]
             }
-            self._rejoin_for([p for p in self._stored if p[0] in changed])
-            for partition in [
-                p for p in self._maybe_out_of_range if p[0] in topics and p not in self._unstored
-            ]:
+            self._rejoin_for([p for p in self._stored if p[0] in recreated])
+            to_check = [p for p in self._maybe_out_of_range if p[0] in topics and p not in self._unstored]
+            for partition in to_check:
                 refused = self._maybe_out_of_range[partition]
                 place = TopicPartition(*partition, self._stored[partition] if refused is None else refused)
                 if self._offsets.reset(client, place, refused=refused is not None):
@@ -268,6 +267,10 @@ class GroupMember:
                 state.pop(partition, None)
 
     def changed_partitions(self) -> list[Partition]:
+        """Return the partitions that were assigned, revoked or given up since the last call.
+
+        The caller must drop the records of theirs that earlier fetches returned.
+        """
         changed = self._changed
         self._changed = []
         return changed
@@ -286,14 +289,13 @@ class GroupMember:
             offset = message.offset() or 0
             if (last := self._unstored.get(partition)) is not None and last.offset() == offset:
                 del self._unstored[partition]
-            if partition not in self._stored or not self._store(
-                partition, offset + 1, message.leader_epoch()
-            ):
+            owned = partition in self._stored
+            if not owned or not self._store(partition, offset + 1, message.leader_epoch()):
                 self._counters.fenced += 1
 
     def _store(self, partition: Partition, offset: int, epoch: int | None) -> bool:
         try:
-            self._open_client().store_offsets(offsets=[self._offsets.marked(*partition, offset, epoch)])
+            self._require_client().store_offsets(offsets=[self._offsets.marked(*partition, offset, epoch)])
         except KafkaException as error:
             if error.args[0].code() != KafkaError._STATE:
                 raise
@@ -304,7 +306,7 @@ class GroupMember:
 
     def pause(self, wanted: Collection[Partition]) -> None:
         """Pause these partitions and resume all others. Resuming takes up to a second."""
-        client = self._open_client()
+        client = self._require_client()
         to_pause = [p for p in wanted if p not in self._paused]
         to_resume = [p for p in self._paused if p not in wanted]
         if to_pause:
@@ -320,7 +322,7 @@ class GroupMember:
         Uses the end offset reported by each partition's last fetch. Partitions that have not been fetched
         from yet are omitted.
         """
-        client = self._open_client()
+        client = self._require_client()
         behind = {}
         for position in client.position(client.assignment()):
             _, end = client.get_watermark_offsets(position, cached=True)
@@ -354,7 +356,7 @@ class GroupMember:
         if leaving.is_alive():
             log.warning("Kafka does not answer; this member leaves the group when its session times out")
 
-    def _open_client(self) -> Consumer:
+    def _require_client(self) -> Consumer:
         if self._client is None:
             raise Failed("the consumer is not connected to Kafka")
         return self._client
@@ -457,7 +459,7 @@ class GroupMember:
             self._resume({(p.topic, p.partition) for p in client.assignment()} - self._paused)
 
     def _resume(self, partitions: Collection[Partition]) -> None:
-        self._open_client().resume([TopicPartition(*p) for p in partitions])
+        self._require_client().resume([TopicPartition(*p) for p in partitions])
         # Pausing empties a partition's queue, which may have held the error about its offset.
         for partition in partitions:
             if partition in self._stored:

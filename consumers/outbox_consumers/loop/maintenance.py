@@ -120,6 +120,7 @@ class InboxMaintenance:
         )
         now = datetime.fromtimestamp(seconds, UTC)
         partitions = retention.partitions(conn, table) if owner else ()
+        # The shortest possible window shows, without asking Kafka, whether there can be anything to do.
         at_most = retention.plan(partitions, now, MARGIN, [self.consumer])
         days = days_to_create(at_most, partitions, now.date())
         if not (has_old_rows or days or at_most.drop):

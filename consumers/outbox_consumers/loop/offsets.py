@@ -1,7 +1,7 @@
 """Decide where a group member reads each partition, so that its offset never jumps unnoticed.
 
 The Kafka client never resets an offset (auto.offset.reset=error), and it does not notice that a topic was
-recreated (librdkafka#3255). Two records make up for that. Each committed offset has the id of its topic as
+recreated (librdkafka#3255). Two things make up for that. Each committed offset has the id of its topic as
 metadata. The table `<inbox>_group` says where the group began, which counts if Kafka has no offset.
 """
 
@@ -29,7 +29,7 @@ log = logging.getLogger("outbox_consumers")
 Start: TypeAlias = Literal["earliest", "latest"]
 
 REQUEST_SECONDS: Final = 10.0
-_MARK: Final = "topic_id="
+_TOPIC_ID_PREFIX: Final = "topic_id="
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,12 +95,13 @@ class Offsets:
         return moves
 
     def marked(self, topic: str, partition: int, offset: int, epoch: int | None = None) -> TopicPartition:
+        """Return an offset to commit, with the present id of its topic as metadata."""
         return with_topic_id(topic, partition, offset, self.topic_ids.get(topic, ""), epoch)
 
     def reset(self, client: Consumer, place: TopicPartition, *, refused: bool) -> bool:
         """Commit the first offset of a partition if `place` is not in its log; return whether it was done.
 
-        `refused` says that the client has given up this offset. Raises Stopped for records that expired
+        `refused` says that Kafka has refused a fetch at this offset. Raises Stopped for records that expired
         unread, unless the rules say to continue.
         """
         low, _ = watermarks(client, place.topic, place.partition, REQUEST_SECONDS)
@@ -129,6 +130,7 @@ class Offsets:
         return True
 
     def _add(self, client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> None:
+        """Store where the group begins in these topics: at their ends if `latest`, else at their starts."""
         starts = {
             name: [topic_id, [watermarks(client, name, n, REQUEST_SECONDS)[latest] for n in range(count)]]
             for name, (topic_id, count) in topics.items()
@@ -145,13 +147,15 @@ def with_topic_id(
     topic: str, partition: int, offset: int, topic_id: str, epoch: int | None = None
 ) -> TopicPartition:
     """Return an offset to commit, with the id of its topic as metadata."""
-    return TopicPartition(topic, partition, offset, _MARK + topic_id, -1 if epoch is None else epoch)
+    metadata = _TOPIC_ID_PREFIX + topic_id
+    return TopicPartition(topic, partition, offset, metadata, -1 if epoch is None else epoch)
 
 
 def is_committed_in(place: TopicPartition, topic_id: str) -> bool:
     """Return whether a group has an offset, and not one of an earlier topic with the same name."""
-    mark = place.metadata or ""  # other tools set an offset without it
-    return place.offset >= 0 and (mark == _MARK + topic_id or not mark.startswith(_MARK))
+    metadata = place.metadata or ""
+    names_a_topic = metadata.startswith(_TOPIC_ID_PREFIX)  # other tools set an offset without it
+    return place.offset >= 0 and (metadata == _TOPIC_ID_PREFIX + topic_id or not names_a_topic)
 
 
 def first_offset(began: Sequence[Any], topic_id: str, partition: int) -> int:

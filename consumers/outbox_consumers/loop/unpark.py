@@ -57,7 +57,7 @@ class Unparker:
         self._attempts = attempts
         self._routes = routes
         self._retry = retry
-        self._unfinished: list[ParkedEvent] = []  # attempts without a result that must not count as crashes
+        self._to_give_back: list[ParkedEvent] = []  # taken, without a result; must not count as crashes
 
     def take(self) -> TakenEvent | None:
         """Return the next parked event that is due, if any. Pass it to `handle`, and then to `conclude`."""
@@ -99,11 +99,11 @@ class Unparker:
         """Postpone an event whose attempt has failed, or make it a dead letter. Raises any other error."""
         if error is None:
             return
-        self._unfinished.append(taken.parked)
+        self._to_give_back.append(taken.parked)
         try:
             if isinstance(error, Exception) and not isinstance(error, Superseded):
                 self._apply_policy(taken, error)
-                self._unfinished.remove(taken.parked)
+                self._to_give_back.remove(taken.parked)
         finally:
             self._give_back()
 
@@ -147,10 +147,10 @@ class Unparker:
         self._tables.dead_letters.note_added(parked.event, history, error)
 
     def _give_back(self) -> None:
-        while self._unfinished:
+        while self._to_give_back:
             with self._bookkeeping.transaction() as transaction:
-                self._parked.give_back(transaction, self._unfinished[-1])
-            self._unfinished.pop()
+                self._parked.give_back(transaction, self._to_give_back[-1])
+            self._to_give_back.pop()
 
 
 def _raising(error: Exception) -> Route:
