@@ -86,7 +86,7 @@ class OutcomeGroup:
         )
 
     def restrict_to(self, existing: PositionSet) -> None:
-        """Give up the positions of rows that are gone, and remember their number."""
+        """Forget the positions of rows that are gone, and count those rows in `unlisted`."""
         self.unlisted += len(self.positions - existing)
         self.positions &= existing
 
@@ -230,7 +230,7 @@ class Checkpoint:
 
     @property
     def last_known(self) -> int:
-        """The highest position of which anything is known. A comparison may have been ahead of the steps."""
+        """The highest position of which anything is known. `compare` may have judged beyond `position`."""
         decided = (group.positions.last for group in self.groups if group.positions)
         return max([self.position, *decided, *(mark.position for mark in self.marks)])
 

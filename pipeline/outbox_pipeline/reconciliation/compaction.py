@@ -1,4 +1,4 @@
-"""Check on a compacted topic itself that publishing a missing row cannot take its key back.
+"""Check on a compacted topic itself that publishing a missing row cannot overwrite a newer record.
 
 A comparison calls a row superseded if a later row of its key was delivered. That row may be gone: pruned,
 deleted by the application, or written with `keep=False`. Its record is then the only evidence.
@@ -112,21 +112,24 @@ def _newest(
     reached = dict.fromkeys(unread, 0)
     for batches in kafka.read(unread, form, inf, messages=False) if unread else ():
         for at, batch in batches.items():
-            _note(batch, ranks(batch.ids) if batch.ids else {}, keys, newest, rowless[at])
+            _update_newest(batch, ranks(batch.ids) if batch.ids else {}, keys, newest, rowless[at])
             reached[at] = max(reached[at], batch.next_offset)
     if any(reached[at] < offsets.stop for at, offsets in unread.items()):
         raise Failed("could not be read to its end", where=f"topic {name}", remedy="run the command again")
     return newest
 
 
-def _note(
+def _update_newest(
     batch: RecordIds,
     ranks: Mapping[int, Rank],
     keys: Collection[bytes],
     newest: dict[bytes, Rank],
     rowless: set[bytes],
 ) -> None:
-    """Update `newest` by the next records of a partition. `rowless` are the keys that wait for a bound."""
+    """Update `newest` by the next records of a partition.
+
+    `rowless` holds the keys whose last record has no row. They get the rank of the next record that has one.
+    """
     for place, key in enumerate(batch.keys):
         rank = ranks.get(place)
         if rank is not None and rowless:

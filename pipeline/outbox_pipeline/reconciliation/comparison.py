@@ -54,9 +54,8 @@ class Comparison:
     _all: PositionSet
     checkpoint: Checkpoint  # of these rows alone
     found: PositionSet  # the rows whose records are on Kafka now
-    delivered_earlier: (
-        PositionSet  # the rows that the stored checkpoint has found, and whose records have expired since
-    )
+    # The rows that the stored checkpoint has found, and whose records have expired since.
+    delivered_earlier: PositionSet
     status: ReconciliationStatus
     duplicated: int  # records beyond the first of their row
     earliest: float | None  # when the oldest row occurred, in epoch seconds
@@ -248,14 +247,16 @@ class ComparisonRun:
             awaited = (checkpoint.in_flight & self._wanted) - self._delivered_earlier
             if not awaited - self._stored.positions(Outcome.MISSING):
                 break
-            if time.monotonic() >= deadline and (number >= REREADS or not self._was_overtaken(kafka, mark)):
+            if time.monotonic() >= deadline and (
+                number >= REREADS or not self._retention_overtook(kafka, mark)
+            ):
                 self._judge_passed(round_, mark)
                 break
         checkpoint.advance_compared_until()
         return self._result()
 
     def _judge_passed(self, round_: Round, mark: Mark) -> None:
-        """Judge the rows that the steps have seen the publisher pass, though it confirms nothing now."""
+        """Judge the rows that the stored checkpoint has decided, even if the slot is behind them now."""
         if self._rows.state.always:  # otherwise a writer may just have filled such a position
             passed = Mark(at=0.0, confirmed=[], ends={}, position=self._stored.decided, writers=[], lsn=0)
             self._checkpoint.marks = [passed, mark]
@@ -286,6 +287,7 @@ class ComparisonRun:
             for name in mark.ends
             for number, partition in enumerate(topics[name].partitions)
         }
+        # The offset at which the first reading begins in each partition; 0 if it skips nothing.
         skipped = {name: [0] * len(ends) for name, ends in mark.ends.items()}
         offsets = round_.kafka.offsets_at(progress, self._earliest - MARGIN_SECONDS)
         for (name, number), offset in offsets.items():
@@ -301,7 +303,7 @@ class ComparisonRun:
             if again.offset >= skipped[name][number] and not partition.expired_position:
                 again.offset = max(again.offset, partition.offset)
 
-    def _was_overtaken(self, kafka: Topics, mark: Mark) -> bool:
+    def _retention_overtook(self, kafka: Topics, mark: Mark) -> bool:
         """Return whether retention has removed records while they were about to be read."""
         topics = self._checkpoint.topics
         unfinished = [name for name in mark.ends if not self._checkpoint.has_read(name, mark)]
@@ -332,7 +334,11 @@ class ComparisonRun:
         return gone
 
     def _missed_before(self, name: str) -> PositionSet:
-        """Return the rows of a topic that the stored checkpoint has missed while Kafka still had more."""
+        """Return the rows of a topic that are missing, though this comparison alone cannot tell.
+
+        Either the stored checkpoint calls them missing, or they seem expired although it has read all the
+        records that are gone by now without finding theirs.
+        """
         checkpoint, stored = self._checkpoint, self._stored
         rows = self._by_topic[name]
         topic = checkpoint.topics[name]

@@ -52,7 +52,7 @@ def _sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
         return f"the row at position {checkpoint.last_row.position} was changed or replaced"
     if fingerprint is None and _has_new_files(checkpoint.numbering, state.numbering):
         return "the table and its sequence were emptied or restored"
-    # Every other row takes a value of the sequence. PostgreSQL's count of rows can only be too low.
+    # Normally each row takes a value of the sequence. PostgreSQL's count of rows can only be too low.
     has_surplus = not checkpoint.relayed and state.inserted - last > checkpoint.surplus
     if has_surplus and state.inserted - rows.last_position() > checkpoint.surplus:
         return "rows were inserted at positions that had been passed"

@@ -71,7 +71,8 @@ class PartitionProgress:
             self.awaits_record = False
 
 
-def _own(partitions: Sequence[PartitionProgress], key: str | None) -> Sequence[PartitionProgress]:
+def _of_key(partitions: Sequence[PartitionProgress], key: str | None) -> Sequence[PartitionProgress]:
+    """Return the partition to which a key is sent, or all of them if the key does not tell."""
     if key is None or len(partitions) < 2:
         return partitions
     return (partitions[_partition_of(key.encode(), len(partitions))],)
@@ -85,7 +86,7 @@ def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[Row
         if any(
             number <= partition.expired_position
             and (occurred_at is None or occurred_at < partition.expired_before)
-            for partition in _own(partitions, key)
+            for partition in _of_key(partitions, key)
         )
     )
 
@@ -102,7 +103,7 @@ def expired_by_now(
     anywhere = min(latest, retained_since)
 
     def is_gone(row: RowPlace) -> bool:
-        own = [partition for partition in _own(partitions, row.key) if partition.expired_position]
+        own = [partition for partition in _of_key(partitions, row.key) if partition.expired_position]
         if row.occurred_at is None:
             return bool(own)
         limit = max([anywhere, *(partition.expired_before for partition in own if by_size)])

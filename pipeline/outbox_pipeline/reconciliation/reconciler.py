@@ -125,7 +125,7 @@ def stored_missing(conn: Connection, definition: Definition) -> int:
         Refused,
         MalformedCheckpoint,
     ):
-        return 0  # a step says why
+        return 0  # `Reconciler.step` reports the reason
 
 
 class Reconciler:
@@ -179,7 +179,7 @@ class Reconciler:
 
         with self._loaded() as rows:
             if self._blocker:
-                if self._checkpoint.started_over:  # the sign for it may be gone once the blocker is
+                if self._checkpoint.started_over:  # store it now: its cause may not show after the blocker
                     self._save(rows)
                 return self._status(rows)
             assert self._database is not None
@@ -242,7 +242,7 @@ class Reconciler:
                     return
 
     def count_without_row(self, *outcomes: Outcome) -> int:
-        """Count the events with these outcomes that no row stands for, so that no comparison sees them."""
+        """Count the events with these outcomes that have no row, and that `compare` therefore misses."""
         with self._loaded() as rows:
             positions = self._checkpoint.positions(*outcomes)
             gone = PositionSet() if self._blocker else positions - rows.existing(positions)
@@ -367,7 +367,10 @@ class Reconciler:
         return self._store and self._table_usable and "checkpoint" in state.writable
 
     def _save(self, rows: Rows) -> bool:
-        """Store the checkpoint if it has changed. Returns False if another process has stored one first."""
+        """Store the checkpoint if it has changed. Returns False if another process has stored one first.
+
+        True does not mean that it is stored: that also takes `_stores`, asked afterwards.
+        """
         if not self._stores(rows.state):
             return True
         document = stored_form.document(self._checkpoint)

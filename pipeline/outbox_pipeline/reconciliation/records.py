@@ -55,7 +55,7 @@ BATCH_RECORDS: Final = 20_000
 # How long to wait at the last stable offset for another producer's transaction to end.
 STABLE_SECONDS: Final = 1.0
 _UUID: Final = re.compile(rb"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
-_LEGAL: Final = re.compile(rf"(?!\.\.?$)[A-Za-z0-9._-]{{1,{record.MAX_TOPIC}}}")
+_LEGAL_TOPIC: Final = re.compile(rf"(?!\.\.?$)[A-Za-z0-9._-]{{1,{record.MAX_TOPIC}}}")
 # The client reconnects by itself, and it needs no ACL on its group, which it never joins.
 _HARMLESS: Final = (
     KafkaError._ALL_BROKERS_DOWN,
@@ -77,7 +77,7 @@ class RecordForm:
 
 @dataclass(slots=True)
 class RecordIds:
-    """Consecutive records of one partition. Records without a valid id are left out."""
+    """Consecutive records of one partition, or of several after `extend`. Only those with a valid id."""
 
     ids: list[bytes] = field(default_factory=list)
     keys: list[bytes] = field(default_factory=list)
@@ -161,7 +161,7 @@ class KafkaClients(Topics):
         self._admin.client.poll(0)
         self._admin.reasons.clear()
         self._offsets.forget_reasons()
-        legal = [name for name in names if _LEGAL.fullmatch(name)]
+        legal = [name for name in names if _LEGAL_TOPIC.fullmatch(name)]
         try:
             described = topics.describe(self._admin, legal, time_limits.KAFKA_OFFSETS)
         except AccessDenied:
@@ -232,9 +232,9 @@ class KafkaClients(Topics):
                 if now > heard + time_limits.ID_READER_SILENCE:
                     raise unreachable(self.servers, self._reasons)
                 stable = reading.at_end >= reading.ends.keys() and now > heard + STABLE_SECONDS
-                if stable or (
-                    now > deadline and (reading.started or now > deadline + time_limits.KAFKA_OFFSETS)
-                ):
+                # Until its first message, a reading gets extra time.
+                late = now > deadline and (reading.started or now > deadline + time_limits.KAFKA_OFFSETS)
+                if stable or late:
                     break
                 if reading.count >= BATCH_RECORDS or (messages and reading.count):
                     yield reading.batches()
@@ -281,7 +281,10 @@ class _Reading:
     """One pass over some partitions. `ends` holds those that are not finished."""
 
     def __init__(self, consumer: Consumer, ends: dict[Partition, int], form: RecordForm, keep: bool) -> None:
-        self._consumer, self.ends, self._form, self._keep = consumer, ends, form, keep
+        self._consumer = consumer
+        self.ends = ends
+        self._form = form
+        self._keep_messages = keep
         self._batches: defaultdict[Partition, RecordIds] = defaultdict(RecordIds)
         self._reached: dict[Partition, int] = {}
         self.at_end: set[Partition] = set()
@@ -303,11 +306,16 @@ class _Reading:
         for topic, of_topic in groupby(good, Message.topic):
             for partition, run in groupby(of_topic, Message.partition):
                 records[topic, partition] += run
-        for at, some in records.items():
-            end, following = self.ends.get(at, 0), (some[-1].offset() or 0) + 1
-            self._reached[at] = max(following, self._reached.get(at, 0))
-            self._add(at, some if following <= end else [one for one in some if (one.offset() or 0) < end])
-        self.count, self.started = self.count + len(messages), True
+        for at, received in records.items():
+            end = self.ends.get(at, 0)
+            next_offset = (received[-1].offset() or 0) + 1
+            self._reached[at] = max(next_offset, self._reached.get(at, 0))
+            in_range = received
+            if next_offset > end:
+                in_range = [message for message in received if (message.offset() or 0) < end]
+            self._add(at, in_range)
+        self.count += len(messages)
+        self.started = True
         return failures
 
     def _add(self, at: Partition, messages: Sequence[Message]) -> None:
@@ -340,7 +348,8 @@ class _Reading:
                 kept.append(message)
                 if form.dated:
                     batch.dates.append(_date_header(message, form.names))
-            if not self._keep:  # held any longer, the headers cost a third of the time in garbage collection
+            # Held any longer, the headers cost a third of the time in garbage collection.
+            if not self._keep_messages:
                 give_up_headers(message)
         keys: list[Any] = [message.key() or b"" for message in kept]
         batch.keys += keys if form.key is Encoding.PLAIN else map(unwrapped, keys)
@@ -348,7 +357,7 @@ class _Reading:
         if form.payloads:
             values: list[Any] = [message.value() for message in kept]
             batch.digests += (sha256(value).digest() if value else b"" for value in values)
-        if self._keep:
+        if self._keep_messages:
             batch.messages += kept
 
     def finish_partitions(self) -> None:
@@ -361,5 +370,8 @@ class _Reading:
         self._reached.clear()
 
     def batches(self) -> Batches:
-        found, self._batches, self.count = self._batches, defaultdict(RecordIds), 0
-        return found
+        """Return the records taken since the last call."""
+        batches = self._batches
+        self._batches = defaultdict(RecordIds)
+        self.count = 0
+        return batches

@@ -146,7 +146,7 @@ def attempts_until(
         yield
 
 
-def _ahead(reading: Iterator[Batches]) -> Generator[Batches, None, None]:
+def _read_ahead(reading: Iterator[Batches]) -> Generator[Batches, None, None]:
     """Read the next records in a thread, while PostgreSQL looks for the rows of the last ones."""
     with ThreadPoolExecutor(1) as thread:
         following = thread.submit(next, reading, None)
@@ -157,7 +157,10 @@ def _ahead(reading: Iterator[Batches]) -> Generator[Batches, None, None]:
 
 @dataclass(slots=True)
 class Round:
-    """The steps of one round. Each leaves `checkpoint` true if it fails or runs out of time."""
+    """The phases of one round. `checkpoint` stays correct if one of them fails or runs out of time.
+
+    `Reconciler.step` and `compare` each take one or more rounds.
+    """
 
     definition: Definition
     routing: Routing
@@ -200,7 +203,11 @@ class Round:
         return not self.definition.has_kafka or self.rows.is_relayed()
 
     def confirmed(self, lock_holder: int | None) -> list[int]:
-        """Return `Mark.confirmed`. A command that changes the pipeline moves slots before it publishes."""
+        """Return the LSN that each shard's slot has confirmed, or none if the slots prove nothing now.
+
+        That is so with a relay, and while another session holds the pipeline's lock: a command that changes
+        the pipeline moves slots before it publishes.
+        """
         state = self.rows.state
         if self.checkpoint.relayed or state.changed_by not in (None, lock_holder):
             return []
@@ -300,7 +307,7 @@ class Round:
         if not unread:
             return
         reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=self.with_messages)
-        with closing(reading), closing(_ahead(reading) if self.on_batch else reading) as arriving:
+        with closing(reading), closing(_read_ahead(reading) if self.on_batch else reading) as arriving:
             for batches in arriving:
                 self._match(batches)
                 if not self._needs_records():
@@ -339,9 +346,9 @@ class Round:
         """Find the rows of these records, then note that the records have been read."""
         by_topic: defaultdict[str, RecordIds] = defaultdict(RecordIds)
         for partition, batch in batches.items():
-            self._note_oldest(partition, batch)
+            self._note_oldest_time(partition, batch)
             if not self.rows.has_times:
-                self._note_order(partition, batch)
+                self._note_oldest_rows(partition, batch)
             name, _ = partition
             by_topic[name].extend(batch)
         for name, batch in by_topic.items():
@@ -377,7 +384,7 @@ class Round:
             return matches, PositionSet()
         return without_older(matches, batch.times, self.routing.skew, self.checkpoint.restarted_at)
 
-    def _note_oldest(self, at: Partition, batch: RecordIds) -> None:
+    def _note_oldest_time(self, at: Partition, batch: RecordIds) -> None:
         """Learn from the oldest records that are left which rows can have lost theirs."""
         partition = self._progress(at)
         if batch.first_time is None or (partition.offset and not partition.awaits_record):
@@ -394,7 +401,7 @@ class Round:
         if partition.awaits_record and self.rows.has_times:
             partition.note_oldest_record(oldest)
 
-    def _note_order(self, partition: Partition, batch: RecordIds) -> None:
+    def _note_oldest_rows(self, partition: Partition, batch: RecordIds) -> None:
         """Where rows have no time, take the rows of the oldest records for the limit of what has expired."""
         name, _ = partition
         progress = self._progress(partition)
@@ -404,13 +411,13 @@ class Round:
             return
         matches, _ = self._rows_of(name, batch, (-EVERYTHING, self.checkpoint.position))
         times = [batch.times[place] for place in matches.places]
-        oldest = list(zip(times, matches.numbers, strict=True))
+        found = list(zip(times, matches.numbers, strict=True))
         if progress.awaits_record:
-            progress.note_oldest_rows(oldest)
+            progress.note_oldest_rows(found)
         for other in emptied:
             if not other.awaits_record:  # it has lost only what is older than the retention
                 limit = other.expired_before * 1000
-                other.note_oldest_rows([(written, number) for written, number in oldest if written >= limit])
+                other.note_oldest_rows([(written, number) for written, number in found if written >= limit])
 
     def judge(self, target: Mark) -> None:
         """Decide the rows whose records would have been read by now."""
@@ -425,9 +432,8 @@ class Round:
             in_flight_before = len(checkpoint.in_flight)
             due, gone = self._due(part, target)
             # A partition may have grown again to exactly the offset up to which it was read.
-            if self._start_over_if_truncated(
-                [partition for name in due for partition in self._partitions(name)]
-            ):
+            partitions = [partition for name in due for partition in self._partitions(name)]
+            if self._start_over_if_truncated(partitions):
                 return
             for name, rows in due.items():
                 self._decide(name, rows)
@@ -445,9 +451,8 @@ class Round:
         """Stop looking for the records of dead letters, which are reported as such."""
         if unresolved := self.checkpoint.unresolved:
             dead = self.rows.dead_letters() & unresolved
-            self.checkpoint.clear_outcome(
-                dead - self.rows.existing(dead)
-            )  # another row may have taken the position
+            reused = self.rows.existing(dead)  # another row may have taken the position
+            self.checkpoint.clear_outcome(dead - reused)
 
     def _note_newly_superseded(self) -> None:
         """Decide missing rows again in the topics in which this round has found records."""
@@ -476,7 +481,7 @@ class Round:
         self.checkpoint.set_outcome(Outcome.UNKNOWN, name, REMOVED_EARLY, early, self.rows.state.at)
 
     def _within_retention(self, name: str, rows: PositionSet) -> PositionSet:
-        """Return the rows whose records only a person can have removed, by hand or by a former retention."""
+        """Return the rows that are too young for the topic's present retention to explain their loss."""
         partitions = self.checkpoint.topics[name].partitions
         if not rows or any(partition.without_ids for partition in partitions):
             return PositionSet()
@@ -487,7 +492,7 @@ class Round:
         return PositionSet.of(row.number for row in places if (row.occurred_at or 0.0) > since)
 
     def note_written_off(self, name: str, rows: PositionSet) -> PositionSet:
-        """Give that outcome to those of a topic's rows that are written off, and return them."""
+        """Set WRITTEN_OFF for those of a topic's rows that the write-off table lists, and return them."""
         by_reason = self.rows.written_off(rows)
         for reason, written_off in by_reason.items():
             self.checkpoint.set_outcome(Outcome.WRITTEN_OFF, name, reason, written_off, self.rows.state.at)
