@@ -165,7 +165,7 @@ def test_from_the_warning_to_the_retry(broker: Stack, database: Database, tmp_pa
         assert [event_id for event_id in ids if event_id not in listed] == []
 
         admin = AdminBrowser(stack.enter_context(browser_tab()))
-        admin.tab.emulate(1280, "light")
+        admin.tab.emulate(1440, "light")
         admin.log_in(str(shop.base_url.join("/admin/")), "ada", "secret")
         admin.follow(".model-deadletter a")
         assert sorted(admin.texts("#result_list small")) == ids
