@@ -551,7 +551,7 @@ def topic_name_collides(p: OperatedPipeline, follow: Follow) -> None:
     p.run("dead-letters", "outbox", "discard", "--all", "--yes")
 
 
-@case("relay_dead_letters", RELAYED, Mode.RELAY, person="raises the topic's limit, and requeues the events")
+@case("relay_dead_letters", RELAYED, Mode.RELAY, person="raises the topic's limit, and retries the events")
 def rows_above_the_topics_limit(p: OperatedPipeline, follow: Follow) -> None:
     limit_topic(p, 10_000)
     write_large(p)

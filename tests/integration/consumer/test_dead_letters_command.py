@@ -1,4 +1,4 @@
-"""`outboxctl dead-letters`: list, show, redrive, discard, with filters and without surprises."""
+"""`outboxctl dead-letters`: list, show, retry, discard, with filters and without surprises."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_discard_asks_for_confirmation_or_needs_an_option(bench: Bench, letters:
     assert letters.ids() == [two]
 
 
-def test_a_redriven_letter_is_handled_by_the_running_consumer(bench: Bench, letters: Letters) -> None:
+def test_a_retried_letter_is_handled_by_the_running_consumer(bench: Bench, letters: Letters) -> None:
     event_id = add_letter(bench, key="k")
     bench.sent.append(uuid.UUID(event_id))
     with running(bench.applying()) as app:

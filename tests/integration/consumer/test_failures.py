@@ -90,7 +90,7 @@ def test_a_rejected_event_is_a_dead_letter_at_once_and_a_duplicate_later(bench: 
     assert bench.effects() == []
 
 
-def test_redriven_letters_are_handled_in_order_and_once(bench: Bench) -> None:
+def test_retried_letters_are_handled_in_order_and_once(bench: Bench) -> None:
     broken = Broken(0, 1, 2)
     for n in range(4):
         bench.send({"n": n}, key="k")
@@ -112,7 +112,7 @@ def test_redriven_letters_are_handled_in_order_and_once(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_redriven_letter_that_still_fails_comes_back(bench: Bench) -> None:
+def test_a_retried_letter_that_still_fails_comes_back(bench: Bench) -> None:
     broken = Broken(0)
     bench.send({"n": 0})
     bench.flush()

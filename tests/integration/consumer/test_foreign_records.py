@@ -118,7 +118,7 @@ def first_of(bench: Bench, topic: str) -> Message:
     return message
 
 
-def test_a_redriven_one_comes_back_with_its_id(bench: Bench) -> None:
+def test_a_retried_one_comes_back_with_its_id(bench: Bench) -> None:
     write(bench, event(1, (NOT_UTF8, b"x")))
     with running(bench.applying()) as app:
         until(lambda: app.counters.dead_letters == 1)
@@ -172,7 +172,7 @@ def test_a_durable_inbox_continues_behind_it(bench: Bench) -> None:
     assert letters(bench)[0]["error"] == UNREADABLE
 
 
-def test_a_redriven_letter_with_a_long_key_waits_in_the_queue_of_its_key(bench: Bench) -> None:
+def test_a_retried_letter_with_a_long_key_waits_in_the_queue_of_its_key(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")

@@ -129,7 +129,7 @@ def test_an_id_that_identifies_nothing_is_no_id(
     assert len([r for r in caplog.records if "has no id (header id)" in r.message]) == 1
 
 
-def test_a_redriven_dead_letter_keeps_its_id(bench: Bench) -> None:
+def test_a_retried_dead_letter_keeps_its_id(bench: Bench) -> None:
     """It is kept in the table: what would be derived today does not matter."""
     ids: list[UUID] = []
     mended: list[bool] = []

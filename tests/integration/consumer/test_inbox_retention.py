@@ -201,7 +201,7 @@ def test_a_running_consumer_knows_at_once_what_was_forgotten(bench: Bench) -> No
 
 
 def test_the_id_of_a_dead_letter_does_not_expire(bench: Bench) -> None:
-    """It may be redriven at any time, and is then an event that was handled today."""
+    """It may be retried at any time, and is then an event that was handled today."""
     dead = bench.send({}, kind="Unknown", id=uuid4())
     bench.send({"n": 1}, id=uuid4())
     bench.flush()

@@ -165,7 +165,7 @@ class Model(RuleBasedStateMachine):
             self.set_fault(picked[0].parked[0], fault)
 
     @rule(choice=CHOICE, fault=FAULTS)
-    def redrive(self, choice: int, fault: str) -> None:
+    def retry_dead_letter(self, choice: int, fault: str) -> None:
         if picked := self.pick("dead", choice):
             aggregate, number = picked
             self.set_fault(number, fault)
@@ -250,8 +250,8 @@ def test_every_step_of_the_model_once(bench: Bench, members: Members) -> None:
     Model.bench, Model.members = bench, members
     model = Model()
     model.begin(["reject", "reject", "fail at commit", "fail", ""])
-    model.redrive(1, "fail")
-    model.redrive(0, "")
+    model.retry_dead_letter(1, "fail")
+    model.retry_dead_letter(0, "")
     model.rebalance()
     model.replay()
     model.crash([(1, "fail"), (1, ""), (2, "")])

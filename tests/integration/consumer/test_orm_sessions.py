@@ -71,7 +71,7 @@ def working(bench: Bench, durable: DurableInbox) -> Iterator[None]:
 
 
 @pytest.mark.sampled(every=3)
-def test_lost_connections_deadlocks_and_redrives_repeat_no_effect(bench: Bench, orm: Orm) -> None:
+def test_lost_connections_deadlocks_and_retries_repeat_no_effect(bench: Bench, orm: Orm) -> None:
     """One attempt is all that an event has, so neither of the first two may count as one."""
     app = app_of(bench, orm.sessions)
     faults = [END_ME] * 3 + ["DO $$ BEGIN RAISE deadlock_detected; END $$"] * 2

@@ -74,7 +74,7 @@ def test_an_event_that_fails_at_commit_is_not_overtaken(bench: Bench) -> None:
     assert bench.effects() == [1, 2, 3]
 
 
-def test_redriven_events_go_first_and_keep_their_order_when_they_die_again(bench: Bench) -> None:
+def test_retried_events_go_first_and_keep_their_order_when_they_die_again(bench: Bench) -> None:
     faults = {1: Reject("no"), 2: Reject("no"), 3: LookupError()}
     with running(parking(bench, faults, retry=RetryStrategy(wait=3600, exponential_wait=0))) as app:
         send(bench, 1, 2, 3, 4)

@@ -1,4 +1,4 @@
-"""Consumers of other outboxes' records: each event once, also after parking, a dead letter and a redrive."""
+"""Consumers of other outboxes' records: each event once, also after parking, a dead letter and a retry."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ def placed(number: int, key: str = "a") -> bytes:
     return json.dumps({"id": number, "type": "Placed", "of": key, "v": 2, "body": {"n": number}}).encode()
 
 
-def redrive(bench: Bench, *selection: str) -> None:
+def retry(bench: Bench, *selection: str) -> None:
     assert cli.run(["dead-letters", "retry", "--dsn", from_file(bench.dsn), *selection], Interruption()) == 0
 
 
-def test_events_keep_their_fields_and_order_when_parked_and_redriven(bench: Bench) -> None:
+def test_events_keep_their_fields_and_order_when_parked_and_retried(bench: Bench) -> None:
     app = bench.app(record=IN_VALUE)
     errors = {10: RuntimeError("later"), 30: Reject("no")}
     app.upcast("Placed", from_version=2)(lambda data: {"n": data["n"] * 10})
@@ -76,20 +76,20 @@ def test_events_keep_their_fields_and_order_when_parked_and_redriven(bench: Benc
         until(lambda: bench.effects() == [40])
         errors.clear()
         until(lambda: app.counters.processed == 3)
-        redrive(bench, "--key", "b")
+        retry(bench, "--key", "b")
         until(lambda: app.counters.processed == 4)
     effects = bench.query("SELECT key, n FROM effect JOIN inbox USING (event_id) ORDER BY place")
     assert effects == [("c", 40), ("a", 10), ("a", 20), ("b", 30)]
 
 
-def test_records_that_could_not_be_read_are_identified_when_redriven(bench: Bench) -> None:
+def test_records_that_could_not_be_read_are_identified_when_retried(bench: Bench) -> None:
     send(bench, placed(1), b"#" + placed(1), b"#" + placed(2), b"#" + placed(2), b"never JSON")
     with running(bench.applying(record=IN_VALUE)) as app:
         until(lambda: app.counters.dead_letters == 4)
     repaired = RecordLayout(
         id="value:id", type="value:type", data="value:body", decode=lambda raw: json.loads(raw.lstrip(b"#"))
     )
-    redrive(bench, "--error", "not JSON")
+    retry(bench, "--error", "not JSON")
     with running(bench.applying(record=repaired)) as app:
         until(lambda: not bench.query("SELECT FROM inbox_job"))
     assert (bench.effects(), app.counters.duplicates) == ([1, 2], 2)
@@ -117,7 +117,7 @@ def test_a_durable_inbox_reads_its_layout_and_the_jobs_that_are_put(bench: Bench
         durable._new_worker("one", kill=False).run(lambda: bool(durable.dead(conn)))
         assert [(job.event.key, job.event.data) for job in durable.dead(conn)] == [("a", {"n": 2})]
         rejected.clear()
-        redrive(bench, "--key", "a")
+        retry(bench, "--key", "a")
         durable._new_worker("two", kill=False).run(lambda: durable.counters.done == 3)
     assert bench.query("SELECT key, n FROM effect ORDER BY n") == [("a", 1), ("a", 2), ("own", 3)]
 

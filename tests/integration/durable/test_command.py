@@ -1,4 +1,4 @@
-"""The command line for a durable inbox: run it, show its queue, redrive and discard its dead jobs."""
+"""The command line for a durable inbox: run it, show its queue, retry and discard its dead jobs."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ def durable_of(jobs_db: JobDatabase) -> DurableInbox:
     return durable
 
 
-def test_dead_jobs_are_listed_redriven_and_discarded(jobs_db: JobDatabase, program: Program) -> None:
+def test_dead_jobs_are_listed_retried_and_discarded(jobs_db: JobDatabase, program: Program) -> None:
     durable = durable_of(jobs_db)
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
         durable.put_many(
@@ -188,8 +188,8 @@ def test_dead_jobs_are_listed_redriven_and_discarded(jobs_db: JobDatabase, progr
     assert program.dead() == []
     assert len(jobs_db.effects()) == 7
     for key in ("k0", "k1"):
-        redriven = [n for n in jobs_db.effects(key) if n < 0]
-        assert redriven == sorted(redriven)
+        retried = [n for n in jobs_db.effects(key) if n < 0]
+        assert retried == sorted(retried)
 
 
 def test_dead_letters_and_dead_jobs_are_in_one_list(jobs_db: JobDatabase, program: Program) -> None:

@@ -89,7 +89,7 @@ def test_a_missing_slot_outranks_a_failed_task() -> None:
     assert "task_failed" in outranked(answer)
 
 
-def test_unreserved_is_the_rescue_window() -> None:
+def test_an_unreserved_slot_is_critical() -> None:
     sample = with_slot(down(), wal_status="unreserved", safe_wal_bytes=-2 * MIB, restart_lsn=WAL - 300 * MIB)
     answer = verdict(sample)
     assert (answer.key, answer.severity) == ("slot_unreserved", Severity.CRITICAL)
@@ -98,7 +98,7 @@ def test_unreserved_is_the_rescue_window() -> None:
     assert "connector_down" in outranked(answer)
 
 
-def test_extended_is_no_rescue_window() -> None:
+def test_an_extended_slot_is_not_unreserved() -> None:
     assert verdict(with_slot(HEALTHY, wal_status="extended")).key == "healthy"
 
 
