@@ -20,7 +20,7 @@ x-server: &server
 x-health: &health
   interval: 10s
   timeout: 5s
-  start_period: 3m
+  start_period: 10m  # for a busy machine; the first answer ends the wait
   start_interval: 1s
 
 services:
