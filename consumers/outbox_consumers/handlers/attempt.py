@@ -44,15 +44,15 @@ class Attempts:
         call: Call,
         route: Route,
         events: Sequence[Event],
-        record: OwnWork | None,
+        mark_done: OwnWork | None,
         *,
         before: OwnWork | None = None,
     ) -> None:
         """Call a handler with one event, or a batch handler with several. Returns once that is committed.
 
-        `record` runs after the handler, to write down that the event is done. `before` runs before it, and so
-        begins the transaction early. If the handler is asynchronous and `call` is not, this blocks while the
-        attempt runs in the event loop.
+        `mark_done` runs after the handler, to write down that the event is done. `before` runs before it, and
+        so begins the transaction early. If the handler is asynchronous and `call` is not, this blocks while
+        the attempt runs in the event loop.
 
         Any error is raised after a rollback: NoConnection for a lost connection, after which the commit may
         have happened, and HandlerCancelled if the call was cancelled.
@@ -60,30 +60,30 @@ class Attempts:
         context = self._context.copy()
         context.run(handled_event.set, None if route.batch_of else events[0])
         if call.asynchronous:
-            attempt = _returning_errors(self._in_middleware(call, route, events, record, before))
+            attempt = _returning_errors(self._in_middleware(call, route, events, mark_done, before))
             if error := await asyncio.create_task(attempt, name="outbox handler", context=context):
                 raise error
         elif route.asynchronous:
             self._executor.run_in_loop(
-                lambda task: self.make(task, route, events, record, before=before), call
+                lambda task: self.make(task, route, events, mark_done, before=before), call
             )
         else:
             try:
-                context.run(run_blocking, self._in_middleware(call, route, events, record, before))
+                context.run(run_blocking, self._in_middleware(call, route, events, mark_done, before))
             except FoundAsynchronous:
                 route.asynchronous = True
-                await self.make(call, route, events, record, before=before)
+                await self.make(call, route, events, mark_done, before=before)
 
     async def _in_middleware(
         self,
         call: Call,
         route: Route,
         events: Sequence[Event],
-        record: OwnWork | None,
+        mark_done: OwnWork | None,
         before: OwnWork | None,
     ) -> None:
         if not route.middleware:
-            await self._attempt(call, route, events, record, before, {})
+            await self._attempt(call, route, events, mark_done, before, {})
             return
         for event in events:
             event._route = route  # a middleware reads `event.data` as the handler does
@@ -91,9 +91,9 @@ class Attempts:
         stack = MiddlewareStack(attempt)
         try:
             if await _enter_middleware(stack, call, route, events):
-                skipped = await self._attempt(call, route, events, record, before, attempt._settings)
+                skipped = await self._attempt(call, route, events, mark_done, before, attempt._settings)
             else:
-                skipped = await self._attempt(call, None, events, record, before, {})
+                skipped = await self._attempt(call, None, events, mark_done, before, {})
         except BaseException as failure:
             error = await stack.leave(failure)
             for event in events:
@@ -108,7 +108,7 @@ class Attempts:
         call: Call,
         route: Route | None,
         events: Sequence[Event],
-        record: OwnWork | None,
+        mark_done: OwnWork | None,
         before: OwnWork | None,
         settings: Mapping[str, str],
     ) -> bool:
@@ -126,8 +126,8 @@ class Attempts:
                 if before is not None:
                     await before(transaction)
             transaction.verify()
-            if record is not None:
-                await record(transaction)
+            if mark_done is not None:
+                await mark_done(transaction)
             await transaction.commit()
         except BaseException as error:
             for event in events:

@@ -55,8 +55,8 @@ class RecordBatch:
     def before(self, index: int) -> RecordBatch:
         """Return the part of the batch that precedes the record at `index`."""
         events = [event for event in self.events if event._index < index]
-        unhandled = [(at, raw_type) for at, raw_type in self.unhandled if at < index]
-        untyped = [at for at in self.untyped if at < index]
+        unhandled = [(i, raw_type) for i, raw_type in self.unhandled if i < index]
+        untyped = [i for i in self.untyped if i < index]
         return RecordBatch(self.records[:index], events, untyped, unhandled)
 
 

@@ -236,8 +236,8 @@ class GroupMember:
             to_check = [p for p in self._maybe_out_of_range if p[0] in topics and p not in self._unstored]
             for partition in to_check:
                 refused = self._maybe_out_of_range[partition]
-                place = TopicPartition(*partition, self._stored[partition] if refused is None else refused)
-                if self._offsets.reset(client, place, refused=refused is not None):
+                current = TopicPartition(*partition, self._stored[partition] if refused is None else refused)
+                if self._offsets.reset(client, current, refused=refused is not None):
                     self._rejoin_for([partition])
                 self._maybe_out_of_range.pop(partition, None)
         except KafkaException as error:
@@ -250,9 +250,9 @@ class GroupMember:
         idle = [TopicPartition(*p) for p in self._stored if p not in self._unstored]
         if not idle:
             return
-        for place in client.position(idle):
-            if place.offset > self._stored[place.topic, place.partition]:
-                self._store((place.topic, place.partition), place.offset, place.leader_epoch)
+        for position in client.position(idle):
+            if position.offset > self._stored[position.topic, position.partition]:
+                self._store((position.topic, position.partition), position.offset, position.leader_epoch)
 
     def _rejoin_for(self, partitions: list[Partition], delay: float = 0.0) -> None:
         """Stop reading these partitions, and join the group again in `delay` seconds to position them."""
@@ -418,17 +418,17 @@ class GroupMember:
 
     def _set_start_offsets(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         self._forget([(p.topic, p.partition) for p in partitions])
-        moves = self._offsets.moves(client, self._listing, partitions)
-        places = {(p.topic, p.partition): p for p in (*partitions, *moves)}
-        self._stored |= {name: max(-1, place.offset) for name, place in places.items()}
-        if moves:
+        starts = self._offsets.start_offsets(client, self._listing, partitions)
+        assignment = {(p.topic, p.partition): p for p in (*partitions, *starts)}
+        self._stored |= {name: max(-1, assigned.offset) for name, assigned in assignment.items()}
+        if starts:
             if self._incremental:
-                client.incremental_assign(list(places.values()))
+                client.incremental_assign(list(assignment.values()))
             else:
-                client.assign(list(places.values()))
-            client.store_offsets(offsets=moves)  # committed later if the group is rebalancing now
+                client.assign(list(assignment.values()))
+            client.store_offsets(offsets=starts)  # committed later if the group is rebalancing now
             with suppress(KafkaException):
-                client.commit(offsets=moves, asynchronous=False)  # the client's own commits never go back
+                client.commit(offsets=starts, asynchronous=False)  # the client's own commits never go back
 
     def _on_revoke(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         # Also called for lost partitions, because neither callback reliably indicates the current owner.

@@ -21,10 +21,10 @@ log = logging.getLogger("outbox_consumers")
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """What the inbox knew of some events at a time of the monotonic clock."""
+    """What the inbox knew of some events. The ids are packed, as in `Event._packed_id`."""
 
-    at: float
-    duplicates: Set[bytes]  # ids
+    at: float  # time.monotonic(), just before the inbox was read
+    duplicates: Set[bytes]  # ids of events that are in the inbox, or stale and not accepted
     waiting: Set[bytes]  # ids of new events whose key has parked events
 
 
@@ -32,7 +32,8 @@ class Lookup:
 class InboxTables:
     """The tables of one consumer. No method leaves a transaction open.
 
-    `accepts_stale` is asked whether to handle a new event that may have been handled and forgotten.
+    `accepts_stale` is asked whether to handle a *stale* event: one that is not in the inbox, but so old that
+    its id may have been removed from there. To *claim* an event is to add its id to the inbox.
     """
 
     bookkeeping: BookkeepingConnection
@@ -99,7 +100,7 @@ class InboxTables:
 
     def count_handled(self, events: Sequence[Event]) -> None:
         """Count a committed attempt, on the thread that made it."""
-        count = len(events)  # a call within `+=` would let another thread in
+        count = len(events)  # not within `+=`: a call there lets threads switch, which loses counts
         self.counters.latencies.note(events, time.time())
         self.dead_letters.note_handled(count)
         self.counters.batches += 1

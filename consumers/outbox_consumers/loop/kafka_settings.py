@@ -41,7 +41,7 @@ _CLASSIC_ONLY: Final = (
     "group.protocol.type",
 )
 # Prefixes of the connection, TLS and authentication properties.
-_CONNECT: Final = (
+_CONNECTION_PREFIXES: Final = (
     "bootstrap.servers",
     "client.",
     "security.",
@@ -75,7 +75,8 @@ def defaults(batch_size: int) -> dict[str, Any]:
         "fetch.wait.max.ms": 100,
         "partition.assignment.strategy": "cooperative-sticky",
         # If the broker fails right after a subscription, librdkafka 2.16 joins the group only at the next
-        # refresh, by default five minutes later. The maximum age keeps its usual value.
+        # refresh, by default five minutes later. The maximum age would shrink with this interval, so it
+        # is set to its usual value.
         "topic.metadata.refresh.interval.ms": 30_000,
         "metadata.max.age.ms": 900_000,
     }
@@ -85,6 +86,8 @@ def checked(
     kafka: Mapping[str, Any], *, name: str, batch_size: int, patterns: bool = False
 ) -> dict[str, Any]:
     """Validate the caller's Kafka properties and return them merged with the default and fixed values.
+
+    `name` is the consumer's, and the default group.id. `patterns` says that it subscribes to a topic pattern.
 
     Raises RefusedSetting for a value that would lose, skip or repeat events, UsageError for one that cannot
     work.
@@ -96,7 +99,7 @@ def checked(
             where=f"Consumer({name!r})",
             remedy='pass kafka={"bootstrap.servers": "host:9092", ...}',
         )
-    _refuse(given, name)
+    _refuse_unsafe(given, name)
     if (refusal := kafka_refusals.find_problem(given)) is not None:
         raise UsageError(
             f"Kafka property {refusal.key} {refusal.problem}",
@@ -111,16 +114,17 @@ def checked(
     if given.get("group.protocol") == "consumer":
         del base["partition.assignment.strategy"]
     fixed = {key: value for key, (value, _) in _FIXED.items()}
-    wrapped = {key: quiet(key, given[key]) for key in _CALLBACKS if given.get(key)}
-    return base | given | fixed | {"auto.offset.reset": "error"} | wrapped  # see the module `offsets`
+    wrapped = {key: logging_errors(key, given[key]) for key in _CALLBACKS if given.get(key)}
+    no_reset = {"auto.offset.reset": "error"}  # the module `offsets` decides where to read instead
+    return base | given | fixed | no_reset | wrapped
 
 
 def connection_settings(kafka: Mapping[str, Any]) -> dict[str, Any]:
     """Return only the connection and authentication properties, for use by a producer or admin client."""
-    return {key: value for key, value in kafka.items() if key.startswith(_CONNECT)}
+    return {key: value for key, value in kafka.items() if key.startswith(_CONNECTION_PREFIXES)}
 
 
-def _refuse(given: Mapping[str, Any], name: str) -> None:
+def _refuse_unsafe(given: Mapping[str, Any], name: str) -> None:
     for key, (value, reason) in _FIXED.items():
         if key in given and str(given[key]).lower() != value:
             raise _refusal(
@@ -147,7 +151,7 @@ def _refusal(name: str, key: str, value: object, reason: str, remedy: str) -> Re
     return RefusedSetting(f"{key}={value}: {reason}", where=f"Consumer({name!r})", remedy=remedy)
 
 
-def quiet(name: str, callback: Callable[..., object]) -> Callable[..., None]:
+def logging_errors(name: str, callback: Callable[..., object]) -> Callable[..., None]:
     """Wrap a callback so that its exceptions are logged instead of propagating into the Kafka client.
 
     When a callback raises, the client discards the records that it was about to return. The consumer never
@@ -165,4 +169,5 @@ def quiet(name: str, callback: Callable[..., object]) -> Callable[..., None]:
 
 def poll_budget(settings: Mapping[str, Any]) -> float:
     """Return the maximum processing time between polls, in seconds: a third of max.poll.interval.ms."""
-    return float(settings.get("max.poll.interval.ms", MAX_POLL_INTERVAL_MS)) / 3000
+    milliseconds = float(settings.get("max.poll.interval.ms", MAX_POLL_INTERVAL_MS))
+    return milliseconds / (3 * 1000)

@@ -176,16 +176,18 @@ class InboxMaintenance:
         with a time in the future keeps records far beyond retention.ms.
         """
         described = listing.described(names, RETENTION_SECONDS)
-        partitions = [(name, number) for name, (_, count) in described.items() for number in range(count)]
+        partitions = [
+            (name, partition) for name, (_, count) in described.items() for partition in range(count)
+        ]
         # This client joins no group. The same request of AdminClient can crash the process.
         settings = connection_settings(self.kafka) | {"group.id": self.kafka["group.id"], "log_level": 0}
         with closing(confluent_kafka.Consumer(settings)) as client:
             oldest = offsets_at(client, partitions, 0)
             recent = offsets_at(client, partitions, int(moment.timestamp() * 1000))
-        for (topic, number), offset in oldest.items():
-            if offset >= 0 and offset != recent[topic, number]:
+        for (topic, partition), offset in oldest.items():
+            if offset >= 0 and offset != recent[topic, partition]:
                 raise Failed(
-                    f"{topic}/{number} still has records from before {moment:%Y-%m-%d}, "
+                    f"{topic}/{partition} still has records from before {moment:%Y-%m-%d}, "
                     "which its retention.ms should have removed",
                     remedy="set id_retention to more than the age of its oldest record",
                 )

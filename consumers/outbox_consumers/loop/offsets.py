@@ -62,55 +62,55 @@ class Offsets:
         new = listing.described([topic for topic in topics if topic not in self._starts], REQUEST_SECONDS)
         latest = known is None and self.rules.start == "latest"
         if latest and new:
-            places = [TopicPartition(name, n) for name, (_, count) in new.items() for n in range(count)]
-            latest = all(place.offset < 0 for place in committed(client, places))
+            partitions = [TopicPartition(name, n) for name, (_, count) in new.items() for n in range(count)]
+            latest = all(current.offset < 0 for current in committed(client, partitions))
         if new or known is None:
             self._add(client, new, latest=latest)
 
-    def moves(
+    def start_offsets(
         self, client: Consumer, listing: TopicListing, assigned: list[TopicPartition]
     ) -> list[TopicPartition]:
         """Return the start of each assigned partition that has no committed offset in its present topic."""
-        topics = listing.described({place.topic for place in assigned}, REQUEST_SECONDS)
+        topics = listing.described({current.topic for current in assigned}, REQUEST_SECONDS)
         self.topic_ids.update({name: topic_id for name, (topic_id, _) in topics.items()})
         if new := {name: topic for name, topic in topics.items() if name not in self._starts}:
             self._add(client, new, latest=False)
-        moves = []
+        starts = []
         recreated = set()
-        for place in committed(client, assigned):
-            if place.topic not in topics:
+        for current in committed(client, assigned):
+            if current.topic not in topics:
                 raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
-            topic_id = topics[place.topic][0]
-            began = self._starts[place.topic]
-            if is_committed_in(place, topic_id):
+            topic_id = topics[current.topic][0]
+            began = self._starts[current.topic]
+            if is_committed_in(current, topic_id):
                 continue
-            if place.offset >= 0 or topic_id != began[0]:
-                recreated.add(place.topic)
-            start = first_offset(began, topic_id, place.partition)
-            moves.append(self.marked(place.topic, place.partition, start))
+            if current.offset >= 0 or topic_id != began[0]:
+                recreated.add(current.topic)
+            start = first_offset(began, topic_id, current.partition)
+            starts.append(self.marked(current.topic, current.partition, start))
         for topic in recreated:
             log.warning(
                 "topic %s was recreated: reading it from its beginning; unread old records are lost", topic
             )
-        return moves
+        return starts
 
     def marked(self, topic: str, partition: int, offset: int, epoch: int | None = None) -> TopicPartition:
         """Return an offset to commit, with the present id of its topic as metadata."""
         return with_topic_id(topic, partition, offset, self.topic_ids.get(topic, ""), epoch)
 
-    def reset(self, client: Consumer, place: TopicPartition, *, refused: bool) -> bool:
-        """Commit the first offset of a partition if `place` is not in its log; return whether it was done.
+    def reset(self, client: Consumer, current: TopicPartition, *, refused: bool) -> bool:
+        """Commit a partition's first offset if `current` is not in its log; return whether it was done.
 
         `refused` says that Kafka has refused a fetch at this offset. Raises Stopped for records that expired
         unread, unless the rules say to continue.
         """
-        low, _ = watermarks(client, place.topic, place.partition, REQUEST_SECONDS)
-        name = f"{place.topic}/{place.partition}"
-        lost = low - place.offset if place.offset >= 0 else 0
+        low, _ = watermarks(client, current.topic, current.partition, REQUEST_SECONDS)
+        name = f"{current.topic}/{current.partition}"
+        lost = low - current.offset if current.offset >= 0 else 0
         if lost <= 0 and not refused:
             return False
         problem = (
-            f"Kafka has deleted offsets {place.offset} to {low - 1} of {name}, "
+            f"Kafka has deleted offsets {current.offset} to {low - 1} of {name}, "
             "which this group has not committed"
         )
         if lost > 0 and self.rules.expired == "stop":
@@ -119,7 +119,7 @@ class Offsets:
                 remedy='set the policy expired="continue" to go on without these records, '
                 "then publish their events again with outboxctl replay",
             )
-        first = [self.marked(place.topic, place.partition, low)]
+        first = [self.marked(current.topic, current.partition, low)]
         client.store_offsets(offsets=first)
         commit(client, first)
         if lost > 0:
@@ -151,11 +151,11 @@ def with_topic_id(
     return TopicPartition(topic, partition, offset, metadata, -1 if epoch is None else epoch)
 
 
-def is_committed_in(place: TopicPartition, topic_id: str) -> bool:
+def is_committed_in(current: TopicPartition, topic_id: str) -> bool:
     """Return whether a group has an offset, and not one of an earlier topic with the same name."""
-    metadata = place.metadata or ""
+    metadata = current.metadata or ""
     names_a_topic = metadata.startswith(_TOPIC_ID_PREFIX)  # other tools set an offset without it
-    return place.offset >= 0 and (metadata == _TOPIC_ID_PREFIX + topic_id or not names_a_topic)
+    return current.offset >= 0 and (metadata == _TOPIC_ID_PREFIX + topic_id or not names_a_topic)
 
 
 def first_offset(began: Sequence[Any], topic_id: str, partition: int) -> int:
@@ -168,23 +168,23 @@ def offsets_at(
     client: Consumer, partitions: Sequence[tuple[str, int]], milliseconds: int
 ) -> dict[tuple[str, int], int]:
     """Return the offset of each partition's first record from a time on; negative if there is none."""
-    asked = [TopicPartition(topic, number, milliseconds) for topic, number in partitions]
+    asked = [TopicPartition(topic, partition, milliseconds) for topic, partition in partitions]
     answers = _checked(client.offsets_for_times(asked, REQUEST_SECONDS))
-    return {(place.topic, place.partition): place.offset for place in answers}
+    return {(answer.topic, answer.partition): answer.offset for answer in answers}
 
 
-def committed(client: Consumer, places: list[TopicPartition]) -> Sequence[TopicPartition]:
+def committed(client: Consumer, partitions: list[TopicPartition]) -> Sequence[TopicPartition]:
     """Return the group's offsets, which are negative where it has none. Raises KafkaException."""
-    return _checked(client.committed(places, REQUEST_SECONDS))
+    return _checked(client.committed(partitions, REQUEST_SECONDS))
 
 
-def commit(client: Consumer, places: list[TopicPartition]) -> None:
+def commit(client: Consumer, offsets: list[TopicPartition]) -> None:
     """Commit offsets and wait for the broker's answer. Raises KafkaException."""
-    _checked(client.commit(offsets=places, asynchronous=False))
+    _checked(client.commit(offsets=offsets, asynchronous=False))
 
 
-def _checked(places: Sequence[TopicPartition]) -> Sequence[TopicPartition]:
-    for place in places:
-        if place.error is not None:
-            raise KafkaException(place.error)
-    return places
+def _checked(answers: Sequence[TopicPartition]) -> Sequence[TopicPartition]:
+    for answer in answers:
+        if answer.error is not None:
+            raise KafkaException(answer.error)
+    return answers

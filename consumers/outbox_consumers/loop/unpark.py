@@ -89,9 +89,9 @@ class Unparker:
                 transaction.send_with_commit(self._tables.inbox.claim_one(taken.event))
 
         try:
-            await self._attempts.make(call, taken.route, [taken.event], record=None, before=remove)
+            await self._attempts.make(call, taken.route, [taken.event], mark_done=None, before=remove)
         except psycopg.errors.ActiveSqlTransaction:  # to set an isolation level, the handler has to be first
-            await self._attempts.make(call, taken.route, [taken.event], record=remove)
+            await self._attempts.make(call, taken.route, [taken.event], mark_done=remove)
         self._tables.counters.unparked += 1
         self._tables.count_handled([taken.event])
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from outbox_consumers.errors import RefusedSetting, UsageError
-from outbox_consumers.loop.kafka_settings import checked, poll_budget, quiet
+from outbox_consumers.loop.kafka_settings import checked, logging_errors, poll_budget
 
 BROKER = {"bootstrap.servers": "h:1"}
 
@@ -79,7 +79,7 @@ def test_callbacks_never_raise_into_the_client(caplog: pytest.LogCaptureFixture)
 
     settings = checked(BROKER | {"stats_cb": broken}, name="billing", batch_size=1)
     settings["stats_cb"]("{}")
-    quiet("error_cb", broken)("x")
+    logging_errors("error_cb", broken)("x")
     assert "stats_cb raised" in caplog.text
 
 
