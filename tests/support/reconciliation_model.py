@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.record import partition_of
-from outbox_pipeline.reconciliation.expiry import RecordDigest, RowPlace
+from outbox_pipeline.reconciliation.expiry import RecordDigest, RowKeyAndTime
 from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import (
@@ -176,9 +176,9 @@ class ModelRows(Rows):
             numbers = PositionSet.of(row.position for row in rows)
             yield RowGroup(TOPIC, 0, False, numbers, len(rows), min(row.occurred_at for row in rows))
 
-    def places(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowPlace]:
+    def keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
         rows = (row for position, row in self.servers.rows.items() if position in numbers)
-        return (RowPlace(row.position, row.key, row.occurred_at) for row in rows)
+        return (RowKeyAndTime(row.position, row.key, row.occurred_at) for row in rows)
 
     def written_off(self, numbers: PositionSet) -> dict[str, PositionSet]:
         given_up = PositionSet.of(position for position, row in self.servers.rows.items() if row.written_off)
@@ -194,10 +194,10 @@ class ModelRows(Rows):
     ) -> Matches:
         matches = Matches([], [], [])
         rows = {(row.id, row.key.encode()): row for row in self.servers.rows.values()}
-        for place, identity in enumerate(zip(ids, keys, strict=True)):
+        for index, identity in enumerate(zip(ids, keys, strict=True)):
             if (row := rows.get(identity)) and span[0] <= row.position <= span[1]:
                 matches.numbers.append(row.position)
-                matches.places.append(place)
+                matches.record_indexes.append(index)
                 matches.occurred.append(row.occurred_at)
         return matches
 

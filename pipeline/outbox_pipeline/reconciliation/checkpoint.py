@@ -26,7 +26,7 @@ from outbox_pipeline.reconciliation.status import (
     ReconciliationStatus,
 )
 
-EVERYTHING: Final = 2**63 - 1  # beyond every position and every LSN
+MAX_BIGINT: Final = 2**63 - 1  # beyond every position and every LSN
 MAX_MARKS: Final = 24
 HOLE_POSITIONS: Final = 20_000  # how far back a row that fills a hole is noticed
 # Why a row is unknown.
@@ -158,17 +158,17 @@ class Checkpoint:
             topic.partitions = [PartitionProgress(partition.start) for partition in topic.partitions]
         self.started_over = why
 
-    def note_deleted_topic(self, name: str, rows: PositionSet, at: float) -> None:
-        """Call missing what a deleted topic had. `rows` are its rows that still exist."""
+    def note_deleted_topic(self, name: str, numbers: PositionSet, at: float) -> None:
+        """Call missing what a deleted topic had. `numbers` are those of its rows that still exist."""
         before = self.topics[name]
-        delivered = self.delivered_among(rows)
+        delivered = self.delivered_among(numbers)
         self.delivered = max(0, self.delivered - len(delivered))
         self.topics[name] = TopicProgress(routed=before.routed)
         for mark in self.marks:
             mark.ends.pop(name, None)
         self.set_outcome(Outcome.MISSING, name, f"topic {name} was deleted", delivered, at)
         records = sum(max(0, partition.offset - partition.start) for partition in before.partitions)
-        has_rows = bool(rows - self.in_flight)
+        has_rows = bool(numbers - self.in_flight)
         if records and not has_rows and self.numbering:  # a comparison has no numbering
             reason = f"topic {name} was deleted, and the outbox no longer has its rows"
             self.groups.append(OutcomeGroup(Outcome.MISSING, name, reason, at, unlisted=records))
@@ -217,7 +217,7 @@ class Checkpoint:
     def passed_position(self, confirmed: int) -> int:
         """Return the position up to which a slot that has confirmed this LSN will send no more rows."""
         settled = (mark for mark in self.marks if mark.lsn is not None and mark.lsn <= confirmed)
-        return max((mark.position for mark in settled), default=-EVERYTHING)
+        return max((mark.position for mark in settled), default=-MAX_BIGINT)
 
     def advance_compared_until(self) -> None:
         """Move `compared_until` to the newest mark whose rows are all decided, and drop older marks."""
@@ -241,42 +241,42 @@ class Checkpoint:
 
     # -- rows
 
-    def add_rows(self, rows: Mapping[str, PositionSet], position: int) -> None:
+    def add_rows(self, by_topic: Mapping[str, PositionSet], position: int) -> None:
         """Add all rows, by topic, between the checkpoint's position and `position`."""
-        for name in rows:
+        for name in by_topic:
             self.topics.setdefault(name, TopicProgress())
-        new = PositionSet.union(rows.values())
+        new = PositionSet.union(by_topic.values())
         self.deletions.positions += position - self.position
         self.deletions.rows += len(new)
         self.in_flight |= new - self.positions(*Outcome)
         self.position = position
 
-    def note_holes(self, after: int, rows: Mapping[str, PositionSet]) -> None:
+    def note_holes(self, after: int, by_topic: Mapping[str, PositionSet]) -> None:
         """Remember which positions above `after` were passed without a row, and forget the older ones."""
         oldest = self.position - HOLE_POSITIONS
         passed = PositionSet.of(range(max(after, oldest) + 1, self.position + 1))
-        self.holes = (self.holes - self.holes.up_to(oldest)) | (passed - PositionSet.union(rows.values()))
+        self.holes = (self.holes - self.holes.up_to(oldest)) | (passed - PositionSet.union(by_topic.values()))
 
-    def add_late_rows(self, rows: Mapping[str, PositionSet], lsn: int) -> None:
+    def add_late_rows(self, by_topic: Mapping[str, PositionSet], lsn: int) -> None:
         """Add rows that have appeared in `holes`. `lsn` must have been read after them."""
-        new = PositionSet.union(rows.values())
+        new = PositionSet.union(by_topic.values())
         self.late = [[position, end] for position, end in self.late if position in self.in_flight]
         self.late += [[position, lsn] for position in new]
         self.holes -= new
-        self.add_rows(rows, self.position)
+        self.add_rows(by_topic, self.position)
 
-    def delivered_among(self, rows: PositionSet) -> PositionSet:
+    def delivered_among(self, numbers: PositionSet) -> PositionSet:
         """Return those of these existing rows that are delivered."""
-        return rows.up_to(self.position) - self.in_flight - self.positions(*Outcome)
+        return numbers.up_to(self.position) - self.in_flight - self.positions(*Outcome)
 
     @property
     def unresolved(self) -> PositionSet:
         """The rows whose records are still looked for."""
         return self.in_flight | self.positions(*UNRESOLVED)
 
-    def note_found(self, rows: PositionSet) -> PositionSet:
-        """Note that the records of `rows` were read, and return the rows for which that is news."""
-        new = rows & self.unresolved
+    def note_found(self, numbers: PositionSet) -> PositionSet:
+        """Note that the records of these rows were read, and return the rows for which that is news."""
+        new = numbers & self.unresolved
         count = len(new.up_to(self.position))  # the others are found again once they are added
         self.delivered += count
         self.deletions.found += count
@@ -290,9 +290,9 @@ class Checkpoint:
             if group.topic == name and group.reason == why_elsewhere:
                 self.set_outcome(Outcome.MISSING, name, "", group.positions, at)
 
-    def advance(self, name: str, number: int, offset: int) -> None:
+    def advance(self, name: str, index: int, offset: int) -> None:
         """Note that a partition has been read up to `offset`."""
-        partition = self.topics[name].partitions[number]
+        partition = self.topics[name].partitions[index]
         self.deletions.offsets += max(0, offset - partition.offset)
         partition.offset = max(offset, partition.offset)
 
@@ -303,8 +303,8 @@ class Checkpoint:
         pairs = zip(mark.ends[name], self.topics[name].partitions, strict=False)
         return all(end <= partition.offset for end, partition in pairs)
 
-    def due_among(self, rows: PositionSet, name: str, shard: int, *, archived: bool) -> PositionSet:
-        """Return those of `rows` whose records would have been read by now if they had been published.
+    def due_among(self, numbers: PositionSet, name: str, shard: int, *, archived: bool) -> PositionSet:
+        """Return those of the rows whose records would have been read by now if they had been published.
 
         `archived` means that the relay had archived the rows before the target was taken.
         """
@@ -312,12 +312,12 @@ class Checkpoint:
         if target is None or not self.has_read(name, target):
             return PositionSet()
         if archived:
-            return rows
+            return numbers
         if shard >= len(target.confirmed):
             return PositionSet()
         confirmed = target.confirmed[shard]
         committed_later = PositionSet.of(position for position, lsn in self.late if lsn > confirmed)
-        return rows.up_to(self.passed_position(confirmed)) - committed_later
+        return numbers.up_to(self.passed_position(confirmed)) - committed_later
 
     def note_not_found(
         self, name: str, due: PositionSet, expired: PositionSet, at: float, why_elsewhere: str | None = None
@@ -334,23 +334,23 @@ class Checkpoint:
         else:
             self.set_outcome(Outcome.MISSING, name, "", due - expired, at)
 
-    def set_outcome(self, outcome: Outcome, topic: str, reason: str, rows: PositionSet, at: float) -> None:
+    def set_outcome(self, outcome: Outcome, topic: str, reason: str, numbers: PositionSet, at: float) -> None:
         """Give rows an outcome, in place of the one that they had."""
-        if not rows:
+        if not numbers:
             return
-        self.clear_outcome(rows)
+        self.clear_outcome(numbers)
         for group in self.groups:
             if (group.outcome, group.topic, group.reason) == (outcome, topic, reason):
-                group.positions |= rows
+                group.positions |= numbers
                 group.extended_at = at
                 return
-        self.groups.append(OutcomeGroup(outcome, topic, reason, at, rows))
+        self.groups.append(OutcomeGroup(outcome, topic, reason, at, numbers))
 
-    def clear_outcome(self, rows: PositionSet) -> None:
+    def clear_outcome(self, numbers: PositionSet) -> None:
         """Take rows out of `in_flight` and `groups`. Up to `position`, they then count as delivered."""
-        self.in_flight -= rows
+        self.in_flight -= numbers
         for group in self.groups:
-            group.positions -= rows
+            group.positions -= numbers
         self.groups = [group for group in self.groups if group.positions or group.unlisted]
 
     def write_off(self, outcomes: Collection[Outcome], reason: str, at: float) -> None:

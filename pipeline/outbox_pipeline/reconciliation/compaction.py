@@ -12,7 +12,7 @@ from math import inf
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed
-from outbox_pipeline.reconciliation.checkpoint import EVERYTHING
+from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm, RecordIds, Topics
 from outbox_pipeline.reconciliation.rounds import Routing, kafka_lender
@@ -89,7 +89,7 @@ def _session(conn: Connection, definition: Definition) -> Rows:
     shape = outbox_shape.read(conn, definition.outbox)
     rows = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
     count, numbers = 0, PositionSet()
-    for group in rows.groups(-EVERYTHING, EVERYTHING):
+    for group in rows.groups(-MAX_BIGINT, MAX_BIGINT):
         count += group.count
         numbers |= group.numbers
     return rows.if_renumbered(share_positions=count > len(numbers))
@@ -106,15 +106,15 @@ def _newest(
     """Return for each key with a record the highest rank that the row of its last record can have had."""
     state = kafka.describe([name])[name]
     spans = enumerate(map(range, state.starts, state.ends))
-    unread = {(name, number): offsets for number, offsets in spans if offsets}
+    unread = {(name, index): offsets for index, offsets in spans if offsets}
     newest: dict[bytes, Rank] = {}
-    rowless: dict[Partition, set[bytes]] = {at: set() for at in unread}
+    rowless: dict[Partition, set[bytes]] = {partition: set() for partition in unread}
     reached = dict.fromkeys(unread, 0)
     for batches in kafka.read(unread, form, inf, messages=False) if unread else ():
-        for at, batch in batches.items():
-            _update_newest(batch, ranks(batch.ids) if batch.ids else {}, keys, newest, rowless[at])
-            reached[at] = max(reached[at], batch.next_offset)
-    if any(reached[at] < offsets.stop for at, offsets in unread.items()):
+        for partition, batch in batches.items():
+            _update_newest(batch, ranks(batch.ids) if batch.ids else {}, keys, newest, rowless[partition])
+            reached[partition] = max(reached[partition], batch.next_offset)
+    if any(reached[partition] < offsets.stop for partition, offsets in unread.items()):
         raise Failed("could not be read to its end", where=f"topic {name}", remedy="run the command again")
     return newest
 
@@ -130,8 +130,8 @@ def _update_newest(
 
     `rowless` holds the keys whose last record has no row. They get the rank of the next record that has one.
     """
-    for place, key in enumerate(batch.keys):
-        rank = ranks.get(place)
+    for index, key in enumerate(batch.keys):
+        rank = ranks.get(index)
         if rank is not None and rowless:
             newest.update(dict.fromkeys(rowless, rank))
             rowless.clear()

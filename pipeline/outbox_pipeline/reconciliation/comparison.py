@@ -23,9 +23,9 @@ from outbox_connectors.record import time_text
 from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation import expiry
 from outbox_pipeline.reconciliation.checkpoint import (
-    EVERYTHING,
     EXPIRED_UNREAD,
     KEY_DELETED,
+    MAX_BIGINT,
     REMOVED_EARLY,
     Checkpoint,
     Mark,
@@ -38,6 +38,7 @@ from outbox_pipeline.reconciliation.rounds import Round, Routing, attempts_until
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.status import OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers.kafka.offset_reader import Partition
 from outbox_pipeline.servers.postgres import shard_layout
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape, beside_parameters
 
@@ -86,8 +87,8 @@ class Comparison:
         self.session(conn).write_off(numbers, reason)
         for group in list(self.checkpoint.groups):
             why = f"{reason} ({self._rows.state.role})"
-            rows = group.positions & numbers
-            self.checkpoint.set_outcome(Outcome.WRITTEN_OFF, group.topic, why, rows, self._rows.state.at)
+            of_group = group.positions & numbers
+            self.checkpoint.set_outcome(Outcome.WRITTEN_OFF, group.topic, why, of_group, self._rows.state.at)
 
     def update_checkpoint(self, reconciler: Reconciler) -> bool:
         """Bring the stored checkpoint into line with this result. Returns whether that is possible."""
@@ -175,7 +176,7 @@ class ComparisonRun:
         self._by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         count = 0
         times = []
-        for group in rows.groups(-EVERYTHING, EVERYTHING):
+        for group in rows.groups(-MAX_BIGINT, MAX_BIGINT):
             self._by_topic[group.topic] |= group.numbers
             count += group.count
             if group.earliest is not None:
@@ -192,7 +193,7 @@ class ComparisonRun:
 
     def select_older(self, before: float) -> None:
         """Judge only the rows from before an epoch time."""
-        groups = self._rows.groups(-EVERYTHING, EVERYTHING, before=before)
+        groups = self._rows.groups(-MAX_BIGINT, MAX_BIGINT, before=before)
         self._wanted = PositionSet.union(group.numbers for group in groups)
 
     def observe(self, on_records: OnRecords, other_topics: Iterable[str], *, messages: bool) -> None:
@@ -233,22 +234,22 @@ class ComparisonRun:
         )
         checkpoint.relayed = not final and round_.is_relayed()
         deadline = inf
-        for number, _ in enumerate(attempts_until(inf, send_heartbeat, lambda: not checkpoint.relayed)):
+        for attempt, _ in enumerate(attempts_until(inf, send_heartbeat, lambda: not checkpoint.relayed)):
             rows.refresh()
             rows.state = replace(rows.state, sequence=sequence)
             shards = self._definition.postgres.shards
-            confirmed = [EVERYTHING] * shards if final else round_.confirmed(lock_holder)
+            confirmed = [MAX_BIGINT] * shards if final else round_.confirmed(lock_holder)
             mark = Mark(
                 rows.state.at, confirmed, round_.ends(), checkpoint.position, writers=[], lsn=self._lsn
             )
             checkpoint.marks = [mark]
-            self._take_round(round_, mark, first=number == 0)
+            self._take_round(round_, mark, first=attempt == 0)
             deadline = min(deadline, time.monotonic() + wait)
             awaited = (checkpoint.in_flight & self._wanted) - self._delivered_earlier
             if not awaited - self._stored.positions(Outcome.MISSING):
                 break
             if time.monotonic() >= deadline and (
-                number >= REREADS or not self._retention_overtook(kafka, mark)
+                attempt >= REREADS or not self._retention_overtook(kafka, mark)
             ):
                 self._judge_passed(round_, mark)
                 break
@@ -265,43 +266,56 @@ class ComparisonRun:
     def _take_round(self, round_: Round, mark: Mark, *, first: bool) -> None:
         checkpoint = self._checkpoint
         if first and not self._on_records:
-            self._read_by_time(round_, mark)
+            self._read_recent_first(round_, mark)
         round_.read(mark)
         if checkpoint.unresolved & self._wanted:  # otherwise the reading may have ended early
             round_.judge(mark)
         if checkpoint.started_over:
             raise Failed(f"during the comparison, {checkpoint.started_over}", remedy="run the command again")
-        for name, rows in self._by_topic.items():
+        for name, numbers in self._by_topic.items():
             if first:
-                round_.note_written_off(name, rows & checkpoint.unresolved & self._wanted)
+                round_.note_written_off(name, numbers & checkpoint.unresolved & self._wanted)
             if checkpoint.has_read(name, mark):
-                self._delivered_earlier |= self._delivered_before(round_, name, rows & self._wanted)
+                self._delivered_earlier |= self._delivered_before(round_, name, numbers & self._wanted)
 
-    def _read_by_time(self, round_: Round, mark: Mark) -> None:
-        """Read from the time of the oldest row on, and then what lies before if rows are left."""
+    def _read_recent_first(self, round_: Round, mark: Mark) -> None:
+        """Read from the time of the oldest row on, and then the skipped records if rows are still unfound."""
         if self._earliest is None or not MARGIN_SECONDS < self._earliest < mark.at:
             return
         topics = self._checkpoint.topics
-        progress = {
-            (name, number): partition
+        first_reading = {
+            (name, index): progress
             for name in mark.ends
-            for number, partition in enumerate(topics[name].partitions)
+            for index, progress in enumerate(topics[name].partitions)
         }
         # The offset at which the first reading begins in each partition; 0 if it skips nothing.
-        skipped = {name: [0] * len(ends) for name, ends in mark.ends.items()}
-        offsets = round_.kafka.offsets_at(progress, self._earliest - MARGIN_SECONDS)
-        for (name, number), offset in offsets.items():
-            if progress[name, number].start < offset <= mark.ends[name][number]:
-                progress[name, number].offset = skipped[name][number] = offset
+        skipped_to = {name: [0] * len(ends) for name, ends in mark.ends.items()}
+        recent = round_.kafka.offsets_at(first_reading, self._earliest - MARGIN_SECONDS)
+        for (name, index), offset in recent.items():
+            progress = first_reading[name, index]
+            if progress.start < offset <= mark.ends[name][index]:
+                progress.offset = skipped_to[name][index] = offset
         round_.read(mark)
-        for (name, number), partition in progress.items():
-            if skipped[name][number] and self._checkpoint.unresolved & self._wanted:
-                topics[name].partitions[number] = expiry.PartitionProgress(partition.start)
-        round_.read(replace(mark, ends=skipped))
-        for (name, number), partition in progress.items():
-            again = topics[name].partitions[number]
-            if again.offset >= skipped[name][number] and not partition.expired_position:
-                again.offset = max(again.offset, partition.offset)
+        self._read_skipped(round_, replace(mark, ends=skipped_to), first_reading)
+
+    def _read_skipped(
+        self, round_: Round, skipped: Mark, first_reading: dict[Partition, expiry.PartitionProgress]
+    ) -> None:
+        """If rows are still unfound, read each partition from its start to where the first reading began.
+
+        `skipped.ends` has those offsets. `first_reading` says how far that reading came.
+        """
+        topics = self._checkpoint.topics
+        if self._checkpoint.unresolved & self._wanted:
+            for (name, index), first in first_reading.items():
+                if skipped.ends[name][index]:
+                    topics[name].partitions[index] = expiry.PartitionProgress(first.start)
+        round_.read(skipped)
+        # Where the two readings join without a gap, go on from the end of the first.
+        for (name, index), first in first_reading.items():
+            second = topics[name].partitions[index]
+            if second.offset >= skipped.ends[name][index] and not first.expired_position:
+                second.offset = max(second.offset, first.offset)
 
     def _retention_overtook(self, kafka: Topics, mark: Mark) -> bool:
         """Return whether retention has removed records while they were about to be read."""
@@ -313,23 +327,23 @@ class ComparisonRun:
             for start, partition in zip(state.starts, topics[name].partitions, strict=False)
         )
 
-    def _delivered_before(self, round_: Round, name: str, rows: PositionSet) -> PositionSet:
+    def _delivered_before(self, round_: Round, name: str, numbers: PositionSet) -> PositionSet:
         """Return the rows that the stored checkpoint has found, and whose records must be gone by now."""
         checkpoint, stored = self._checkpoint, self._stored
         topic = checkpoint.topics[name]
         if stored.topics.get(name, TopicProgress()).id != topic.id:
             return PositionSet()
         found_before = (
-            (rows & checkpoint.unresolved).up_to(stored.position)
+            (numbers & checkpoint.unresolved).up_to(stored.position)
             - stored.unresolved
             - self._delivered_earlier
         )
         gone = found_before & checkpoint.positions(Outcome.UNKNOWN, reason=KEY_DELETED)
         if found_before - gone and any(partition.expired_position for partition in topic.partitions):
-            places = self._rows.places(found_before - gone, keyed=self._routing.keyed)
+            candidates = self._rows.keys_and_times(found_before - gone, keyed=self._routing.keyed)
             by_size = round_.kafka.retention(name).by_size
             gone |= expiry.expired_by_now(
-                topic.partitions, places, round_.retained_since(name), by_size=by_size
+                topic.partitions, candidates, round_.retained_since(name), by_size=by_size
             )
         return gone
 
@@ -340,15 +354,15 @@ class ComparisonRun:
         records that are gone by now without finding theirs.
         """
         checkpoint, stored = self._checkpoint, self._stored
-        rows = self._by_topic[name]
+        numbers = self._by_topic[name]
         topic = checkpoint.topics[name]
         expired = checkpoint.positions(Outcome.UNKNOWN, reason=EXPIRED_UNREAD)
         expired |= checkpoint.positions(Outcome.UNKNOWN, reason=REMOVED_EARLY)
-        missed = rows & (checkpoint.in_flight | expired) & stored.positions(Outcome.MISSING)
+        missed = numbers & (checkpoint.in_flight | expired) & stored.positions(Outcome.MISSING)
         earlier = stored.topics.get(name, TopicProgress())
         pairs = list(zip(earlier.partitions, topic.partitions, strict=False))
         if pairs and earlier.id == topic.id and all(then.offset >= now.start for then, now in pairs):
-            unfound = rows - (rows.up_to(stored.position) - stored.in_flight)
+            unfound = numbers - (numbers.up_to(stored.position) - stored.in_flight)
             unfound -= unfound.up_to(max(then.expired_position for then, _ in pairs))
             missed |= unfound & expired
         return missed

@@ -66,12 +66,12 @@ def _has_new_files(before: Sequence[int], now: Sequence[int]) -> bool:
 def shortened_partition(checkpoint: Checkpoint, name: str, ends: Sequence[int]) -> Partition | None:
     """Return a partition of the topic that ends earlier than it did. Pure."""
     for mark in checkpoint.marks:
-        for number, (before, now) in enumerate(zip(mark.ends.get(name, ()), ends, strict=False)):
+        for index, (before, now) in enumerate(zip(mark.ends.get(name, ()), ends, strict=False)):
             if now < before:
-                return name, number
-    for number, partition in enumerate(checkpoint.topics[name].partitions):
-        if partition.offset > (ends[number] if number < len(ends) else -1):
-            return name, number
+                return name, index
+    for index, partition in enumerate(checkpoint.topics[name].partitions):
+        if partition.offset > (ends[index] if index < len(ends) else -1):
+            return name, index
     return None
 
 
@@ -80,14 +80,16 @@ def rewritten_partition(
 ) -> Partition | None:
     """Return one of `partitions` that no longer has the last record that was read from it."""
     expected = {}
-    for name, number in partitions:
-        progress = checkpoint.topics[name].partitions[number]
+    for name, index in partitions:
+        progress = checkpoint.topics[name].partitions[index]
         if progress.last_record and progress.last_record.offset >= progress.start:
-            expected[name, number] = progress.last_record
+            expected[name, index] = progress.last_record
     ranges = {partition: range(record.offset, record.offset + 1) for partition, record in expected.items()}
     answers: dict[Partition, RecordDigest | None] = {}
     for batches in kafka.read(ranges, form, inf, messages=False) if ranges else ():
-        answers |= {at: batch.last_record for at, batch in batches.items() if batch.next_offset}
+        for partition, batch in batches.items():
+            if batch.next_offset:
+                answers[partition] = batch.last_record
     for partition, record in answers.items():
         compacted_away = record is None and kafka.retention(partition[0]).may_compact
         if record != expected[partition] and not compacted_away:

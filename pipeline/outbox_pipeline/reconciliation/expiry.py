@@ -18,8 +18,8 @@ LATEST_TIME: Final = 2.0**37  # epoch seconds, in the year 6325
 _partition_of = lru_cache(maxsize=65_536)(partition_of)
 
 
-class RowPlace(NamedTuple):
-    """What tells where a row's record would be."""
+class RowKeyAndTime(NamedTuple):
+    """A row's number, with what tells in which partition its record would be and how old."""
 
     number: int
     key: str | None  # None: it does not tell the partition
@@ -78,7 +78,7 @@ def _of_key(partitions: Sequence[PartitionProgress], key: str | None) -> Sequenc
     return (partitions[_partition_of(key.encode(), len(partitions))],)
 
 
-def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[RowPlace]) -> PositionSet:
+def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[RowKeyAndTime]) -> PositionSet:
     """Return the rows that are older than what their own partition had lost when it was read."""
     return PositionSet.of(
         number
@@ -92,7 +92,11 @@ def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[Row
 
 
 def expired_by_now(
-    partitions: Sequence[PartitionProgress], rows: Iterable[RowPlace], retained_since: float, *, by_size: bool
+    partitions: Sequence[PartitionProgress],
+    rows: Iterable[RowKeyAndTime],
+    retained_since: float,
+    *,
+    by_size: bool,
 ) -> PositionSet:
     """Return the rows whose records would be gone if they had been delivered when they were written.
 
@@ -102,7 +106,7 @@ def expired_by_now(
     latest = max((partition.expired_before for partition in partitions), default=0.0)
     anywhere = min(latest, retained_since)
 
-    def is_gone(row: RowPlace) -> bool:
+    def is_gone(row: RowKeyAndTime) -> bool:
         own = [partition for partition in _of_key(partitions, row.key) if partition.expired_position]
         if row.occurred_at is None:
             return bool(own)

@@ -18,14 +18,14 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 class Matches:
     """Rows and records that have the same id and key. Each list has an entry for each pair."""
 
-    numbers: list[int]
-    places: list[int]  # the indexes of the records
+    numbers: list[int]  # of the rows
+    record_indexes: list[int]  # in their batch
     occurred: list[float | None]  # the times of the rows, in epoch seconds
 
     def only(self, pairs: Sequence[int]) -> Matches:
         return Matches(
             [self.numbers[pair] for pair in pairs],
-            [self.places[pair] for pair in pairs],
+            [self.record_indexes[pair] for pair in pairs],
             [self.occurred[pair] for pair in pairs],
         )
 
@@ -43,8 +43,8 @@ def without_older(
     it is older, it is that of an earlier row.
     """
     proving, undecided = [], []
-    for pair, (place, occurred) in enumerate(zip(matches.places, matches.occurred, strict=True)):
-        written = _seconds(times[place])
+    for pair, (index, occurred) in enumerate(zip(matches.record_indexes, matches.occurred, strict=True)):
+        written = _seconds(times[index])
         if written >= restarted_at:
             if occurred is not None and written + skew < occurred:
                 undecided.append(matches.numbers[pair])
@@ -66,27 +66,27 @@ def without_earlier(
         occurred = matches.occurred[pair]
         if occurred is None or matches.numbers[pair] not in missing:
             return False
-        return _seconds(times[matches.places[pair]]) < min(occurred, judged_at)
+        return _seconds(times[matches.record_indexes[pair]]) < min(occurred, judged_at)
 
     return matches.only([pair for pair in range(len(matches.numbers)) if not is_earlier(pair)])
 
 
 def one_row_each(matches: Matches, times: Sequence[int], unresolved: PositionSet) -> Matches:
     """Give each record to one row: one that has no record yet, and of these the last one before it."""
-    if len(set(matches.places)) == len(matches.places):
+    if len(set(matches.record_indexes)) == len(matches.record_indexes):
         return matches
     pairs: defaultdict[int, list[int]] = defaultdict(list)
-    for pair, place in enumerate(matches.places):
-        pairs[place].append(pair)
+    for pair, index in enumerate(matches.record_indexes):
+        pairs[index].append(pair)
     taken: set[int] = set()
 
     def rank(pair: int) -> tuple[bool, bool, int]:
         number, occurred = matches.numbers[pair], matches.occurred[pair]
-        before = occurred is not None and occurred <= _seconds(times[matches.places[pair]])
+        before = occurred is not None and occurred <= _seconds(times[matches.record_indexes[pair]])
         return number in unresolved and number not in taken, before, number if before else -number
 
     chosen = []
-    for place in sorted(pairs):
-        chosen.append(max(pairs[place], key=rank))
+    for index in sorted(pairs):
+        chosen.append(max(pairs[index], key=rank))
         taken.add(matches.numbers[chosen[-1]])
     return matches.only(chosen)

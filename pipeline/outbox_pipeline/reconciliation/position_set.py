@@ -11,10 +11,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-_SHIFT: Final = 12
-_BITS: Final = 1 << _SHIFT
-_BLOCK: Final = struct.Struct(f">q{_BITS // 8}s")
+_SHIFT: Final = 12  # `position >> _SHIFT` is the index of its block
+_BITS: Final = 1 << _SHIFT  # in a block
+_BLOCK: Final = struct.Struct(f">q{_BITS // 8}s")  # a stored block: its index, then its bits
 _LARGEST_BYTES: Final = 2**20 * _BLOCK.size  # of a stored set: four billion positions
+_INDEX_BITS: Final = 63 - _SHIFT  # a position is a bigint
 _RUN: Final = re.compile("1+")
 
 
@@ -26,11 +27,12 @@ class PositionSet:
 
     @classmethod
     def of(cls, positions: Iterable[int]) -> PositionSet:
+        # Each block is built as binary digits, lowest first: setting a bit of an int would copy the int.
         digits: defaultdict[int, bytearray] = defaultdict(lambda: bytearray(b"0" * _BITS))
-        last, one = _BITS - 1, ord("1")
+        mask, one = _BITS - 1, ord("1")
         for position in positions:
-            digits[position >> _SHIFT][position & last] = one
-        return cls({number: int(block[::-1], 2) for number, block in digits.items()})
+            digits[position >> _SHIFT][position & mask] = one
+        return cls({index: int(block[::-1], 2) for index, block in digits.items()})
 
     @classmethod
     def union(cls, sets: Iterable[PositionSet]) -> PositionSet:
@@ -39,8 +41,8 @@ class PositionSet:
             if not blocks:
                 blocks.update(one.blocks)
                 continue
-            for number, bits in one.blocks.items():
-                blocks[number] = blocks.get(number, 0) | bits
+            for index, bits in one.blocks.items():
+                blocks[index] = blocks.get(index, 0) | bits
         return cls(blocks)
 
     def __or__(self, other: PositionSet) -> PositionSet:
@@ -48,14 +50,16 @@ class PositionSet:
 
     def __and__(self, other: PositionSet) -> PositionSet:
         few, many = sorted((self.blocks, other.blocks), key=len)
-        return PositionSet({n: both for n, bits in few.items() if (both := bits & many.get(n, 0))})
+        return PositionSet(
+            {index: both for index, bits in few.items() if (both := bits & many.get(index, 0))}
+        )
 
     def __sub__(self, other: PositionSet) -> PositionSet:
         blocks = dict(self.blocks)
-        for number, bits in (self & other).blocks.items():
-            blocks[number] ^= bits
-            if not blocks[number]:
-                del blocks[number]
+        for index, bits in (self & other).blocks.items():
+            blocks[index] ^= bits
+            if not blocks[index]:
+                del blocks[index]
         return PositionSet(blocks)
 
     def __bool__(self) -> bool:
@@ -74,45 +78,53 @@ class PositionSet:
     @property
     def first(self) -> int:
         """The lowest position. Raises ValueError if the set is empty."""
-        number = min(self.blocks)
-        bits = self.blocks[number]
-        return number * _BITS + (bits & -bits).bit_length() - 1
+        index = min(self.blocks)
+        bits = self.blocks[index]
+        lowest_bit = bits & -bits
+        return index * _BITS + lowest_bit.bit_length() - 1
 
     @property
     def last(self) -> int:
         """The highest position. Raises ValueError if the set is empty."""
-        number = max(self.blocks)
-        return number * _BITS + self.blocks[number].bit_length() - 1
+        index = max(self.blocks)
+        return index * _BITS + self.blocks[index].bit_length() - 1
 
     def up_to(self, position: int) -> PositionSet:
+        """Return the positions up to and including `position`."""
         edge, bit = divmod(position, _BITS)
-        blocks = {number: bits for number, bits in self.blocks.items() if number < edge}
+        blocks = {index: bits for index, bits in self.blocks.items() if index < edge}
         if kept := self.blocks.get(edge, 0) & ((2 << bit) - 1):
             blocks[edge] = kept
         return PositionSet(blocks)
 
     def within(self, first: int, last: int) -> PositionSet:
+        """Return the positions from `first` to `last`, both included."""
         low, high = first >> _SHIFT, last >> _SHIFT
-        numbers = range(low, high + 1) if high - low < len(self.blocks) else self.blocks
-        near = PositionSet({number: self.blocks[number] for number in numbers if number in self.blocks})
+        indexes = range(low, high + 1) if high - low < len(self.blocks) else self.blocks
+        near = PositionSet({index: self.blocks[index] for index in indexes if index in self.blocks})
         return near.up_to(last) - near.up_to(first - 1)
 
     def parts(self, size: int) -> Iterator[PositionSet]:
         """Split the set, in ascending order, into sets of at most `size` (at least 4,096) positions."""
-        numbers, step = sorted(self.blocks), max(1, size // _BITS)
-        for at in range(0, len(numbers), step):
-            yield PositionSet({number: self.blocks[number] for number in numbers[at : at + step]})
+        indexes, step = sorted(self.blocks), max(1, size // _BITS)
+        for start in range(0, len(indexes), step):
+            yield PositionSet({index: self.blocks[index] for index in indexes[start : start + step]})
 
     def multirange(self) -> str:
+        """Return the set as the text of a PostgreSQL int8multirange."""
         return "{" + ",".join(f"[{start},{stop})" for start, stop in self._runs()) + "}"
 
     def _runs(self) -> Iterator[tuple[int, int]]:
-        for number in sorted(self.blocks):
-            for run in _RUN.finditer(f"{self.blocks[number]:b}"[::-1]):
-                yield number * _BITS + run.start(), number * _BITS + run.end()
+        """Yield the start and the exclusive end of consecutive positions, ascending, block by block."""
+        for index in sorted(self.blocks):
+            for run in _RUN.finditer(f"{self.blocks[index]:b}"[::-1]):
+                yield index * _BITS + run.start(), index * _BITS + run.end()
 
     def encoded(self) -> str:
-        blocks = (_BLOCK.pack(n, bits.to_bytes(_BITS // 8)) for n, bits in sorted(self.blocks.items()))
+        """Return the set as text for the stored checkpoint."""
+        blocks = (
+            _BLOCK.pack(index, bits.to_bytes(_BITS // 8)) for index, bits in sorted(self.blocks.items())
+        )
         return base64.b64encode(zlib.compress(b"".join(blocks), 1)).decode()
 
     @classmethod
@@ -120,7 +132,7 @@ class PositionSet:
         """Read what `encoded` has written. Raises ValueError, TypeError, struct.error or zlib.error."""
         stream = zlib.decompressobj()
         packed = stream.decompress(base64.b64decode(text), _LARGEST_BYTES)
-        blocks = {number: int.from_bytes(bits) for number, bits in _BLOCK.iter_unpack(packed)}
-        if not stream.eof or not all(blocks.values()) or any(abs(number) >> 51 for number in blocks):
+        blocks = {index: int.from_bytes(bits) for index, bits in _BLOCK.iter_unpack(packed)}
+        if not stream.eof or not all(blocks.values()) or any(abs(index) >> _INDEX_BITS for index in blocks):
             raise ValueError("not a set of positions")
         return cls(blocks)

@@ -172,16 +172,18 @@ class KafkaClients(Topics):
             # A client that knew the earlier topic goes on using its id and its leader epochs.
             self._offsets, self._consumer = OffsetReader(self._kafka, "outboxctl-reconciliation"), None
         self._ids |= {name: topic_id for name, (topic_id, _) in live.items()}
-        wanted = [(name, number) for name, (_, count) in live.items() for number in range(count)]
+        wanted = [(name, index) for name, (_, count) in live.items() for index in range(count)]
         starts = self._offsets.offsets(wanted, OFFSET_BEGINNING)
         ends = self._offsets.offsets(wanted, OFFSET_END)
         if min(len(starts), len(ends)) < len(wanted):
             raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
         states = dict.fromkeys(names, TopicOffsets())
         for name, (topic_id, count) in live.items():
-            partitions = [(name, number) for number in range(count)]
+            partitions = [(name, index) for index in range(count)]
             states[name] = TopicOffsets(
-                topic_id, [starts[at] for at in partitions], [ends[at] for at in partitions]
+                topic_id,
+                [starts[partition] for partition in partitions],
+                [ends[partition] for partition in partitions],
             )
         return states
 
@@ -217,8 +219,10 @@ class KafkaClients(Topics):
         It ends early at records that retention has just removed, and at a transaction that stays open.
         """
         consumer = self._consumer = self._consumer or self._new_consumer()
-        consumer.assign([TopicPartition(*at, offsets.start) for at, offsets in ranges.items()])
-        reading = _Reading(consumer, {at: offsets.stop for at, offsets in ranges.items()}, form, messages)
+        consumer.assign([TopicPartition(*partition, offsets.start) for partition, offsets in ranges.items()])
+        reading = _Reading(
+            consumer, {partition: offsets.stop for partition, offsets in ranges.items()}, form, messages
+        )
         try:
             heard = time.monotonic()
             while reading.ends:
@@ -297,31 +301,31 @@ class _Reading:
             good = [message for message in messages if message.error() is None]
             for message in messages:
                 if (error := message.error()) and error.code() == KafkaError._PARTITION_EOF:
-                    at = (message.topic() or "", message.partition() or 0)
-                    self.at_end.add(at)
-                    self._reached[at] = message.offset() or 0
+                    partition = (message.topic() or "", message.partition() or 0)
+                    self.at_end.add(partition)
+                    self._reached[partition] = message.offset() or 0
                 elif error:
                     failures.append((error, message.topic() or ""))
         records: defaultdict[Any, list[Message]] = defaultdict(list)
         for topic, of_topic in groupby(good, Message.topic):
-            for partition, run in groupby(of_topic, Message.partition):
-                records[topic, partition] += run
-        for at, received in records.items():
-            end = self.ends.get(at, 0)
+            for index, run in groupby(of_topic, Message.partition):
+                records[topic, index] += run
+        for partition, received in records.items():
+            end = self.ends.get(partition, 0)
             next_offset = (received[-1].offset() or 0) + 1
-            self._reached[at] = max(next_offset, self._reached.get(at, 0))
+            self._reached[partition] = max(next_offset, self._reached.get(partition, 0))
             in_range = received
             if next_offset > end:
                 in_range = [message for message in received if (message.offset() or 0) < end]
-            self._add(at, in_range)
+            self._add(partition, in_range)
         self.count += len(messages)
         self.started = True
         return failures
 
-    def _add(self, at: Partition, messages: Sequence[Message]) -> None:
+    def _add(self, partition: Partition, messages: Sequence[Message]) -> None:
         if not messages:
             return
-        batch, form = self._batches[at], self._form
+        batch, form = self._batches[partition], self._form
         is_uuid = _UUID.fullmatch if form.names.id_kind is IdKind.UUID else lambda _: None
         batch.last_record = _digest(messages[-1])
         if batch.first_time is None:
@@ -361,12 +365,12 @@ class _Reading:
             batch.messages += kept
 
     def finish_partitions(self) -> None:
-        for at, offset in self._reached.items():
-            if at in self.ends:
-                self._batches[at].next_offset = min(offset, self.ends[at])
-                if offset >= self.ends[at]:
-                    del self.ends[at]
-                    self._consumer.incremental_unassign([TopicPartition(*at)])
+        for partition, offset in self._reached.items():
+            if partition in self.ends:
+                self._batches[partition].next_offset = min(offset, self.ends[partition])
+                if offset >= self.ends[partition]:
+                    del self.ends[partition]
+                    self._consumer.incremental_unassign([TopicPartition(*partition)])
         self._reached.clear()
 
     def batches(self) -> Batches:

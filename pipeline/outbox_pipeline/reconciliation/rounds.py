@@ -20,8 +20,8 @@ from outbox_connectors.definition import Definition, Encoding, Kafka
 from outbox_connectors.errors import Unreachable
 from outbox_pipeline.reconciliation import doubt, expiry
 from outbox_pipeline.reconciliation.checkpoint import (
-    EVERYTHING,
     KEY_DELETED,
+    MAX_BIGINT,
     OLDER_RECORD,
     REMOVED_EARLY,
     Checkpoint,
@@ -222,15 +222,15 @@ class Round:
         grown: list[Partition] = []
         for name, state in described.items():
             if checkpoint.topics[name].id not in ("", state.id):
-                rows = self.rows.by_topic(-EVERYTHING, checkpoint.position).get(name, PositionSet())
-                checkpoint.note_deleted_topic(name, rows, self.rows.state.at)
+                numbers = self.rows.by_topic(-MAX_BIGINT, checkpoint.position).get(name, PositionSet())
+                checkpoint.note_deleted_topic(name, numbers, self.rows.state.at)
             if shortened := doubt.shortened_partition(checkpoint, name, state.ends):
                 self._start_over(shortened)
                 del checkpoint.topics[name].partitions[len(state.ends) :]
             checkpoint.track_topic(name, state.id, state.starts)
-            for number, partition in enumerate(checkpoint.topics[name].partitions):
-                if partition.offset < state.ends[number]:
-                    grown.append((name, number))
+            for index, progress in enumerate(checkpoint.topics[name].partitions):
+                if progress.offset < state.ends[index]:
+                    grown.append((name, index))
         self._start_over_if_truncated(grown)
         return {name: list(state.ends) for name, state in described.items()}
 
@@ -242,12 +242,12 @@ class Round:
         return rewritten is not None
 
     def _start_over(self, truncated: Partition) -> None:
-        name, number = truncated
-        self.checkpoint.start_over(f"partition {number} of topic {name} has lost records")
+        name, index = truncated
+        self.checkpoint.start_over(f"partition {index} of topic {name} has lost records")
 
     def _progress(self, partition: Partition) -> expiry.PartitionProgress:
-        name, number = partition
-        return self.checkpoint.topics[name].partitions[number]
+        name, index = partition
+        return self.checkpoint.topics[name].partitions[index]
 
     def _describe(self) -> dict[str, TopicOffsets]:
         deadline = time.monotonic() + time_limits.KAFKA_OFFSETS
@@ -281,7 +281,7 @@ class Round:
             count += group.count
         new = PositionSet.union(by_topic.values())
         if not new and last < limit:  # skip a long range without rows
-            last = min((self.rows.first_after(last) or EVERYTHING) - 1, limit)
+            last = min((self.rows.first_after(last) or MAX_BIGINT) - 1, limit)
         if new and (fingerprint := self.rows.fingerprint(new.last)):
             checkpoint.last_row = RowDigest(new.last, fingerprint)
         checkpoint.add_rows(by_topic, last)
@@ -318,9 +318,9 @@ class Round:
         unread = {}
         for name, ends in target.ends.items():
             partitions = self.checkpoint.topics[name].partitions
-            for number, (progress, end) in enumerate(zip(partitions, ends, strict=False)):
+            for index, (progress, end) in enumerate(zip(partitions, ends, strict=False)):
                 if progress.offset < end:
-                    unread[name, number] = range(progress.offset, end)
+                    unread[name, index] = range(progress.offset, end)
         return unread
 
     def _needs_records(self) -> bool:
@@ -333,10 +333,10 @@ class Round:
 
     def _skip_expired(self, target: Mark) -> None:
         retained_since = cache(self.retained_since)
-        for (name, number), unread in self._unread(target).items():
-            partition = self.checkpoint.topics[name].partitions[number]
-            if partition.start > unread.start:
-                partition.skip_expired(unread.stop, target.position, retained_since(name))
+        for (name, index), unread in self._unread(target).items():
+            progress = self.checkpoint.topics[name].partitions[index]
+            if progress.start > unread.start:
+                progress.skip_expired(unread.stop, target.position, retained_since(name))
 
     def retained_since(self, name: str) -> float:
         """Return the time from which the topic's retention has removed nothing."""
@@ -348,7 +348,7 @@ class Round:
         for partition, batch in batches.items():
             self._note_oldest_time(partition, batch)
             if not self.rows.has_times:
-                self._note_oldest_rows(partition, batch)
+                self._narrow_expired_positions(partition, batch)
             name, _ = partition
             by_topic[name].extend(batch)
         for name, batch in by_topic.items():
@@ -363,7 +363,7 @@ class Round:
         unresolved = checkpoint.unresolved
         if not batch.ids or not (unresolved or self.on_batch):
             return
-        span = (-EVERYTHING, EVERYTHING) if self.on_batch else (unresolved.first, unresolved.last)
+        span = (-MAX_BIGINT, MAX_BIGINT) if self.on_batch else (unresolved.first, unresolved.last)
         matches, maybe_newer = self._rows_of(name, batch, span)
         matches = one_row_each(matches, batch.times, unresolved)
         for group in (self.stored or checkpoint).groups:
@@ -371,10 +371,10 @@ class Round:
                 matches = without_earlier(matches, batch.times, group.positions, group.judged_at)
         checkpoint.set_outcome(Outcome.UNKNOWN, name, OLDER_RECORD, maybe_newer & checkpoint.in_flight, now)
         if delivered := checkpoint.note_found(PositionSet.of(matches.numbers)):
-            self._lowest_found[name] = min(delivered.first, self._lowest_found.get(name, EVERYTHING))
+            self._lowest_found[name] = min(delivered.first, self._lowest_found.get(name, MAX_BIGINT))
             checkpoint.note_routed(name, self.routing.why_elsewhere, now)
         if self.on_batch:
-            self.on_batch(batch, matches.places)
+            self.on_batch(batch, matches.record_indexes)
 
     def _rows_of(self, name: str, batch: RecordIds, span: tuple[int, int]) -> tuple[Matches, PositionSet]:
         """Return the rows of the records, and the rows that a record may be too old for."""
@@ -384,40 +384,50 @@ class Round:
             return matches, PositionSet()
         return without_older(matches, batch.times, self.routing.skew, self.checkpoint.restarted_at)
 
-    def _note_oldest_time(self, at: Partition, batch: RecordIds) -> None:
+    def _note_oldest_time(self, partition: Partition, batch: RecordIds) -> None:
         """Learn from the oldest records that are left which rows can have lost theirs."""
-        partition = self._progress(at)
-        if batch.first_time is None or (partition.offset and not partition.awaits_record):
+        progress = self._progress(partition)
+        if batch.first_time is None or (progress.offset and not progress.awaits_record):
             return
         oldest = batch.first_time
         if batch.begins_without_id and not self.definition.ownership.our_table:
             # The records of a former poller cannot be compared, so they are as good as expired.
-            partition.expired_position = self.checkpoint.position
-            partition.expired_before = self.rows.state.at
-            partition.awaits_record = partition.without_ids = True
+            progress.expired_position = self.checkpoint.position
+            progress.expired_before = self.rows.state.at
+            progress.awaits_record = progress.without_ids = True
             if not batch.ids:
                 return
             oldest = batch.times[0]
-        if partition.awaits_record and self.rows.has_times:
-            partition.note_oldest_record(oldest)
+        if progress.awaits_record and self.rows.has_times:
+            progress.note_oldest_record(oldest)
 
-    def _note_oldest_rows(self, partition: Partition, batch: RecordIds) -> None:
-        """Where rows have no time, take the rows of the oldest records for the limit of what has expired."""
+    def _narrow_expired_positions(self, partition: Partition, batch: RecordIds) -> None:
+        """Where rows have no time, learn from the positions of these records' rows what can have expired.
+
+        Kafka removes the oldest records first. So a row that comes after those of the oldest records that are
+        left has not lost its record to retention.
+        """
         name, _ = partition
         progress = self._progress(partition)
-        siblings = self.checkpoint.topics[name].partitions
-        emptied = [other for other in siblings if other.expired_position and other.offset == other.start]
-        if not (batch.ids and self.rows.state.sequence and (emptied or progress.awaits_record)):
+        # These have lost records, and none of theirs has been read since: they depend on other partitions.
+        emptied = [
+            other
+            for other in self.checkpoint.topics[name].partitions
+            if other.expired_position and other.offset == other.start
+        ]
+        has_use = progress.awaits_record or emptied
+        if not (has_use and batch.ids and self.rows.state.sequence):
             return
-        matches, _ = self._rows_of(name, batch, (-EVERYTHING, self.checkpoint.position))
-        times = [batch.times[place] for place in matches.places]
+        matches, _ = self._rows_of(name, batch, (-MAX_BIGINT, self.checkpoint.position))
+        times = [batch.times[index] for index in matches.record_indexes]
         found = list(zip(times, matches.numbers, strict=True))
         if progress.awaits_record:
             progress.note_oldest_rows(found)
         for other in emptied:
             if not other.awaits_record:  # it has lost only what is older than the retention
-                limit = other.expired_before * 1000
-                other.note_oldest_rows([(written, number) for written, number in found if written >= limit])
+                retained_since_ms = other.expired_before * 1000
+                retained = [(written, number) for written, number in found if written >= retained_since_ms]
+                other.note_oldest_rows(retained)
 
     def judge(self, target: Mark) -> None:
         """Decide the rows whose records would have been read by now."""
@@ -426,17 +436,17 @@ class Round:
         self._note_newly_superseded()
         candidates = checkpoint.in_flight
         if not checkpoint.relayed:
-            passed = max(map(checkpoint.passed_position, target.confirmed), default=-EVERYTHING)
+            passed = max(map(checkpoint.passed_position, target.confirmed), default=-MAX_BIGINT)
             candidates = candidates.up_to(passed)
-        for part in candidates.parts(WINDOW if self.rows.state.sequence else EVERYTHING):
+        for part in candidates.parts(WINDOW if self.rows.state.sequence else MAX_BIGINT):
             in_flight_before = len(checkpoint.in_flight)
             due, gone = self._due(part, target)
             # A partition may have grown again to exactly the offset up to which it was read.
             partitions = [partition for name in due for partition in self._partitions(name)]
             if self._start_over_if_truncated(partitions):
                 return
-            for name, rows in due.items():
-                self._decide(name, rows)
+            for name, numbers in due.items():
+                self._decide(name, numbers)
             if checkpoint.relayed:
                 checkpoint.note_found(gone)  # the relay deletes a row once the broker has confirmed it
             else:
@@ -466,7 +476,7 @@ class Round:
                 )
 
     def _partitions(self, name: str) -> list[Partition]:
-        return [(name, number) for number in range(len(self.checkpoint.topics[name].partitions))]
+        return [(name, index) for index in range(len(self.checkpoint.topics[name].partitions))]
 
     def _decide(self, name: str, due: PositionSet) -> None:
         """Give an outcome to a topic's rows that are due, trying each harmless explanation first."""
@@ -475,34 +485,34 @@ class Round:
             due = self._without_compacted(name, due, due.first, first_time=True)
         partitions = self.checkpoint.topics[name].partitions
         old = due.up_to(max((partition.expired_position for partition in partitions), default=0))
-        expired = expiry.possibly_expired(partitions, self.rows.places(old, keyed=self.routing.keyed))
+        expired = expiry.possibly_expired(partitions, self.rows.keys_and_times(old, keyed=self.routing.keyed))
         self.checkpoint.note_not_found(name, due, expired, self.rows.state.at, self.routing.why_elsewhere)
         early = self._within_retention(name, expired)
         self.checkpoint.set_outcome(Outcome.UNKNOWN, name, REMOVED_EARLY, early, self.rows.state.at)
 
-    def _within_retention(self, name: str, rows: PositionSet) -> PositionSet:
+    def _within_retention(self, name: str, numbers: PositionSet) -> PositionSet:
         """Return the rows that are too young for the topic's present retention to explain their loss."""
         partitions = self.checkpoint.topics[name].partitions
-        if not rows or any(partition.without_ids for partition in partitions):
+        if not numbers or any(partition.without_ids for partition in partitions):
             return PositionSet()
         if self.kafka.retention(name).by_size:
             return PositionSet()
         since = self.retained_since(name)
-        places = self.rows.places(rows, keyed=False)
-        return PositionSet.of(row.number for row in places if (row.occurred_at or 0.0) > since)
+        candidates = self.rows.keys_and_times(numbers, keyed=False)
+        return PositionSet.of(row.number for row in candidates if (row.occurred_at or 0.0) > since)
 
-    def note_written_off(self, name: str, rows: PositionSet) -> PositionSet:
+    def note_written_off(self, name: str, numbers: PositionSet) -> PositionSet:
         """Set WRITTEN_OFF for those of a topic's rows that the write-off table lists, and return them."""
-        by_reason = self.rows.written_off(rows)
+        by_reason = self.rows.written_off(numbers)
         for reason, written_off in by_reason.items():
             self.checkpoint.set_outcome(Outcome.WRITTEN_OFF, name, reason, written_off, self.rows.state.at)
         return PositionSet.union(by_reason.values())
 
-    def _due(self, rows: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
-        """Return those of `rows` that are due, by topic, and those that no longer exist."""
+    def _due(self, numbers: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
+        """Return those of these rows that are due, by topic, and those that no longer exist."""
         due: defaultdict[str, PositionSet] = defaultdict(PositionSet)
-        gone = rows
-        for group in self.rows.groups(rows.first, rows.last, only=rows, archived_before=target.at):
+        gone = numbers
+        for group in self.rows.groups(numbers.first, numbers.last, only=numbers, archived_before=target.at):
             if group.archived and not self.definition.has_kafka:
                 continue
             gone -= group.numbers
@@ -513,25 +523,25 @@ class Round:
         return due, gone
 
     def _without_compacted(
-        self, name: str, rows: PositionSet, after: int, *, first_time: bool
+        self, name: str, numbers: PositionSet, after: int, *, first_time: bool
     ) -> PositionSet:
-        """Decide those of `rows` whose records compaction may have removed, and return the others."""
-        checkpoint, at = self.checkpoint, self.rows.state.at
+        """Decide those of these rows whose records compaction may have removed, and return the others."""
+        checkpoint, now = self.checkpoint, self.rows.state.at
         exists = name in checkpoint.topics and checkpoint.topics[name].id
         # Without the right to ask, the loss must still be named; `recover` asks before it publishes.
         tombstones_ms = self.kafka.retention(name).tombstones_ms if exists else None
         if tombstones_ms is None:  # it is not compacted
-            return rows
+            return numbers
         if not self.rows.has_ranks:
             checkpoint.set_outcome(
-                Outcome.UNKNOWN, name, f"topic {name} is compacted, and rows have no order", rows, at
+                Outcome.UNKNOWN, name, f"topic {name} is compacted, and rows have no order", numbers, now
             )
             return PositionSet()
         unfound = checkpoint.in_flight | checkpoint.positions(*UNRESOLVED, Outcome.WRITTEN_OFF)
-        later = (after if self.rows.state.sequence else -EVERYTHING, checkpoint.position)
+        later = (after if self.rows.state.sequence else -MAX_BIGINT, checkpoint.position)
         superseded, deleted = self.rows.compacted(
-            name, rows, unfound, later, tombstones_ms if first_time else None
+            name, numbers, unfound, later, tombstones_ms if first_time else None
         )
-        checkpoint.set_outcome(Outcome.SUPERSEDED, name, f"topic {name} is compacted", superseded, at)
-        checkpoint.set_outcome(Outcome.UNKNOWN, name, KEY_DELETED, deleted, at)
-        return rows - superseded - deleted
+        checkpoint.set_outcome(Outcome.SUPERSEDED, name, f"topic {name} is compacted", superseded, now)
+        checkpoint.set_outcome(Outcome.UNKNOWN, name, KEY_DELETED, deleted, now)
+        return numbers - superseded - deleted

@@ -1,8 +1,8 @@
 """The reconciliation's queries: the rows of the outbox and of the relay's history, and the server's state.
 
-Each row has a *number*: its position if a sequence gives it one, else its physical place, which holds only
-within one snapshot. Its *rank* says which of two rows is the later one: its position if that sequence is in
-order, else its time.
+Each row has a *number*: its position if a sequence gives it one, else its physical location, which holds
+only within one snapshot. Its *rank* says which of two rows is the later one: its position if that sequence is
+in order, else its time.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from psycopg.rows import dict_row
 
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_pipeline import sql as statements
-from outbox_pipeline.reconciliation.checkpoint import EVERYTHING
-from outbox_pipeline.reconciliation.expiry import RowPlace
+from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT
+from outbox_pipeline.reconciliation.expiry import RowKeyAndTime
 from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import OutboxRow
@@ -103,14 +103,14 @@ def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, 
     """Return the LSN up to which each of the pipeline's slots will send nothing more. Pure."""
     here = (slot for slot in state.slots.values() if slot.database == state.database)
     named = ((CaptureShard.named(slot.name, definition.postgres.slot), slot) for slot in here)
-    return {shard: EVERYTHING if slot.lost else slot.confirmed_lsn or 0 for shard, slot in named if shard}
+    return {shard: MAX_BIGINT if slot.lost else slot.confirmed_lsn or 0 for shard, slot in named if shard}
 
 
 def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:
     """Return that LSN for each of `count` shards. A slot that does not exist sends nothing. Pure."""
     if any(shard.count != count for shard in slots):
         return [min(slots.values())] * count  # any of them may be the one that sends a row
-    return [slots.get(CaptureShard(number + 1, count), EVERYTHING) for number in range(count)]
+    return [slots.get(CaptureShard(index + 1, count), MAX_BIGINT) for index in range(count)]
 
 
 class Rows:
@@ -145,18 +145,19 @@ class Rows:
         if state.sequence is None and self.has_times:
             rank = shape.statement("reconcile_rank_by_time")
         self.has_ranks = self.has_times or ("position" in shape.columns and not renumbered)
-        places = {
+        placeholders = {
             "number": number,
             "rank": rank,
             "content": content.format(**shape.places()),
             "condition": self._condition,
         }
         self._rows = sql.SQL(" UNION ALL ").join(
-            shape.statement("reconcile_rows", table=table, relayed_at=at, **places) for table, at in tables
+            shape.statement("reconcile_rows", table=table, relayed_at=relayed_at, **placeholders)
+            for table, relayed_at in tables
         )
 
     def if_renumbered(self, *, share_positions: bool) -> Rows:
-        """Return these rows, told apart by their physical places if the sequence was set back among them."""
+        """Return these rows, told apart by physical location if the sequence was set back among them."""
         readable = self.state.sequence is not None and self.state.last is not None
         if not (share_positions or (readable and self.is_ahead_of_sequence())):
             return self
@@ -231,7 +232,7 @@ class Rows:
 
     def last_number(self) -> int:
         """Read the highest number of a row. Reads the rows above the sequence."""
-        ahead = self.groups(self.last_position() + 1, EVERYTHING)
+        ahead = self.groups(self.last_position() + 1, MAX_BIGINT)
         return max((group.numbers.last for group in ahead), default=1)
 
     def is_ahead_of_sequence(self) -> bool:
@@ -282,14 +283,14 @@ class Rows:
             return numbers
         return PositionSet.union(self.by_topic(numbers.first, numbers.last, numbers).values())
 
-    def places(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowPlace]:
+    def keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
         """Yield the time of each row, and its key if that tells its partition (`keyed`)."""
         if not numbers:
             return
         values = _among(numbers) | {"keyed": keyed and self.compares_keys}
         with self.conn.cursor(binary=True) as cursor:
-            for columns in cursor.stream(self._statement("reconcile_read_places"), values):
-                yield from map(RowPlace, *columns)
+            for columns in cursor.stream(self._statement("reconcile_read_keys_and_times"), values):
+                yield from map(RowKeyAndTime, *columns)
 
     def written_off(self, numbers: PositionSet) -> dict[str, PositionSet]:
         """Read which of these rows an operator has given up, by reason."""
@@ -366,12 +367,12 @@ class Rows:
     def compacted(
         self,
         topic: str,
-        rows: PositionSet,
+        numbers: PositionSet,
         unfound: PositionSet,
         later: tuple[int, int],
         tombstones_ms: int | None,
     ) -> tuple[PositionSet, PositionSet]:
-        """Return those of `rows` whose records compaction may have removed.
+        """Return those of these rows whose records compaction may have removed.
 
         The first set has a later row with the same key, among the numbers in `later` and not `unfound`. The
         second is followed by a tombstone older than `tombstones_ms`, which Kafka may have removed as well.
@@ -379,9 +380,9 @@ class Rows:
         values = {
             "template": self._template,
             "topic": topic,
-            "only": rows.multirange(),
-            "first": rows.first,
-            "last": rows.last,
+            "only": numbers.multirange(),
+            "first": numbers.first,
+            "last": numbers.last,
             "unfound": unfound.multirange(),
             "later_first": later[0],
             "later_last": later[1],
@@ -417,16 +418,16 @@ class Rows:
     def _topic(self, aggregate_type: str | None) -> str:
         return self._template.replace("{aggregate_type}", aggregate_type or "")
 
-    def _statement(self, name: LiteralString, **places: sql.Composable) -> sql.Composed:
+    def _statement(self, name: LiteralString, **placeholders: sql.Composable) -> sql.Composed:
         id_type = sql.SQL(self.shape.id_kind.value)
-        return statements.compose(name, rows=self._rows, id_type=id_type, **places)
+        return statements.compose(name, rows=self._rows, id_type=id_type, **placeholders)
 
     def _one(
-        self, name: LiteralString, values: Mapping[str, Any], **places: sql.Composable
+        self, name: LiteralString, values: Mapping[str, Any], **placeholders: sql.Composable
     ) -> tuple[Any, ...]:
         # A generic plan would not know how few rows the range holds.
         row = self.conn.execute(
-            self._statement(name, **places), values, prepare=False, binary=True
+            self._statement(name, **placeholders), values, prepare=False, binary=True
         ).fetchone()
         assert row is not None  # each of these statements returns one row
         return row

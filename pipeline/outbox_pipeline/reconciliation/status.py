@@ -24,7 +24,7 @@ class Outcome(StrEnum):
     WRITTEN_OFF = "written_off"  # an operator has given it up
 
 
-# The rows that are not deleted, and whose records are still looked for.
+# The outcomes whose rows are kept from deletion, and whose records are still looked for.
 UNRESOLVED: Final = (Outcome.MISSING, Outcome.UNKNOWN)
 # What a checkpoint still remembers when it compares again from the start.
 SURVIVE_START_OVER: Final = (Outcome.MISSING, Outcome.WRITTEN_OFF)
@@ -47,7 +47,7 @@ class OutcomeCount:
     outcome: Outcome
     topic: str
     reason: str  # empty for a row that the publisher has simply passed
-    since: float
+    since: float  # epoch seconds
     count: int
 
 
@@ -65,7 +65,7 @@ class ReconciliationStatus:
     delivered: int = 0
     in_flight: int = 0
     missing: int = 0
-    missing_without_row: int = 0  # those of them that cannot be published again
+    missing_without_row: int = 0  # those of `missing` that cannot be published again
     unknown: int = 0
     superseded: int = 0
     written_off: int = 0
@@ -73,13 +73,14 @@ class ReconciliationStatus:
     missing_ids: tuple[str, ...] = ()  # the first few
     position: int = 0
     compared_until: float | None = None
-    at: float = 0.0
+    at: float = 0.0  # when this status was taken
     waiting_for: str = ""  # what keeps `compared_until` from moving
     by_batch_numbers: bool = False  # the relay deletes what the broker confirmed; `delivered` is incomplete
-    stored: bool = False
+    stored: bool = False  # whether the checkpoint is kept in the database
     started_over: str = ""  # why this process has lately begun to compare again from the start
 
     def document(self) -> dict[str, Any]:
+        """Return the status as values for JSON."""
         groups = [{**asdict(group), "outcome": group.outcome.value} for group in self.groups]
         lists = {"groups": groups, "missing_ids": list(self.missing_ids), "repair": list(self.repair)}
         return {**asdict(self), **lists}

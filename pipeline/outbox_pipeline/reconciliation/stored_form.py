@@ -11,13 +11,14 @@ from functools import cache
 from types import NoneType, UnionType
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
-from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint
+from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint
 from outbox_pipeline.reconciliation.expiry import LATEST_TIME
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import Outcome
 
 FORMAT: Final = 2
-_STORED_AS: Final = {"compared_until": "proven_at", "deletions": "tally"}  # names in the stored form
+# The fields whose JSON key is not their name. A field with `compare=False` is not stored at all.
+_STORED_AS: Final = {"compared_until": "proven_at", "deletions": "tally"}
 
 
 class MalformedCheckpoint(ValueError):
@@ -26,7 +27,7 @@ class MalformedCheckpoint(ValueError):
 
 def document(checkpoint: Checkpoint) -> dict[str, Any]:
     """Return what is stored of a checkpoint."""
-    return {**_plain(checkpoint), "format": FORMAT}
+    return {**_to_json(checkpoint), "format": FORMAT}
 
 
 def without_times(stored: dict[str, Any]) -> dict[str, Any]:
@@ -36,17 +37,17 @@ def without_times(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 def parse(text: str) -> Checkpoint:
-    """Read a stored checkpoint, also one of the format before. Raises MalformedCheckpoint."""
+    """Read a stored checkpoint, also one of format 1. Raises MalformedCheckpoint."""
     try:
         stored = json.loads(text)
         if stored["format"] == 1:
-            stored = _upgraded(stored)
+            stored = _from_format_1(stored)
         known_format = stored["format"] == FORMAT
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         known_format = False
     if not known_format:
         raise MalformedCheckpoint("its format is not known")
-    checkpoint: Checkpoint = _typed(Checkpoint, stored, "state")
+    checkpoint: Checkpoint = _from_json(Checkpoint, stored, "state")
     for mark in checkpoint.marks:
         for name, ends in mark.ends.items():
             if name not in checkpoint.topics or len(ends) > len(checkpoint.topics[name].partitions):
@@ -56,7 +57,7 @@ def parse(text: str) -> Checkpoint:
     return checkpoint
 
 
-def _upgraded(stored: dict[str, Any]) -> dict[str, Any]:
+def _from_format_1(stored: dict[str, Any]) -> dict[str, Any]:
     for group in stored["groups"]:
         if group["outcome"] == "expired":
             group["outcome"] = Outcome.UNKNOWN.value
@@ -65,22 +66,22 @@ def _upgraded(stored: dict[str, Any]) -> dict[str, Any]:
             {"offset": offset, "expired_position": trimmed, "expired_before": LATEST_TIME if trimmed else 0}
             for offset, trimmed in zip(topic["offsets"], topic["trimmed"], strict=True)
         ]
-    surplus = EVERYTHING if stored.get("surplus") is None else stored["surplus"]
+    surplus = MAX_BIGINT if stored.get("surplus") is None else stored["surplus"]
     tally = {**stored["tally"], "unkept_at": stored["unkept_at"]}
     first_look = stored["proven_at"] is None
     return {**stored, "surplus": surplus, "tally": tally, "first_look": first_look, "format": FORMAT}
 
 
-def _plain(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     if isinstance(value, PositionSet):
         return value.encoded()
     if is_dataclass(value):
         names = (field.name for field in fields(value) if field.compare)
-        return {_STORED_AS.get(name, name): _plain(getattr(value, name)) for name in names}
+        return {_STORED_AS.get(name, name): _to_json(getattr(value, name)) for name in names}
     if isinstance(value, dict):
-        return {key: _plain(item) for key, item in value.items()}
+        return {key: _to_json(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_plain(item) for item in value]
+        return [_to_json(item) for item in value]
     return value.value if isinstance(value, Enum) else value
 
 
@@ -90,15 +91,17 @@ def _stored_fields(kind: type) -> dict[str, Any]:
     return {field.name: hints[field.name] for field in fields(kind) if field.compare}
 
 
-def _typed(kind: Any, value: Any, path: str) -> Any:
-    """Return `value` as the annotation `kind` describes it."""
+def _from_json(kind: Any, value: Any, path: str) -> Any:
+    """Return `value` as the annotation `kind` describes it. `path` names it in a MalformedCheckpoint."""
     origin, arguments = get_origin(kind), get_args(kind)
-    if origin is UnionType:
-        return None if value is None and NoneType in arguments else _typed(arguments[0], value, path)
+    if origin is UnionType:  # always `X | None`
+        return None if value is None and NoneType in arguments else _from_json(arguments[0], value, path)
     if origin is list and isinstance(value, list):
-        return [_typed(arguments[0], item, path) for item in value]
+        return [_from_json(arguments[0], item, path) for item in value]
     if origin is dict and isinstance(value, dict):
-        return {_typed(str, key, path): _typed(arguments[1], item, path) for key, item in value.items()}
+        return {
+            _from_json(str, key, path): _from_json(arguments[1], item, path) for key, item in value.items()
+        }
     try:
         if kind is PositionSet:
             return PositionSet.decoded(value)
@@ -109,20 +112,20 @@ def _typed(kind: Any, value: Any, path: str) -> Any:
             for name, hint in _stored_fields(kind).items():
                 stored_name = _STORED_AS.get(name, name)
                 if stored_name in value:
-                    values[name] = _typed(hint, value[stored_name], f"{path}.{stored_name}")
+                    values[name] = _from_json(hint, value[stored_name], f"{path}.{stored_name}")
             return kind(**values)
     except MalformedCheckpoint:
         raise
     except (ValueError, TypeError, struct.error, zlib.error):
         raise MalformedCheckpoint(f"{path} is not valid") from None
-    if not _is_scalar(kind, value):
+    if not _is_valid_scalar(kind, value):
         raise MalformedCheckpoint(f"{path} is not valid")
     return value
 
 
-def _is_scalar(kind: Any, value: Any) -> bool:
+def _is_valid_scalar(kind: Any, value: Any) -> bool:
     if kind is float and type(value) in (int, float):
         return bool(0 <= value <= LATEST_TIME)
     if kind is int and type(value) is int:
-        return 0 <= value <= EVERYTHING
+        return 0 <= value <= MAX_BIGINT
     return kind in (str, bool) and type(value) is kind

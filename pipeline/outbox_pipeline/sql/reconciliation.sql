@@ -129,7 +129,7 @@ SELECT min(number) FROM ({rows}) AS o WHERE number > %(after)s::bigint
 -- Read the numbers of the rows with these ids.
 SELECT array_agg(number) FROM ({rows}) AS o WHERE id = ANY (%(ids)s::{id_type}[])
 
--- name: reconcile_read_places
+-- name: reconcile_read_keys_and_times
 -- Read the numbers, keys and times of some rows, at most 65,536 in each result row.
 SELECT array_agg(number), array_agg(CASE WHEN %(keyed)s THEN key END), array_agg(date_part('epoch', occurred_at))
 FROM ({rows}) AS o

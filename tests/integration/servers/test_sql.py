@@ -224,7 +224,9 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
                 (*rows.compacted("topic", one, one, (1, 9), 1), rows.numbers_of([event_id.decode()]))
             )
             assert rows.log_end() > 0
-            assert not any((rows.fingerprint(1), list(rows.places(one, keyed=True)), rows.written_off(one)))
+            assert not any(
+                (rows.fingerprint(1), list(rows.keys_and_times(one, keyed=True)), rows.written_off(one))
+            )
             assert not rows.latest_others([OutboxRow(event_id.decode(), 1, "topic", "key")])
             same = rows.unchanged_in(conn)
             assert not conn.execute(

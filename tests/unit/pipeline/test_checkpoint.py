@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from outbox_connectors.definition import CaptureShard
 from outbox_pipeline.reconciliation import Outcome, stored_form
 from outbox_pipeline.reconciliation.checkpoint import (
-    EVERYTHING,
+    MAX_BIGINT,
     MAX_MARKS,
     Checkpoint,
     Mark,
@@ -162,5 +162,5 @@ def test_a_checkpoint_of_the_format_before_keeps_its_proofs_and_losses() -> None
 
 
 def test_what_the_slots_have_confirmed() -> None:
-    assert confirmed({CaptureShard(2, 2): 7}, 2) == [EVERYTHING, 7]
+    assert confirmed({CaptureShard(2, 2): 7}, 2) == [MAX_BIGINT, 7]
     assert confirmed({CaptureShard(1, 1): 3, CaptureShard(2, 2): 7}, 2) == [3, 3]
