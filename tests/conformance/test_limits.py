@@ -81,6 +81,7 @@ def outboxes(postgres: Stack, new_database: Callable[[Stack], Database]) -> Iter
 def insert(conn: psycopg.Connection[Any], event: OutboxEvent, schema: str = "j") -> None:
     """Write a row the way any other program would, and take it back."""
     values = dataclasses.asdict(event)
+    values |= values.pop("header_columns")
     for name in ("payload", "headers"):
         if values[name] is not None and not isinstance(values[name], bytes):
             values[name] = Jsonb(values[name])

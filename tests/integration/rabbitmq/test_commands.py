@@ -18,7 +18,7 @@ import requests
 from fixtures.provision import PROGRAM, Pipeline
 from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, QUEUE, ToRabbitMQ, processes_of
 from fixtures.stack import Stack
-from outbox_connectors.definition import Kafka, TopicSpec
+from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import handle, outbox
 from outbox_pipeline.provision import auxiliary
@@ -309,9 +309,10 @@ def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> No
         publisher.create_table(conn, definition)
         assert "a connector was set up" in to_rabbitmq.run(*relay_once).err
         conn.execute("DROP TABLE IF EXISTS public.outbox_gap")
-    with closing(
-        RelaySession.open(replace(definition, destination=Kafka({}, "", TopicSpec("", 1, 1, {}), {})), 8)
-    ) as other:
+    example = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
+    postgres = replace(definition.postgres, login=example.postgres.login)
+    to_kafka = replace(definition, destination=example.kafka, postgres=postgres)
+    with closing(RelaySession.open(to_kafka, 8)) as other:
         other.conn.execute("SET idle_session_timeout = 0")
         assert other.try_enter()
         refused = to_rabbitmq.run(*relay_once)
