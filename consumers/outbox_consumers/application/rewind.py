@@ -90,7 +90,7 @@ def plan_rewind(
         truncated = held.start > 0 and later[partition].start == every[partition].start
         target = min(current[partition], later[partition].start)
         moves.append(OffsetMove(*partition, current[partition], target, truncated))
-    tally = _EventTally(consumer, conn, forgotten_type)
+    tally = _EventTally(consumer, conn, moment, forgotten_type)
     for events in _events(consumer, topics, later):
         tally.add(events)
     return RewindPlan(
@@ -214,7 +214,11 @@ class _EventTally:
     """Sorts events by what the inbox knows of them. An event with several records counts once."""
 
     def __init__(
-        self, consumer: Consumer, conn: psycopg.Connection[Any], forgotten_type: bytes | None
+        self,
+        consumer: Consumer,
+        conn: psycopg.Connection[Any],
+        moment: datetime,
+        forgotten_type: bytes | None,
     ) -> None:
         self.new: dict[bytes, bytes | None] = {}  # id: type
         self.known: set[bytes] = set()
@@ -224,6 +228,7 @@ class _EventTally:
         self._consumer = consumer
         self._conn = conn
         self._inbox = Inbox(consumer.name, consumer.table)
+        self._moment = moment
         self._forgotten_type = forgotten_type
         self._now = datetime.now(UTC)
 
@@ -232,6 +237,7 @@ class _EventTally:
         known = self._inbox.handled(statements, events)
         stale = {event._packed_id for event in self._inbox.stale(statements, events)}
         self.known |= known
+        forgettable = self._forgettable(events)
         for event in events:
             packed_id = event._packed_id
             if packed_id not in known:
@@ -239,11 +245,29 @@ class _EventTally:
                     self.too_old.add(packed_id)
                 else:
                     self.new[packed_id] = event.raw_type
-            elif self._forgotten_type is not None and event.raw_type == self._forgotten_type:
+            elif packed_id in forgettable:
                 if packed_id in stale and not self._consumer._routes.trusts_stale:
                     self.too_old_to_forget.add(packed_id)
                 else:
                     self.to_forget.add(packed_id)
+
+    def _forgettable(self, events: Sequence[Event]) -> set[bytes]:
+        """Return the ids of the type to forget, without those of events that were handled before the time.
+
+        A replay or a restarted connector gives such an event a later record.
+        """
+        if self._forgotten_type is None:
+            return set()
+        chosen = [event for event in events if event.raw_type == self._forgotten_type]
+        chosen = [event for event in chosen if not self._may_be_renewed(event)]
+        ids = [event.id for event in chosen]
+        values = {"consumer": self._consumer.name, "ids": ids, "moment": self._moment}
+        earlier = cursor_of(self._conn).execute(sql.of(self._consumer.table)["seen_before"], values)
+        return {event._packed_id for event in chosen}.difference(row[0] for row in earlier)
+
+    def _may_be_renewed(self, event: Event) -> bool:
+        """Each copy renews the time of an id that is no UUIDv7, so only the event's own time tells."""
+        return event.id.version != 7 and event.occurred_at is not None and event.occurred_at < self._moment
 
     def _may_have_expired(self, event: Event) -> bool:
         """An id that is no UUIDv7 expires without a trace, but not within MARGIN and not before older ids."""

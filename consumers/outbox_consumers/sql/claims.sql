@@ -36,6 +36,12 @@ WHERE consumer = %(consumer)s AND event_id = ANY(ARRAY(
     FOR UPDATE SKIP LOCKED
 ))
 
+-- name: seen_before
+-- Return those of these events that this consumer received before a time.
+SELECT uuid_send(event_id)
+FROM {inbox}
+WHERE consumer = %(consumer)s AND event_id = ANY(%(ids)s::uuid[]) AND received_at < %(moment)s
+
 -- name: seen_events
 -- Return those of these events that this consumer has handled.
 -- The subquery hides the ids from the planner, which takes five times as long over a thousand as the search does.

@@ -103,7 +103,7 @@ def _plan_lines(plan: RewindPlan, event_type: str | None, forgotten: int) -> Lin
     for new_type, count in plan.new.most_common():
         yield f"  {count:,} {new_type or 'without a type'} to handle for the first time"
     if event_type is not None:
-        yield f"  {forgotten:,} {event_type} to forget and apply again"
+        yield f"  {forgotten:,} {event_type} to forget and apply again, discarded dead letters included"
     yield f"  {plan.known - forgotten:,} to skip, because the inbox knows them"
     if forgotten < len(plan.to_forget):
         waiting = len(plan.to_forget) - forgotten

@@ -87,6 +87,18 @@ def test_the_guide(bench: Bench, on_app: ApplicationCommands) -> None:
     assert bench.query("SELECT action FROM inbox_journal") == [("forgotten",)]
 
 
+def test_a_later_copy_does_not_bring_back_an_earlier_event(bench: Bench, on_app: ApplicationCommands) -> None:
+    earlier = bench.send({"n": 0}, at=ago(3 * HOUR))
+    bench.send({"n": 0}, id=earlier)
+    bench.send({"n": 1})
+    bench.flush()
+    consume(handling(bench, "Placed"), 3)
+    bench.query("UPDATE inbox SET received_at = %s WHERE event_id = %s RETURNING 1", ago(3 * HOUR), earlier)
+    assert on_app.document(handling(bench, "Placed"), f"{to(HOUR)} --forget Placed --yes")["forgotten"] == 1
+    consume(handling(bench, "Placed"), 2)
+    assert bench.effects() == [0, 1, 1]
+
+
 def test_members_are_refused_also_if_they_join_after_the_plan(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
