@@ -267,7 +267,9 @@ class _EventTally:
 
     def _may_be_renewed(self, event: Event) -> bool:
         """Each copy renews the time of an id that is no UUIDv7, so only the event's own time tells."""
-        return event.id.version != 7 and event.occurred_at is not None and event.occurred_at < self._moment
+        if event.id.version == 7 or event.occurred_at is None:
+            return False
+        return event.occurred_at.timestamp() < self._moment.timestamp()
 
     def _may_have_expired(self, event: Event) -> bool:
         """An id that is no UUIDv7 expires without a trace, but not within MARGIN and not before older ids."""
