@@ -17,6 +17,8 @@ from outbox_consumers.handlers.orm.django import Django
 from outbox_pipeline import cli
 from outbox_pipeline.frameworks.django import settings
 
+_GLOBAL_FLAGS = ("json", "debug")  # before the command's name, Django's parser sees them
+
 
 class Command(BaseCommand):
     """Takes the database from DATABASES, and the definition file and the inbox from OUTBOX."""
@@ -25,6 +27,8 @@ class Command(BaseCommand):
     requires_system_checks = ()  # a consumer that cannot be loaded must not stop the relay
 
     def add_arguments(self, parser: CommandParser) -> None:
+        for name in _GLOBAL_FLAGS:
+            parser.add_argument(f"--{name}", action="store_true", help="As for outboxctl.")
         parser.add_argument(
             "args", nargs=argparse.REMAINDER, metavar="COMMAND ...", help="What follows outboxctl."
         )
@@ -45,5 +49,6 @@ class Command(BaseCommand):
         except OutboxError as error:
             raise CommandError(str(error), returncode=error.exit_code) from error
         connections.close_all()  # workers are forked, and must not share a connection
-        if code := cli.run(list(args), Interruption(), project):
+        flags = [f"--{name}" for name in _GLOBAL_FLAGS if options[name]]
+        if code := cli.run([*flags, *args], Interruption(), project):
             raise SystemExit(code)
