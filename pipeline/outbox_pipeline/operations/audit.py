@@ -152,14 +152,14 @@ def audit(
             messages=inbox is not None,
             other_topics=records.topics,
             lock_holder=holder,
-        ) as found:
-            report, unavailable = _report(found), found.status.unavailable
+        ) as comparison:
+            report, unavailable = _report(comparison), comparison.status.unavailable
         with suppress(*_MAY_NOT_WRITE):
-            _remember(pipeline, found, report, complete=since is None and after is None)
+            _remember(pipeline, comparison, report, complete=since is None and after is None)
         records.count(report)
         if inbox and expected:
-            if shape.id_kind is IdKind.NUMBER and found.earliest is not None:
-                inbox = replace(inbox, since=found.earliest - INBOX_SKEW_SECONDS)
+            if shape.id_kind is IdKind.NUMBER and comparison.earliest is not None:
+                inbox = replace(inbox, since=comparison.earliest - INBOX_SKEW_SECONDS)
             _await_applied(conn, shape, report, inbox, expected, settle_seconds)
     if report.missing:  # unknown events are named, and have a warning of their own
         report.why_open = "not every event was found"
@@ -278,9 +278,9 @@ class _Records:
     def _with_rows(self, texts: list[bytes]) -> set[bytes]:
         encoding = self.conn.info.encoding
         ids = [text.decode(errors="replace").replace("\0", "?") for text in texts]
-        asked = {"ids": [one.encode(encoding, "replace").decode(encoding) for one in ids]}
+        asked = {"ids": [event_id.encode(encoding, "replace").decode(encoding) for event_id in ids]}
         rows = (row for query in self.lookups for row in self.conn.execute(query, asked))
-        return {outbox_shape.packed_value(self.id_kind, one) for (one,) in rows}
+        return {outbox_shape.packed_value(self.id_kind, event_id) for (event_id,) in rows}
 
 
 def _await_applied(
@@ -319,7 +319,7 @@ def count_applied(
 def id_texts(conn: Connection, shape: OutboxShape, packed: Sequence[bytes]) -> list[str]:
     """Return packed ids as the id column has them. Text ids are looked up by a scan of the outbox."""
     known = outbox_shape.texts(conn, shape, packed) if shape.id_kind is IdKind.TEXT else {}
-    return [outbox_shape.id_text(shape.id_kind, one, known) for one in packed]
+    return [outbox_shape.id_text(shape.id_kind, packed_id, known) for packed_id in packed]
 
 
 def audit_confirms(

@@ -215,8 +215,8 @@ def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, i
     For an unpartitioned table, the only entry is (table, None, 0).
     """
     place = {"table": run.names.qualified(table).as_string(run.pipeline.conn)}
-    found = run.pipeline.conn.execute(statements.get("prune_read_partitions"), place).fetchall()
-    return found or [(table, None, 0)]
+    partitions = run.pipeline.conn.execute(statements.get("prune_read_partitions"), place).fetchall()
+    return partitions or [(table, None, 0)]
 
 
 def _drop(run: _Run, name: str, size: int) -> None:
@@ -290,8 +290,17 @@ def _check_snapshots(run: _Run) -> None:
     """
     conn = run.pipeline.conn
     [(database,)] = conn.execute("SELECT current_database()")  # a pooler may know it by another name
-    here = (one for one in catalog.read_transactions(conn) if one.database == database)
-    oldest = next((one for one in here if one.prepared or one.backend_type == "client backend"), None)
+    here = (
+        transaction for transaction in catalog.read_transactions(conn) if transaction.database == database
+    )
+    oldest = next(
+        (
+            transaction
+            for transaction in here
+            if transaction.prepared or transaction.backend_type == "client backend"
+        ),
+        None,
+    )
     if oldest is None or (oldest.seconds or 0) < OLD_SNAPSHOT_SECONDS:
         return
     held = f"{oldest.title} has held a snapshot for {oldest.seconds:.0f} s"

@@ -114,15 +114,15 @@ def replay(
         _preflight(conn, definition, names, selection)
     wide_publications.refuse_new_tables(conn, definition.outbox.table, "replay")
     by_time = bool(keyed) and compaction.is_ordered_by_time(conn, definition)
-    found = _rows(conn, rows, names, selection, by_time=by_time)
+    chunks = _rows(conn, rows, names, selection, by_time=by_time)
     if dry_run:
-        return sum(len(chunk) for chunk in found)
+        return sum(len(chunk) for chunk in chunks)
     log = {"replay_log": names.qualified(f"{names.outbox}_replay")}
     conn.execute(statements.compose("replay_create_log", **log))
     entry = {"reason": reason, "selection": str(selection)}
     ((entry_id,),) = conn.execute(statements.compose("replay_begin", **log), entry)
     producer, sent, started = _RowProducer(rows, undeliverable or _fail), 0, time.monotonic()
-    for chunk in found:
+    for chunk in chunks:
         sent += producer.publish(chunk)
         pipeline.on_progress(f"sent so far: {sent:,}")
         time.sleep(max(0.0, sent / rate - (time.monotonic() - started)))
@@ -231,7 +231,7 @@ class _RowProducer:
                 continue
             if len(some) > 1:
                 self._groups = self._new_producer(gapless=True)
-                waiting = [one for at, one in enumerate(some) if at not in accepted] + waiting
+                waiting = [row_record for at, row_record in enumerate(some) if at not in accepted] + waiting
             elif error is not None and fault_of(error.code()) is Fault.ROW:
                 self._undeliverable(some[0][0], f"topic {some[0][1].topic} refuses it: {error.str()}")
             else:

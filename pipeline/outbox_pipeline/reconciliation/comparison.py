@@ -377,10 +377,10 @@ class ComparisonRun:
         checkpoint, rows = self._checkpoint, self._rows
         duplicated = max(0, self._matched - checkpoint.delivered)
         checkpoint.clear_outcome(self._all - self._wanted)
-        found = self._wanted - checkpoint.in_flight - checkpoint.positions(*Outcome)
+        delivered = self._wanted - checkpoint.in_flight - checkpoint.positions(*Outcome)
         delivered_earlier = self._delivered_earlier & checkpoint.unresolved
         checkpoint.clear_outcome(delivered_earlier)
-        checkpoint.delivered = len(found) + len(delivered_earlier)
+        checkpoint.delivered = len(delivered) + len(delivered_earlier)
         for name in self._by_topic:
             checkpoint.set_outcome(Outcome.MISSING, name, "", self._missed_before(name), rows.state.at)
         status = checkpoint.status(rows.state.at)
@@ -388,5 +388,5 @@ class ComparisonRun:
         if self._rows_are_unkept():
             status = replace(status, unavailable=UNKEPT.cause, remedy=UNKEPT.remedy)
         return Comparison(
-            rows, self._wanted, checkpoint, found, delivered_earlier, status, duplicated, self._earliest
+            rows, self._wanted, checkpoint, delivered, delivered_earlier, status, duplicated, self._earliest
         )

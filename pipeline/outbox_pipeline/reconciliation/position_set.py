@@ -29,19 +29,19 @@ class PositionSet:
     def of(cls, positions: Iterable[int]) -> PositionSet:
         # Each block is built as binary digits, lowest first: setting a bit of an int would copy the int.
         digits: defaultdict[int, bytearray] = defaultdict(lambda: bytearray(b"0" * _BITS))
-        mask, one = _BITS - 1, ord("1")
+        mask, digit_one = _BITS - 1, ord("1")
         for position in positions:
-            digits[position >> _SHIFT][position & mask] = one
+            digits[position >> _SHIFT][position & mask] = digit_one
         return cls({index: int(block[::-1], 2) for index, block in digits.items()})
 
     @classmethod
     def union(cls, sets: Iterable[PositionSet]) -> PositionSet:
         blocks: dict[int, int] = {}
-        for one in sets:
+        for position_set in sets:
             if not blocks:
-                blocks.update(one.blocks)
+                blocks.update(position_set.blocks)
                 continue
-            for index, bits in one.blocks.items():
+            for index, bits in position_set.blocks.items():
                 blocks[index] = blocks.get(index, 0) | bits
         return cls(blocks)
 

@@ -167,7 +167,9 @@ class KafkaClients(Topics):
         except AccessDenied:
             self._offsets.partitions(legal)  # names READ, which is needed and includes DESCRIBE
             raise
-        live = {name: (str(one.topic_id), len(one.partitions)) for name, one in described.items() if one}
+        live = {
+            name: (str(topic.topic_id), len(topic.partitions)) for name, topic in described.items() if topic
+        }
         if any(self._ids.get(name, topic_id) != topic_id for name, (topic_id, _) in live.items()):
             # A client that knew the earlier topic goes on using its id and its leader epochs.
             self._offsets, self._consumer = OffsetReader(self._kafka, "outboxctl-reconciliation"), None
@@ -333,9 +335,9 @@ class _Reading:
             batch.begins_without_id = not header_id_text(read_headers(messages[0]) or [], form.names)
         if form.since:
             messages = [
-                one
-                for one in messages
-                if not occurred_before(read_headers(one) or [], form.names, form.since)
+                message
+                for message in messages
+                if not occurred_before(read_headers(message) or [], form.names, form.since)
             ]
         ids, kept = batch.ids, []
         for message in messages:

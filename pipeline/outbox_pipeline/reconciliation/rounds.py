@@ -420,13 +420,15 @@ class Round:
             return
         matches, _ = self._rows_of(name, batch, (-MAX_BIGINT, self.checkpoint.position))
         times = [batch.times[index] for index in matches.record_indexes]
-        found = list(zip(times, matches.numbers, strict=True))
+        timed_numbers = list(zip(times, matches.numbers, strict=True))
         if progress.awaits_record:
-            progress.note_oldest_rows(found)
+            progress.note_oldest_rows(timed_numbers)
         for other in emptied:
             if not other.awaits_record:  # it has lost only what is older than the retention
                 retained_since_ms = other.expired_before * 1000
-                retained = [(written, number) for written, number in found if written >= retained_since_ms]
+                retained = [
+                    (written, number) for written, number in timed_numbers if written >= retained_since_ms
+                ]
                 other.note_oldest_rows(retained)
 
     def judge(self, target: Mark) -> None:

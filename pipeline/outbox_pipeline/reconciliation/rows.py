@@ -94,9 +94,9 @@ def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> 
     # Before the lock: a command that has moved a slot then still holds the lock, or has published its rows.
     slots = catalog.read_slots(conn)
     with conn.cursor(row_factory=dict_row) as cursor:
-        found = cursor.execute(statements.get("reconcile_read_state"), values).fetchone()
-    assert found is not None  # a SELECT of aggregates
-    return ServerState(**found, slots=slots)
+        state_row = cursor.execute(statements.get("reconcile_read_state"), values).fetchone()
+    assert state_row is not None  # a SELECT of aggregates
+    return ServerState(**state_row, slots=slots)
 
 
 def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, int]:
@@ -221,8 +221,8 @@ class Rows:
         )
 
     def first_after(self, number: int) -> int | None:
-        found: int | None = self._one("reconcile_read_next", {"after": number})[0]
-        return found
+        next_number: int | None = self._one("reconcile_read_next", {"after": number})[0]
+        return next_number
 
     def fingerprint(self, number: int) -> str | None:
         """Read a digest of what identifies a row, or None if it does not exist."""
@@ -273,10 +273,10 @@ class Rows:
                 yield RowGroup(self._topic(kind), shard, archived, positions, len(numbers), earliest)
 
     def by_topic(self, first: int, last: int, only: PositionSet | None = None) -> dict[str, PositionSet]:
-        found: defaultdict[str, PositionSet] = defaultdict(PositionSet)
+        numbers_by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         for group in self.groups(first, last, only=only):
-            found[group.topic] |= group.numbers
-        return found
+            numbers_by_topic[group.topic] |= group.numbers
+        return numbers_by_topic
 
     def existing(self, numbers: PositionSet) -> PositionSet:
         if not numbers:
@@ -350,18 +350,18 @@ class Rows:
             "last": span[1],
         }
         if self.state.ids_indexed:
-            found = self._one("reconcile_match", values, fence=sql.SQL("OFFSET 0"))
+            columns = self._one("reconcile_match", values, fence=sql.SQL("OFFSET 0"))
         else:
             with self.conn.transaction():
                 self.conn.execute(statements.get("reconcile_set_hash_join"))
-                found = self._one("reconcile_match", values, fence=sql.SQL(""))
-        return Matches(*(one or [] for one in found))
+                columns = self._one("reconcile_match", values, fence=sql.SQL(""))
+        return Matches(*(column or [] for column in columns))
 
     def id_array(self, ids: Sequence[bytes]) -> str | list[str]:
         if self.shape.id_kind is not IdKind.TEXT:
             return "{" + b",".join(ids).decode() + "}"
         encoding = self.conn.info.encoding  # what the database cannot hold is the id of no row
-        texts = (one.decode(errors="replace").replace("\0", "?") for one in ids)
+        texts = (event_id.decode(errors="replace").replace("\0", "?") for event_id in ids)
         return [text.encode(encoding, "replace").decode(encoding) for text in texts]
 
     def compacted(
@@ -399,13 +399,13 @@ class Rows:
         query = self._statement("reconcile_read_rows")
         if self.state.sequence is not None:
             for part in numbers.parts(BATCH_ROWS):
-                if found := self.conn.execute(query, _among(part), prepare=False).fetchall():
-                    yield self._converted(found)
+                if rows := self.conn.execute(query, _among(part), prepare=False).fetchall():
+                    yield self._converted(rows)
         elif numbers:  # physical order is not the order of writing, so all rows are sorted at once
             with self.conn.cursor(f"rows_{id(numbers)}") as cursor:
                 cursor.execute(query, _among(numbers))
-                while found := cursor.fetchmany(BATCH_ROWS):
-                    yield self._converted(found)
+                while rows := cursor.fetchmany(BATCH_ROWS):
+                    yield self._converted(rows)
 
     def first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
         return tuple(
@@ -413,7 +413,9 @@ class Rows:
         )
 
     def _converted(self, found: Sequence[tuple[Any, ...]]) -> list[OutboxRow]:
-        return [OutboxRow(one, position, self._topic(kind), key) for one, position, kind, key in found]
+        return [
+            OutboxRow(event_id, position, self._topic(kind), key) for event_id, position, kind, key in found
+        ]
 
     def _topic(self, aggregate_type: str | None) -> str:
         return self._template.replace("{aggregate_type}", aggregate_type or "")

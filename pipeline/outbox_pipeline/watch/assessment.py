@@ -230,7 +230,7 @@ def _named(found: Finding, verdicts: Sequence[Verdict]) -> Finding:
     numbers = [
         str(number)
         for number, verdict in enumerate(verdicts, 1)
-        if any(one.code == found.code for one in verdict.all_findings)
+        if any(finding.code == found.code for finding in verdict.all_findings)
     ]
     if len(numbers) == len(verdicts):
         return found
@@ -250,14 +250,18 @@ class Remarks:
 def remarks(verdict: Verdict) -> Remarks:
     """Fold the findings that have the same cause as the verdict into one line."""
     # A server that refuses our login is running, so it neither explains an outage nor is explained by one.
-    refused = {f"{one.source}_unreachable" for one in verdict.unreachable if one.refused}
+    refused = {f"{server.source}_unreachable" for server in verdict.unreachable if server.refused}
     explained = frozenset() if verdict.key in refused else declared()[verdict.key].explains - refused
-    faults = [found for found in verdict.findings if found.severity is not Severity.OK]
-    codes = [found.code for found in faults]
+    faults = [finding for finding in verdict.findings if finding.severity is not Severity.OK]
+    codes = [fault.code for fault in faults]
     return Remarks(
         ". ".join(declared()[code].headline for code in codes if code in explained),
-        tuple(found for found in faults if found.code not in explained),
-        tuple(one for one in verdict.unreachable if f"{one.source}_unreachable" not in (verdict.key, *codes)),
+        tuple(fault for fault in faults if fault.code not in explained),
+        tuple(
+            server
+            for server in verdict.unreachable
+            if f"{server.source}_unreachable" not in (verdict.key, *codes)
+        ),
     )
 
 

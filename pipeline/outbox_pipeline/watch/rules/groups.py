@@ -115,7 +115,7 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
     A group is reported once it has been stuck for `thresholds.group_stuck` seconds. The groups in `behind`
     already have a large lag, and are reported after a quarter of that time.
     """
-    found = [
+    blocked = [
         (group, group.stuck)
         for group in facts.groups
         if group.stuck is not None
@@ -123,9 +123,9 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
         and group.group.members
         and not _stopped(facts, group)
     ]
-    if not found:
+    if not blocked:
         return None
-    group, stuck = max(found, key=lambda one: one[1].seconds)
+    group, stuck = max(blocked, key=lambda one: one[1].seconds)
     others = ", while it reads its other partitions" if stuck.others_move else ""
     unread = f"{count(stuck.unread.records, 'record')} unread"
     return Diagnosis(

@@ -74,7 +74,7 @@ def exchange_unwritable(facts: Facts) -> Diagnosis | None:
 @rule_of("events_unroutable", Setup.RELAY)
 def queue_unbound(facts: Facts) -> Finding | None:
     """Report a queue of `relay.queues` that is not bound to the exchange."""
-    return next((one for one in facts.destination.faults if one.code == "events_unroutable"), None)
+    return next((fault for fault in facts.destination.faults if fault.code == "events_unroutable"), None)
 
 
 @VerdictKind(
@@ -88,16 +88,16 @@ def queue_unbound(facts: Facts) -> Finding | None:
 )
 def events_unroutable(facts: Facts) -> Diagnosis | None:
     """Report events that became dead letters because RabbitMQ could not route them to any queue."""
-    found, names = relay.seen(facts), facts.names.destination
-    if found is None or not found.unroutable or names.name != RabbitMQ.name:
+    relay_sample, names = relay.seen(facts), facts.names.destination
+    if relay_sample is None or not relay_sample.unroutable or names.name != RabbitMQ.name:
         return None
-    more = "at least " if found.dead_letters == DEAD_LETTERS_COUNTED else ""
+    more = "at least " if relay_sample.dead_letters == DEAD_LETTERS_COUNTED else ""
     return Diagnosis(
-        f"RabbitMQ returned {more}{count(found.unroutable, 'event')}: no queue was bound to exchange "
+        f"RabbitMQ returned {more}{count(relay_sample.unroutable, 'event')}: no queue was bound to exchange "
         f"{dict(names.parts)['exchange']} for the routing key",
         NextStep(
             "bind a queue for the routing keys in the list, then retry the events",
             (relay.LIST_DEAD_LETTERS,),
         ),
-        evidence={"unroutable": found.unroutable},
+        evidence={"unroutable": relay_sample.unroutable},
     )

@@ -293,13 +293,15 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 
 def while_rows_wait(facts: Facts, cause: str, next_step: NextStep) -> Diagnosis:
     """Describe a fault that stops the relay. It is as severe as the rows have waited."""
-    found = seen(facts) or RelaySample()
-    return Diagnosis(cause + longest_wait(found), next_step, severity=severity_by_wait(facts, found))
+    relay_sample = seen(facts) or RelaySample()
+    return Diagnosis(
+        cause + longest_wait(relay_sample), next_step, severity=severity_by_wait(facts, relay_sample)
+    )
 
 
 def destination_fault(facts: Facts, key: str) -> Diagnosis | None:
     """Report the fault `key` of the destination's sample as one that stops the relay."""
-    fault = next((one for one in facts.destination.faults if one.code == key), None)
+    fault = next((fault for fault in facts.destination.faults if fault.code == key), None)
     return while_rows_wait(facts, fault.cause, fault.next_step) if fault else None
 
 

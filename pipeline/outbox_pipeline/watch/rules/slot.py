@@ -38,17 +38,17 @@ _REASONS = {
     gap="slot {0.slot} was lost",
 )
 def slot_lost(facts: Facts) -> Diagnosis | None:
-    slot, found = facts.slot, position(facts, PositionCode.SLOT_LOST)
-    if slot is None or found is None:
+    slot, finding = facts.slot, position(facts, PositionCode.SLOT_LOST)
+    if slot is None or finding is None:
         return None
     reason, words = loss_of(slot)
     since = f" Delivered up to {lsn.text(slot.confirmed_lsn)}." if slot.confirmed_lsn is not None else ""
     return Diagnosis(
         f"slot {slot.name} is lost ({reason}): {words}; "
         f"every event after its position is missing on Kafka until it is sent again from the table.{since}",
-        found.next_step,
+        finding.next_step,
         evidence={"reason": reason, "wal_status": slot.wal_status, "confirmed_flush_lsn": slot.confirmed_lsn},
-        severity=found.severity,
+        severity=finding.severity,
     )
 
 
@@ -76,12 +76,12 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
 
     No WAL is being retained. If the connector starts, it creates a new slot at the current WAL position.
     """
-    postgres, found = facts.postgres, position(facts, PositionCode.SLOT_MISSING)
-    if postgres is None or found is None:
+    postgres, finding = facts.postgres, position(facts, PositionCode.SLOT_MISSING)
+    if postgres is None or finding is None:
         return None
     relay = postgres.relay
     awaits_relay = relay is not None and relay.set_up and relay.stored is None and not relay.unreadable
-    if awaits_relay and found.next_step == SET_UP:
+    if awaits_relay and finding.next_step == SET_UP:
         return Diagnosis(
             "nothing publishes the outbox: a relay is set up but has never run, and there is no slot",
             NextStep("start the relay; for a connector instead, run outboxctl apply", ("outboxctl relay",)),
@@ -90,12 +90,12 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
         f"slot {facts.names.slot} does not exist on this server"
         + (", although it did a moment ago" if seen_before(facts) else "")
         + "; events committed since it disappeared exist only in the table",
-        found.next_step,
+        finding.next_step,
         evidence={
             "slots": [slot.name for slot in postgres.slots],
             "stored_offset": facts.connect.offset_lsn if facts.connect else None,
         },
-        severity=found.severity,
+        severity=finding.severity,
     )
 
 
@@ -110,11 +110,11 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     explains=NO_TASK,
 )
 def slot_foreign(facts: Facts) -> Diagnosis | None:
-    slot, found = facts.slot, position(facts, PositionCode.SLOT_FOREIGN)
-    if slot is None or found is None:
+    slot, finding = facts.slot, position(facts, PositionCode.SLOT_FOREIGN)
+    if slot is None or finding is None:
         return None
     evidence = {"kind": slot.kind, "plugin": slot.plugin, "database": slot.database}
-    return Diagnosis(found.cause, found.next_step, evidence=evidence, severity=found.severity)
+    return Diagnosis(finding.cause, finding.next_step, evidence=evidence, severity=finding.severity)
 
 
 @VerdictKind(
@@ -299,17 +299,17 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     alerts=("OutboxEventsAtRisk",),
 )
 def history_diverged(facts: Facts) -> Diagnosis | None:
-    found = position(facts, PositionCode.HISTORY_DIVERGED)
-    if found is None or facts.connect is None or facts.postgres is None:
+    finding = position(facts, PositionCode.HISTORY_DIVERGED)
+    if finding is None or facts.connect is None or facts.postgres is None:
         return None
     return Diagnosis(
-        f"connector {facts.names.connector}: {found.cause}",
-        found.next_step,
+        f"connector {facts.names.connector}: {finding.cause}",
+        finding.next_step,
         evidence={
             "stored_offset": facts.connect.offset_lsn,
             "wal_position": facts.postgres.server.wal_position,
         },
-        severity=found.severity,
+        severity=finding.severity,
     )
 
 
@@ -326,8 +326,8 @@ def history_diverged(facts: Facts) -> Diagnosis | None:
 )
 def offset_behind_slot(facts: Facts) -> Diagnosis | None:
     slot, connect = facts.slot, facts.connect
-    found = position(facts, PositionCode.OFFSET_BEHIND_SLOT)
-    if slot is None or connect is None or connect.offset_lsn is None or found is None:
+    finding = position(facts, PositionCode.OFFSET_BEHIND_SLOT)
+    if slot is None or connect is None or connect.offset_lsn is None or finding is None:
         return None
     before = confirmed_before(facts)
     confirmed = before if before is not None else slot.confirmed_lsn or connect.offset_lsn
@@ -336,13 +336,13 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | None:
         f"{slot.name} starts at {lsn.text(confirmed)}: the {size(confirmed - connect.offset_lsn)} of WAL in "
         "between are gone from the slot (it was recreated, or another consumer read it), and the connector "
         "will not start",
-        found.next_step,
+        finding.next_step,
         evidence={
             "stored_offset": connect.offset_lsn,
             "confirmed_flush_lsn": confirmed,
             "restart_lsn": slot.restart_lsn,
         },
-        severity=found.severity,
+        severity=finding.severity,
     )
 
 
@@ -357,11 +357,11 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | None:
     explains=NO_TASK,
 )
 def offset_unreadable(facts: Facts) -> Diagnosis | None:
-    found = position(facts, PositionCode.OFFSET_UNREADABLE)
-    if found is None:
+    finding = position(facts, PositionCode.OFFSET_UNREADABLE)
+    if finding is None:
         return None
-    cause = f"connector {facts.names.connector}: {found.cause}"
-    return Diagnosis(cause, found.next_step, severity=found.severity)
+    cause = f"connector {facts.names.connector}: {finding.cause}"
+    return Diagnosis(cause, finding.next_step, severity=finding.severity)
 
 
 def others_are_live(facts: Facts) -> bool:

@@ -39,7 +39,7 @@ def position(facts: Facts, code: PositionCode) -> Finding | None:
     """Check the replication slot and the connector's stored offset for the problem `code`."""
     if facts.postgres is None or facts.read_elsewhere:
         return None
-    return next((found for found in judge(state_of(facts, facts.postgres)) if found.code == code), None)
+    return next((finding for finding in judge(state_of(facts, facts.postgres)) if finding.code == code), None)
 
 
 def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
@@ -120,11 +120,13 @@ def snapshot_session(facts: Facts) -> OpenTransaction | None:
         return None
     user = facts.names.connector_user
     ours = (
-        one
-        for one in facts.postgres.transactions
-        if one.database == facts.names.database and user in ("", one.user)
+        transaction
+        for transaction in facts.postgres.transactions
+        if transaction.database == facts.names.database and user in ("", transaction.user)
     )
-    return next((one for one in ours if (one.application or "").startswith(DEBEZIUM)), None)
+    return next(
+        (transaction for transaction in ours if (transaction.application or "").startswith(DEBEZIUM)), None
+    )
 
 
 def _slot(facts: Facts, slot: Slot) -> Slot:

@@ -38,7 +38,7 @@ def _slot_missing(facts: Facts) -> Diagnosis | None:
         return None
     cause = f"slot {facts.names.slot} does not exist on this server, so no change is kept for its reader"
     step = NextStep(f"make sure that this is its server. If the slot was dropped, {NEW_SNAPSHOT.advice}")
-    evidence = {"slots": [one.name for one in facts.postgres.slots]}
+    evidence = {"slots": [slot.name for slot in facts.postgres.slots]}
     return Diagnosis(cause, step, evidence)
 
 
@@ -70,12 +70,12 @@ def snapshot_running(facts: Facts) -> Diagnosis | None:
 
 def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     """Report a slot that does not advance, without assuming what kind of program reads it."""
-    found = (
+    finding = (
         connector.connector_down(facts)
         or connector.kafka_not_acking(facts)
         or connector.heartbeat_missing(facts)
     )
-    if found is None or found.code != key or facts.slot is None or facts.postgres is None:
+    if finding is None or finding.code != key or facts.slot is None or facts.postgres is None:
         return None
     still = duration(facts.confirmed_still)
     words, advice = {
@@ -94,7 +94,7 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     }[key]
     cause = f"{slot_title(facts.slot)} {words}"
     step = NextStep(advice, (show_slot(facts.slot.name),))
-    return replace(found, cause=cause, next_step=step, suffixes=backlog_and_forecast(facts))
+    return replace(finding, cause=cause, next_step=step, suffixes=backlog_and_forecast(facts))
 
 
 for _key in ("connector_down", "kafka_not_acking", "heartbeat_missing"):

@@ -130,7 +130,7 @@ class ExplainedFailure:
 
 def cause_of(exceptions: Sequence[str]) -> FailureCause:
     """Return the failure cause for a chain of exceptions, each given as `package.Class: message`."""
-    taken_apart = [_parts(one) for one in exceptions]
+    taken_apart = [_parts(exception) for exception in exceptions]
     for pattern in PATTERNS:
         for name, message in taken_apart:
             if re.fullmatch(pattern.exception, name) and re.search(pattern.message, message):
@@ -167,7 +167,9 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
             f"topics: {', '.join(context.unlisted_topics[:_TOPICS_SHOWN])}",
             (APPLY,),
         )
-    elif cause is FailureCause.TOPIC_CREATION and any("InvalidTopicException" in one for one in exceptions):
+    elif cause is FailureCause.TOPIC_CREATION and any(
+        "InvalidTopicException" in exception for exception in exceptions
+    ):
         meaning, step = "a row asks for a topic that cannot exist", RECOVERY
     elif cause in (FailureCause.RECORD_REFUSED, FailureCause.UNKNOWN):
         step = NextStep(
@@ -268,10 +270,10 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
     If the trace does not identify the topic, the command lists all of the pipeline's topics. It never uses a
     wildcard.
     """
-    refused = next((one for one in exceptions if "TopicAuthorizationException" in one), "")
-    found = _NAMES.search(refused)
+    refused = next((exception for exception in exceptions if "TopicAuthorizationException" in exception), "")
+    topic_list = _NAMES.search(refused)
     names = context.names
-    known = [name.strip() for name in found[1].split(",")] if found else []
+    known = [name.strip() for name in topic_list[1].split(",")] if topic_list else []
     topics = known or list(names.topics)
     which = f"topic {topics[0]}" if len(topics) == 1 else f"one of the topics {', '.join(topics)}"
     options = [
@@ -300,7 +302,9 @@ def _grant(context: FailureContext, right: Sequence[object]) -> NextStep:
 
 
 def _limit_was_lowered(exceptions: Sequence[str]) -> bool:
-    limits = [int(found[1]) for one in exceptions if (found := _REQUEST_LIMIT.search(one))]
+    limits = [
+        int(limit_match[1]) for exception in exceptions if (limit_match := _REQUEST_LIMIT.search(exception))
+    ]
     return bool(limits) and limits[0] < DEFAULT_REQUEST_BYTES
 
 

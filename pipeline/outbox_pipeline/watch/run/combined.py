@@ -61,8 +61,8 @@ class CombinedWatch:
                 background_thread.start(partial(self._keep_watching, definition, number * START_GAP_SECONDS))
                 for number, definition in enumerate(self._definitions)
             ]
-            for one in watching:
-                one.result()
+            for watcher in watching:
+                watcher.result()
 
     def reply(self, path: str) -> Reply:
         sites = {name: watch.pages for name, watch in self._running.copy().items()}

@@ -336,14 +336,16 @@ class RunningWatch:
                 answer = self.state.step()
             show(answer)
             self._notify(answer)
-            facts = [one.facts for one in answer.shards or (answer,)]
+            facts = [assessment.facts for assessment in answer.shards or (answer,)]
             if self._options.restart_failed:
                 for shard, own in zip(self._shards, facts, strict=True):
                     shard.restarts.consider(own)
             if time.monotonic() - saved >= SAVE_SECONDS:
                 self._save()
                 saved = time.monotonic()
-            pause = min(next_pause(self._options.interval_seconds, one.reserve) for one in facts)
+            pause = min(
+                next_pause(self._options.interval_seconds, shard_facts.reserve) for shard_facts in facts
+            )
             due = max(due + pause, time.monotonic())
             self._stopped.wait(max(0.0, due - time.monotonic()))
 

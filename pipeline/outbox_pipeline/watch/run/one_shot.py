@@ -78,7 +78,7 @@ def look(
 def _undecided(answer: Assessment) -> bool:
     """Return whether waiting for the reconciliation can change the verdict."""
     status, findings = answer.facts.sample.reconciliation, answer.verdict.all_findings
-    critical = {found.code for found in findings if found.severity is Severity.CRITICAL}
+    critical = {finding.code for finding in findings if finding.severity is Severity.CRITICAL}
     if status is None or status.unavailable or critical - {"events_missing"} or not comparing(findings):
         return False
     return bool(status.in_flight or status.waiting_for) or not delivery.is_current(answer.facts)

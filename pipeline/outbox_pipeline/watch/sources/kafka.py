@@ -85,7 +85,8 @@ class KafkaSource:
             heartbeat_topic=self._heartbeat_topic_exists,
         )
         groups = (
-            replace(one, unread=clients.unread.of(one.name, sample.ranges(one))) for one in sample.groups
+            replace(group, unread=clients.unread.of(group.name, sample.ranges(group)))
+            for group in sample.groups
         )
         return replace(sample, groups=tuple(groups))
 

@@ -175,14 +175,14 @@ class PostgresSource(_Session):
         wrongly believes that the statement has been prepared.
         """
         major = conn.info.server_version // 10000
-        main, publication, found, wal, gaps, oldest, row_filter = (conn.cursor() for _ in range(7))
+        main, publication, gap_table_lookup, wal, gaps, oldest, row_filter = (conn.cursor() for _ in range(7))
         try:
             with conn.pipeline() as pipeline:
                 main.execute(sample_statement(), self._parameters, prepare=True)
                 publication.execute(
                     publication_statement("read_publication", major), self._parameters, prepare=True
                 )
-                found.execute(sql.get("gap_find"), self._parameters, prepare=True)
+                gap_table_lookup.execute(sql.get("gap_find"), self._parameters, prepare=True)
                 self._relay.send_objects(conn)
                 pipeline.sync()  # a failure of what follows does not affect the sample
                 if self._gap_oid is not None:  # before anything that waits for a lock on the outbox
@@ -216,7 +216,7 @@ class PostgresSource(_Session):
         sample = self._with_shards(sample, document["publications"], first(row_filter))
         self._may_list_wal = document["may_list_wal"]
         self._readable = self._trusted and sample.outbox is not None and sample.outbox.readable
-        sample = replace(sample, gap_table=self._gaps(conn, first(found), first(gaps)))
+        sample = replace(sample, gap_table=self._gaps(conn, first(gap_table_lookup), first(gaps)))
         relay, self._look_again = self._relay.read(trusted=self._trusted, readable=self._readable)
         return replace(sample, relay=relay)
 

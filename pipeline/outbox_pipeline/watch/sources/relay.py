@@ -117,14 +117,14 @@ class RelaySource:
 
     def _may_send(self, rights: Mapping[str, bool], *, indexed: bool) -> tuple[str, ...]:
         names = self._names
-        found = ["watch_publisher"] if rights.get(names.publisher) else []
+        statement_names = ["watch_publisher"] if rights.get(names.publisher) else []
         if rights.get(names.dead_letter):  # `recover` creates this table without a relay
-            found.append("watch_dead_letters")
+            statement_names.append("watch_dead_letters")
         if rights.get(names.settings) and rights.get(names.dead_letter):
-            found.append("watch_relay_state")
+            statement_names.append("watch_relay_state")
             if indexed and self._stripes:
-                found.append(_OLDEST)
-        return tuple(found)
+                statement_names.append(_OLDEST)
+        return tuple(statement_names)
 
 
 def age(seconds: float | None) -> float | None:

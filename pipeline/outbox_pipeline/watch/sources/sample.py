@@ -208,7 +208,7 @@ class PostgresSample:
         return max(self.server.wal_position - oldest, self.server.settings.wal_keep_bytes)
 
     def slot(self, name: str) -> Slot | None:
-        return next((found for found in self.slots if found.name == name), None)
+        return next((slot for slot in self.slots if slot.name == name), None)
 
     def is_copy(self, slot: Slot) -> bool:
         """Return whether this is a standby, and the slot only mirrors a failover slot of the primary."""
@@ -287,10 +287,10 @@ class KafkaSample:
 
     def totals(self) -> dict[str, int]:
         """Return the sum of the end offsets of each topic."""
-        found: dict[str, int] = {}
+        totals: dict[str, int] = {}
         for (topic, _), end in self.ends.items():
-            found[topic] = found.get(topic, 0) + end
-        return found
+            totals[topic] = totals.get(topic, 0) + end
+        return totals
 
     def ranges(self, group: GroupSample) -> dict[tuple[str, int], range]:
         """Return the retained offsets that the group has not committed, for each partition that it reads."""

@@ -327,7 +327,7 @@ class Sampler:
         offset = connect.offset_lsn if isinstance(connect, ConnectSample) else None
         if offset is None or not isinstance(seen, PostgresSample):
             return False
-        return any(one.name == self._names.slot and (one.restart_lsn or 0) > offset for one in seen.slots)
+        return any(slot.name == self._names.slot and (slot.restart_lsn or 0) > offset for slot in seen.slots)
 
     def _own_topics(
         self, kafka: KafkaSample | UnreachableSource | None
@@ -352,7 +352,7 @@ class Sampler:
             return None
         server = self._names.destination.name if name == "destination" else name
         try:
-            found = self._running[name].result(timeout=max(0.0, deadline - time.monotonic()))
+            sample = self._running[name].result(timeout=max(0.0, deadline - time.monotonic()))
         except TimeoutError:
             return UnreachableSource(
                 server, f"no answer within {seconds:.2g} s", "look at its log and at the network"
@@ -366,8 +366,8 @@ class Sampler:
             return UnreachableSource(
                 server, f"Kafka: {error.args[0].str()}", "check that the brokers are running"
             )
-        assert isinstance(found, kind)
-        return found
+        assert isinstance(sample, kind)
+        return sample
 
     def close(self) -> None:
         """Close all connections, except those that another thread still uses: they must not be freed."""
@@ -423,9 +423,9 @@ def _compared(sample: Sample, config: Mapping[str, str] | None, definition: Defi
     unpublished = seen and seen.publication and not seen.publication.covers_heartbeat
     if unpublished and not foreign and ownership.has_heartbeat_table(definition):
         sample = replace(sample, lost_heartbeat_table=str(definition.heartbeat_table))
-    if found := drift.drift(definition, config, major):
+    if differences := drift.drift(definition, config, major):
         wanted = profile.render(definition, debezium=PROVISIONING.debezium, postgres_major=major)
         sample = replace(
-            sample, drift=found, drift_guarded=bool(registration.foreign(config, wanted, definition))
+            sample, drift=differences, drift_guarded=bool(registration.foreign(config, wanted, definition))
         )
     return replace(sample, made_by_apply=foreign is None, why_foreign=foreign)
