@@ -67,7 +67,7 @@ _SOURCE: Final = ("database.hostname", "database.port", "database.dbname", "slot
 _FILTERS: Final = ("table.", "schema.", "publication.", "skipped.")
 
 
-class _Session:
+class _ConnectedSource:
     """The connection of a source; None until its first look, and after a failure."""
 
     _conn: psycopg.Connection[Any] | None = None
@@ -89,7 +89,7 @@ def _unanswered(error: psycopg.Error) -> str:
     return f"PostgreSQL did not answer the status query: {problem}"
 
 
-class PostgresSource(_Session):
+class PostgresSource(_ConnectedSource):
     """Samples PostgreSQL over one connection, which is opened lazily and reopened if it is lost.
 
     Values that cannot be read are None in the sample. `look` raises Unreachable if the server does not
@@ -305,7 +305,7 @@ def _settings(raw: Mapping[str, tuple[str, str | None]]) -> ServerSettings:
     )
 
 
-class TablesSource(_Session):
+class TablesSource(_ConnectedSource):
     """Samples the server, and counts the changes in the tables that a connector's `config` captures.
 
     Not thread-safe. The connection is opened lazily and reopened if it is lost.
