@@ -97,7 +97,7 @@ def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence
     because the steps of the other findings could do harm there.
     """
     faults = [
-        replace(finding, source=finding.source or _STATUS_SOURCE)
+        replace(finding, next_step=_after_doctor(finding.next_step), source=finding.source or _STATUS_SOURCE)
         for finding in status
         if finding.severity is not Severity.OK
     ]
@@ -110,6 +110,12 @@ def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence
         if finding.code not in codes and codes.isdisjoint(_EXPLAINED_BY.get(finding.code, ()))
     ]
     return Report(_worst_first([*faults, *of_setup]), (*report.unreachable, *not_checked))
+
+
+def _after_doctor(step: NextStep) -> NextStep:
+    """Return the step without `outboxctl doctor`, which its reader has just run."""
+    others = [command for command in step.commands if command.split()[-1] != "doctor"]
+    return replace(step, commands=tuple(others))
 
 
 def examine(pipeline: Pipeline) -> Report:

@@ -37,6 +37,14 @@ def test_status_has_the_last_word_on_a_fault_that_both_see() -> None:
     assert codes(with_status(Report((same_fault,), ()), [])) == ["connector_different"]
 
 
+def test_doctor_does_not_send_its_reader_to_doctor() -> None:
+    step = NextStep("find out why", ("outboxctl --connector inventory doctor",))
+    (finding,) = with_status(
+        Report((), ()), [Finding("heartbeat_missing", Severity.WARNING, "", step)]
+    ).findings
+    assert finding.next_step == NextStep("find out why")
+
+
 def test_on_a_copy_no_other_step_is_printed() -> None:
     copy = Finding("other_database", Severity.CRITICAL, "this is a copy")
     assert codes(with_status(Report((NO_TLS,), ()), [copy])) == ["other_database"]
