@@ -94,7 +94,8 @@ def test_ordinary_life_raises_no_alarm(tutorial: TutorialConnector, tmp_path: Pa
 
 def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
     position = "SELECT (pg_current_wal_lsn() - '0/0')::float8"
-    with tutorial.wal_limit(f"{sized(96, 1024)}MB"), tutorial.repeating(OTHER_WAL):
+    # At 0.5 MB a second, the limit must outlast the test on a busy machine, or the slot is really lost.
+    with tutorial.wal_limit(f"{sized(384, 1024)}MB"), tutorial.repeating(OTHER_WAL):
         ((first_position,),), began = tutorial.sql(position), time.monotonic()
 
         def assert_time_left(status: Status) -> None:
