@@ -216,6 +216,6 @@ def _predict_dead_letter(app: Consumer | DurableInbox, event: Event, stored_erro
 
 
 def _reason(error: Exception, event: Event) -> str:
-    """Describe an error without id_rules its event, so that equal reasons can be counted."""
+    """Describe an error without naming its event, so that equal reasons can be counted."""
     text = text_of(error) if isinstance(error, Reject | Stopped) else describe(error)
     return excerpt(text.replace(f" of {event!r}", "").replace(repr(event), "the event"), _MAX_TEXT_BYTES)
