@@ -59,8 +59,8 @@ def _node_values(instance: Instance, name: str) -> dict[str, object]:
         "kafka_port": ports[name],
         "controller_port": ports[controller_of(name)],
         "voters": ",".join(f"{node_id(one)}@{HOST}:{ports[controller_of(one)]}" for one in brokers),
-        # After a restart, the controller of Kafka 3.4 has loaded no ACLs when its own broker registers.
-        "super_users": "User:ANONYMOUS" if instance.brokers > 1 or instance.kafka == "3.4" else "",
+        # After a restart, a controller before Kafka 3.6 may have loaded no ACLs when its broker registers.
+        "super_users": "User:ANONYMOUS" if instance.brokers > 1 or instance.kafka in ("3.4", "3.5") else "",
         "replicas": instance.brokers,
         "min_insync": instance.brokers // 2 + 1,
     }
