@@ -84,7 +84,8 @@ def for_readme(figures: Figures) -> str:
         return _median(figures[row.work][variant or row.variant])
 
     return (
-        f"99 % of events take effect within **{of(EFFECT)}** of their commit. They reach Kafka within "
+        f"Through Debezium, 99 % of events take effect within **{of(EFFECT)}** of their commit. "
+        "They reach Kafka within "
         f"**{of(CONNECTOR)}**, with Debezium's defaults within {of(CONNECTOR, connector.DEFAULTS)}.\n"
         f"A backlog is published at **{of(BACKLOG)}**. A handler applies **{of(EACH_EVENT)}**, "
         f"a batch handler {of(BATCHES)}."
