@@ -13,6 +13,7 @@ from fixtures.stack import Stack, run
 from local_stack.accounts import change_owner, server_account
 from local_stack.instance import load
 from local_stack.layout import Layout
+from local_stack.postgres import PLUGINS
 from support.environment import for_downloads
 
 VERSIONS = {16: "16.14", 17: "17.10", 18: "18.6"}
@@ -41,6 +42,9 @@ def upgrade(server: Stack) -> str:
     _run(work, "initdb", "--pgdata=new", *options).check_returncode()
     with (old / "pg_hba.conf").open("a") as rules:
         rules.write("local all postgres trust\n")  # only pg_upgrade opens a socket, in `work`
+    # The minor versions of conda-forge are older than this setting. The stack writes it again at its start.
+    settings = (old / "stack.conf").read_text().splitlines(keepends=True)
+    (old / "stack.conf").write_text("".join(line for line in settings if not line.startswith(PLUGINS)))
     for name in ("postgresql.conf", "stack.conf", "pg_hba.conf"):
         change_owner(shutil.copyfile(old / name, work / "new" / name), server_account())
     clusters = (f"--old-bindir={programs(instance.major)}", f"--old-datadir={old}", "--new-datadir=new")
