@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -57,6 +58,24 @@ def tutorial(
         connector.start()
         yield connector
         client.delete(pipeline_name)
+
+
+@contextmanager
+def kafka_down(tutorial: TutorialConnector) -> Iterator[None]:
+    """Freeze the broker. If a stopped task holds the slot afterwards (Debezium 3.2), follow the step."""
+    server = tutorial.database.server
+    earlier = server.log("connect").stat().st_size
+
+    def task_survived() -> bool:
+        return b"Failed to close source task" in server.log("connect").read_bytes()[earlier:]
+
+    with server.frozen("kafka"):
+        yield
+    until(lambda: task_survived() or tutorial.run("status")["verdict"] in NO_FAULT, pause_seconds=1.0)
+    if task_survived():
+        until(lambda: "restart the worker" in str(tutorial.run("status")["next_step"]), pause_seconds=1.0)
+        server.stop("connect")
+        server.start("connect")
 
 
 @pytest.mark.timeout(1800)
@@ -120,7 +139,7 @@ def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
                 assert f"backend {pid} " in pinned["cause"]
                 assert_time_left(pinned)
             tutorial.expect(*NO_FAULT)
-            with tutorial.database.server.frozen("kafka"):
+            with kafka_down(tutorial):
                 assert_time_left(
                     tutorial.expect("kafka_unreachable", "kafka_not_acking", with_time_left=True)
                 )

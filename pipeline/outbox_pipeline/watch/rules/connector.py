@@ -414,7 +414,7 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
         if stalled < facts.thresholds.stuck or not facts.undelivered:
             return None
         reason = _why_not_taken(facts)
-        advice = "check topics, rights and brokers; the connector then resumes by itself"
+        advice = "check topics, rights and brokers; if nothing moves with those in order, restart the worker"
         step = NextStep(advice, ("outboxctl doctor",))
     rows = f" ({count(facts.waiting.count, 'row')} written since)" if facts.waiting.count else ""
     return Diagnosis(
@@ -481,7 +481,8 @@ def _why_not_taken(facts: Facts) -> str:
     reason = "Kafka accepts nothing: a broker is down, a topic or an ACL is missing, or a record is too large"
     if facts.names.external:
         reason += "; or the connector is paused, or lacks the configuration of outboxctl render"
-    return reason
+    # Measured on Debezium 3.2: if Kafka is away while a task stops, its reader of the slot lives on.
+    return reason + "; or a task that was stopped during an outage still holds the slot"
 
 
 def unacknowledged_seconds(facts: Facts) -> float:
