@@ -56,7 +56,23 @@ def execute(scene: Scene, statement: LiteralString, **names: str) -> None:
 def applied(scene: Scene) -> None:
     """Run `outboxctl apply` until it succeeds, then `recover`, which publishes what is missing."""
     succeed(scene, "apply")
-    succeed(scene, "recover")
+    recover(scene)
+
+
+def recover(scene: Scene) -> None:
+    """Run `outboxctl recover` until it succeeds, and follow the steps that it prints."""
+    options: list[str] = []
+
+    def recovered() -> bool:
+        done = scene.outboxctl("recover", *options)
+        assert done.returncode != ExitCode.USAGE, done.stderr
+        if done.returncode:
+            print(f"  recover -> {done.returncode}: {done.stderr[-400:].strip()}", flush=True)
+        if "recover --include-unknown" in done.stdout + done.stderr:  # `expired` is ahead of the retention
+            options[:] = ["--include-unknown"]
+        return done.returncode == 0
+
+    until(recovered, "recover", pause_seconds=1.0)
 
 
 def succeed(scene: Scene, *command: str) -> None:
@@ -211,7 +227,7 @@ def slot_dropped(scene: Scene) -> Repair:
             return found.fetchone() is None
 
     until(dropped, "the slot is dropped")
-    return partial(succeed, scene, "recover")
+    return partial(recover, scene)
 
 
 def delete_topic(scene: Scene, topic: str) -> None:
@@ -236,7 +252,7 @@ def topic_deleted(scene: Scene) -> Repair:
     delete_topic(scene, scene.definition.kafka.topic_of("order"))
 
     def recovered() -> bool:
-        done = scene.outboxctl("recover")
+        done = scene.outboxctl("recover", "--include-unknown")
         if "outboxctl write-off" in done.stderr:  # the records of rows that were pruned went with the topic
             succeed(scene, "write-off", "--reason", "pruned before the topic was deleted")
         return done.returncode == 0
@@ -261,7 +277,7 @@ def small_topic_recreated(scene: Scene) -> Repair:
     until(lambda: end_of(scene, topic) >= 3, "the three records")
     delete_topic(scene, topic)
     create_topic(scene, topic)
-    return partial(succeed, scene, "recover")
+    return partial(recover, scene)
 
 
 def foreign_topic_deleted(scene: Scene) -> Repair:
@@ -324,7 +340,7 @@ def unpublished_briefly(scene: Scene) -> Repair:
         conn.execute(alter.format(publication, sql.SQL("DROP")))
         outbox.add(conn, aggregate_type="order", aggregate_id="skipped", event_type="Placed", payload={})
         conn.execute(alter.format(publication, sql.SQL("ADD")))
-    return partial(succeed, scene, "recover")
+    return partial(recover, scene)
 
 
 def high_ids(scene: Scene) -> Repair:
