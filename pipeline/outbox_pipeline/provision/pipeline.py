@@ -15,7 +15,7 @@ from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
-from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.service import background_thread, backoff
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import identity
 from outbox_pipeline.destinations.kafka import event_topics
@@ -48,6 +48,7 @@ from outbox_pipeline.servers.state import origin, publisher
 
 # The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)
+_SPREAD_SECONDS = 10.0  # for a change to reach every broker or worker
 
 
 def steps(pipeline: Pipeline, *, add_partitions: bool = False) -> Iterator[ProvisioningStep]:
@@ -375,12 +376,25 @@ def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:
     except psycopg.Error as error:
         if step.plan().state is not State.PRESENT:  # another client may have created it at the same moment
             raise _failed(error, title) from error
-    after = (step.plan_afterwards or step.plan)()
+    after = plan_after_change(step, _SPREAD_SECONDS if step.kind in _OUTSIDE_POSTGRES else 0.0)
     if after.state is not State.PRESENT:
         fields = ", ".join(f"{change.field} is {change.have}" for change in after.changes) or after.why
-        raise Failed(f"is still {after.state} after the change: {fields}", where=title)
+        problem = f"is still {after.state} after the change"
+        raise Failed(f"{problem}: {fields}" if fields else problem, where=title)
     pipeline.on_progress(f"{title}: {'created' if planned.state is State.MISSING else 'changed'}")
     return planned
+
+
+def plan_after_change(step: ProvisioningStep, seconds: float) -> ObjectPlan:
+    """Plan a changed object again, for up to `seconds` until it matches the definition.
+
+    In a cluster, this question may reach a broker or worker that has not heard of the change yet.
+    """
+    for _ in backoff.attempts(seconds, 0.2):
+        after = (step.plan_afterwards or step.plan)()
+        if after.state is State.PRESENT:
+            break
+    return after
 
 
 _CONTINUE = "run this command again to continue"

@@ -18,9 +18,19 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.client import ConnectorStatus, TaskStatus
 from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.provision import debezium_connector, publications, roles, server, tables
+from outbox_pipeline.provision.pipeline import plan_after_change
 from outbox_pipeline.provision.server import LiveServer
 from outbox_pipeline.servers.kafka.topics import TopicState
-from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, Plan, State, blocked, text_of
+from outbox_pipeline.servers.plan import (
+    ChangeKind,
+    FieldChange,
+    ObjectPlan,
+    Plan,
+    ProvisioningStep,
+    State,
+    blocked,
+    text_of,
+)
 from outbox_pipeline.servers.postgres import slots
 from outbox_pipeline.servers.postgres.catalog import Publication, Rights, Slot
 from support.watch_samples import PUBLICATION, SENDER, SLOT
@@ -377,3 +387,10 @@ def live_columns(outbox: Outbox) -> list[dict[str, Any]]:
         }
         for name, sql_type, nullable, default in tables._wanted_columns(outbox)
     ]
+
+
+@pytest.mark.parametrize(("seconds", "state"), [(60.0, State.PRESENT), (0.0, State.MISSING)])
+def test_a_change_gets_time_to_reach_every_broker(seconds: float, state: State) -> None:
+    answers = (ObjectPlan("topic", "t", seen) for seen in (State.MISSING, State.PRESENT, State.MISSING))
+    step = ProvisioningStep("topic", "t", answers.__next__, lambda planned: None)
+    assert plan_after_change(step, seconds).state is state
