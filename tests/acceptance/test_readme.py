@@ -59,7 +59,7 @@ def test_commands_run_as_written(shell_environment: dict[str, str], tmp_path: Pa
     lines += [expecting(line) for line in unmarked_commands(pages.SITE)]
     assert len(lines) > 5
     if LONG:
-        lines += ["outboxctl inbox init --durable"]
+        lines += ["outboxctl inbox init --durable --webhooks"]
         # The runbooks share most of their commands. These may find a warning, since no watch runs.
         lines += [expecting(f"{line} # exits 4") for line in dict.fromkeys(unmarked_commands(pages.RUNBOOKS))]
     script = "\n".join(['eval "$(scripts/stack env)"', "set -e", *lines])
