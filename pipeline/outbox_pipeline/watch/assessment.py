@@ -166,7 +166,8 @@ def _notes(facts: Facts) -> Iterator[str]:
     if connector.may_be_frozen(facts):
         yield "the reader's last status update is old, or its clock is behind: the next samples will tell"
     if facts.connect is not None and not facts.connect.offset_known:
-        yield OFFSET_NOT_OFFERED
+        has_failed = connector.task_failed(facts) is not None
+        yield "the stored offset cannot be read" if has_failed else OFFSET_NOT_OFFERED
     if facts.connect is not None and facts.connect.too_old:
         yield facts.connect.too_old
     if not relay.relayed(facts):

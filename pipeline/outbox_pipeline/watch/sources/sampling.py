@@ -83,12 +83,17 @@ class ConnectSource:
         status = self._client.status(self._name)
         if status is None:
             return ConnectSample(state=None)
-        offset_known = True
+        offset = None
+        offset_known = False
         try:
             offset = self._client.offsets(self._name)
+            offset_known = True
         except NotOffered:
-            offset = None
-            offset_known = False
+            pass
+        except OutboxError:
+            # What made the task fail, such as a missing ACL, can keep the worker from reading its offset too.
+            if not status.failed:
+                raise
         config = self._client.config(self._name)
         return ConnectSample(
             state=status.state,
