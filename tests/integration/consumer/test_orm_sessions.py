@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import ssl
 import sys
@@ -29,6 +30,7 @@ from fixtures.stack import Database, Stack
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy, Timeouts
 from outbox_consumers.errors import InboxUnusable, Unreachable, UsageError
 from outbox_consumers.failures import dead_letter
+from outbox_consumers.handlers.orm.sqlalchemy import adapt
 from outbox_consumers.inbox import job_tables, schema
 from support import django_handlers, pages, sqlalchemy_handlers
 from support.ordinary_handlers import TABLES
@@ -475,3 +477,16 @@ def test_mistakes_in_a_test_are_named(bench: Bench) -> None:
             app.test(given)
         with transaction.atomic():
             assert (app.test(given).processed, django_handlers.Outcome.objects.count()) == (1, 1)
+
+
+def test_a_new_engine_at_the_address_of_an_old_one_shows_its_connect_args() -> None:
+    """SQLAlchemy remembers listeners by the id() of their target, for as long as the dialect lives."""
+    dialects = []
+    for _ in range(200):
+        engine = create_async_engine(
+            "postgresql+asyncpg://127.0.0.1:1/shop", connect_args={"user": "billing"}
+        )
+        assert "user=billing" in adapt(async_sessionmaker(engine)).dsn()
+        dialects.append(engine.dialect)
+        del engine
+        gc.collect(1)

@@ -226,8 +226,9 @@ class _ConnectArgs(BaseException):
 def _connect_args(engine: Engine) -> dict[str, Any]:
     """Return the arguments with which an engine connects. Only its event `do_connect` shows them all."""
     arguments = dict(engine.dialect.create_connect_args(engine.url)[1])
-    if not event.contains(engine, "do_connect", _show_connect_args):
-        event.listen(engine, "do_connect", _show_connect_args)
+    # The dialect holds the listener. `contains` goes by id(), and a new engine may have that of an old one.
+    if not event.contains(engine.dialect, "do_connect", _show_connect_args):
+        event.listen(engine.dialect, "do_connect", _show_connect_args)
     asking = _ASKING.set(True)
     pool = engine.pool.recreate()
     try:
