@@ -163,6 +163,12 @@ class OperatedPipeline:
             cursor = conn.execute(statement.encode(), values or None)
             return cursor.fetchall() if cursor.description is not None else []
 
+    def create_slot_of_test_decoding(self) -> None:
+        """Create the slot with that plug-in, although the stack of `make soak` allows only pgoutput."""
+        setting = "FROM pg_settings WHERE name = 'output_plugin_libraries'"
+        allow = f"SELECT set_config(name, 'test_decoding', true) {setting}"
+        self.sql(allow + "; SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')")
+
     def set(self, **settings: str) -> None:
         """Change settings of the server until the case ends."""
         for name, value in settings.items():

@@ -119,10 +119,7 @@ def slot_dropped_and_connector_deleted(p: OperatedPipeline, follow: Follow) -> N
 def slot_of_another_plugin(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     p.sql("SELECT pg_drop_replication_slot('{slot}')")
-    # The stack of `make soak` allows only pgoutput, on the servers that have this setting.
-    setting = "FROM pg_settings WHERE name = 'output_plugin_libraries'"
-    allow = f"SELECT set_config(name, 'test_decoding', true) {setting}"
-    p.sql(allow + "; SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')")
+    p.create_slot_of_test_decoding()
     assert "test_decoding" in follow()
     p.sql("SELECT pg_drop_replication_slot('{slot}')")
 
