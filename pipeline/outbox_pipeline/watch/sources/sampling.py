@@ -91,7 +91,7 @@ class ConnectSource:
         except NotOffered:
             pass
         except OutboxError:
-            # What made the task fail, such as a missing ACL, can keep the worker from reading its offset too.
+            # What made it fail, such as a missing login, can keep the worker from reading its offset too.
             if not status.failed:
                 raise
         config = self._client.config(self._name)
