@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -20,6 +20,7 @@ pytestmark = pytest.mark.stack
 
 PROGRAM = Path(sys.executable).with_name("outboxctl")
 PROGRAMS = Path(__file__).parents[2] / "programs"
+OPTIONS = ("--no-maintenance", "--no-history")
 
 
 @pytest.fixture
@@ -30,10 +31,12 @@ def file(stack: Stack, database: Database, pipeline_name: str, tmp_path: Path) -
 
 
 @contextmanager
-def started(file: Path, stack: Stack, *command: str | Path) -> Iterator[subprocess.Popen[bytes]]:
+def started(
+    file: Path, stack: Stack, *command: str | Path, options: Sequence[str] = OPTIONS
+) -> Iterator[subprocess.Popen[bytes]]:
     with (file.parent / "out").open("w") as out, (file.parent / "log").open("w") as log:
         process = subprocess.Popen(
-            [*command, "-f", file, "watch", "--no-maintenance", "--no-history"],
+            [*command, "-f", file, "watch", *options],
             stdout=out,
             stderr=log,
             env={"PATH": os.environ["PATH"], "HOME": str(file.parent), "NO_COLOR": "1", **stack.environ},
@@ -54,6 +57,35 @@ def test_a_signal_is_named(file: Path, stack: Stack, number: signal.Signals) -> 
         process.send_signal(number)
         assert process.wait(PATIENCE_SECONDS) == 0
     assert f"the watch ended: {number.name}" in (file.parent / "log").read_text().splitlines()[-1]
+
+
+@pytest.mark.sampled(every=3)
+@pytest.mark.parametrize("form", ["several", "one", "heartbeats"])
+def test_a_signal_that_another_thread_receives_is_not_lost(file: Path, stack: Stack, form: str) -> None:
+    """On a busy machine, 2 of 145 signals went to another thread than the main one."""
+    options = ["--heartbeat-only"] if form == "heartbeats" else [*OPTIONS, "--interval", "3600"]
+    if form == "several":
+        broken = file.with_name("broken.yaml")
+        broken.write_text("{")
+        options += ["-f", str(broken)]
+    log = file.with_name("log")
+    with started(file, stack, PROGRAM, options=options) as process:
+        until(lambda: "no heartbeat is sent" in log.read_text(), "the threads run")
+        if form != "heartbeats":
+            until(lambda: file.with_name("out").read_text(), "the first status")
+        # Linux hands a signal that is sent to a thread's id to that thread. They are listed oldest first.
+        _main, *others = Path(f"/proc/{process.pid}/task").iterdir()
+        other = next(int(task.name) for task in others if _accepts_signals(task))
+        os.kill(other, signal.SIGTERM)
+        process.wait(PATIENCE_SECONDS)
+    assert log.read_text().splitlines()[-1] in ("the watch ended: SIGTERM", "stopped")
+
+
+def _accepts_signals(task: Path) -> bool:
+    try:
+        return "SigBlk:\t0000000000000000" in (task / "status").read_text()
+    except OSError:  # it has ended
+        return False
 
 
 def test_a_thread_that_fails_ends_the_watch_with_its_reason(file: Path, stack: Stack) -> None:

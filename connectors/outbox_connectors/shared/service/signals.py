@@ -10,10 +10,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from types import FrameType
 from typing import Any, Final, Self
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+WAKE_SECONDS: Final = 1.0  # the longest that the main thread should sleep at a time: see Stopping
 _REPEAT_SECONDS: Final = 0.001
 
 
@@ -26,6 +28,9 @@ class Stopping:
 
     `stop` runs in a new thread. `received` is the name of the most recent signal. If the context manager is
     entered outside the main thread, it does nothing, and the application must handle signals itself.
+
+    Inside the block, the main thread must not wait for long at a time. The kernel may hand a signal to
+    another thread, and Python then runs the handler only when the main thread next wakes by itself.
     """
 
     def __init__(self, stop: Callable[[], None]) -> None:
@@ -50,6 +55,13 @@ class Stopping:
         # A handler runs between two bytecodes of the main thread, which may be inside Event.wait and hold the
         # lock that Event.set needs: calling it here could deadlock. Another thread can wait for the lock.
         _thread.start_new_thread(self._stop, ())
+
+
+def wait_awake(event: threading.Event, seconds: float = inf) -> None:
+    """Wait until `event` is set or `seconds` are over, waking every WAKE_SECONDS as `Stopping` needs."""
+    deadline = time.monotonic() + seconds
+    while not event.is_set() and (left := deadline - time.monotonic()) > 0:
+        event.wait(min(left, WAKE_SECONDS))
 
 
 def trace_crashes() -> None:

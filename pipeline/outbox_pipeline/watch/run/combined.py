@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import wait
 from contextlib import ExitStack
 from functools import partial
 
@@ -15,6 +16,7 @@ from outbox_connectors.definition_file.loading import DefinitionSet
 from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.service.http_port import Reply, listen_address
+from outbox_connectors.shared.service.signals import WAKE_SECONDS
 from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.output.serve import CombinedPages, StatusServer
 from outbox_pipeline.watch.run.live import RunningWatch
@@ -62,6 +64,8 @@ class CombinedWatch:
                 for number, definition in enumerate(self._definitions)
             ]
             for watcher in watching:
+                while not wait([watcher], WAKE_SECONDS).done:
+                    pass  # a signal may be waiting for this thread to wake
                 watcher.result()
 
     def reply(self, path: str) -> Reply:

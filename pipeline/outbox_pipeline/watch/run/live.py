@@ -16,6 +16,7 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Refused, Unreachable
 from outbox_connectors.shared.service.http_port import listen_address
+from outbox_connectors.shared.service.signals import wait_awake
 from outbox_pipeline.connect import control
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.heartbeats import HeartbeatCheck
@@ -300,7 +301,7 @@ class RunningWatch:
             if options.sample:
                 self._sample(show, turn)
             else:
-                self._stopped.wait()
+                wait_awake(self._stopped)
         self._save()
 
     def _start(self, stack: ExitStack, name: str, work: Callable[[], object]) -> None:
@@ -347,7 +348,7 @@ class RunningWatch:
                 next_pause(self._options.interval_seconds, shard_facts.reserve) for shard_facts in facts
             )
             due = max(due + pause, time.monotonic())
-            self._stopped.wait(max(0.0, due - time.monotonic()))
+            wait_awake(self._stopped, due - time.monotonic())
 
     def _maintain(self, maintain: Callable[[], object]) -> None:
         def unless_foreign() -> object:
