@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import shutil
+import signal
 import subprocess
 import threading
 import time
@@ -121,7 +122,8 @@ def standby(request: pytest.FixtureRequest, small_server: Callable[[int], Stack]
     made = Standby(primary, copy, port, process)
     _until_up(made)
     yield made
-    process.terminate()
+    # The immediate shutdown: a smart one that begins while a promotion ends can hang for ever (18.6).
+    process.send_signal(signal.SIGQUIT)
     process.wait(PATIENCE_SECONDS)
     shutil.rmtree(copy)
     with psycopg.connect(primary.conninfo("shop"), autocommit=True) as conn:
