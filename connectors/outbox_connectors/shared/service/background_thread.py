@@ -16,12 +16,13 @@ def start(work: Callable[[], Result]) -> Future[Result]:
     The thread does not prevent the process from exiting, for example after Ctrl-C.
     """
     future: Future[Result] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:
-            future.set_exception(error)
-
-    Thread(target=run, daemon=True).start()
+    Thread(target=_run, args=(work, future), daemon=True).start()
     return future
+
+
+def _run(work: Callable[[], Result], future: Future[Result]) -> None:
+    try:
+        future.set_result(work())
+    except BaseException as error:
+        future.set_exception(error)
+        del future  # the traceback has this frame, and the cycle would keep the clients that `work` used

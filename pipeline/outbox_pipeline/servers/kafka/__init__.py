@@ -106,15 +106,17 @@ class Administrator:
             self.client.poll(0)  # runs the error callback
             if any(reason.code() in PERMANENT_ERRORS for reason in self.reasons) or self.clock() > deadline:
                 raise unreachable(self.servers, self.reasons)
-        try:
+        error = future.exception()
+        if not isinstance(error, KafkaException):
             return future.result()
-        except KafkaException as error:
-            code = error.args[0].code()
-            if code in UNREACHABLE_ERRORS:
-                raise unreachable(self.servers, self.reasons) from error
-            if code in AUTHORIZATION_ERRORS:
-                raise missing_acl(operation, resource, self.servers) from error
-            raise
+        code = error.args[0].code()
+        if code in UNREACHABLE_ERRORS:
+            raise unreachable(self.servers, self.reasons) from error
+        if code in AUTHORIZATION_ERRORS:
+            raise missing_acl(operation, resource, self.servers) from error
+        # A copy: the future's own would form a cycle with its traceback, which keeps this client, its threads
+        # and its connections until Python collects garbage.
+        raise KafkaException(*error.args)
 
 
 def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
