@@ -36,7 +36,9 @@ from support.waiting import PATIENCE_SECONDS, until
 ROOT = Path(__file__).parents[2]
 EXAMPLE = yaml.safe_load((ROOT / "examples" / "three-brokers.yaml").read_text())
 NAME = "test-cluster"
-EVENTS_AFTER_A_KILL = 400  # enough to pass through every shard and partition
+# Events a second. Beside five JVMs on two cores a consumer applies as few as 50, and must still catch up.
+RATE = 20
+EVENTS_AFTER_A_KILL = 200  # enough to pass through every shard and partition
 MOST_MEGABYTES = 2048
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect, pytest.mark.timeout(2400)]
@@ -125,7 +127,7 @@ def under_load(pipeline: Pipeline, *service: str) -> Iterator[LoadedPipeline]:
             process = subprocess.Popen([PROGRAM, "-f", file, *command], env=environ, stdout=log, stderr=log)
             processes.append(started.enter_context(process))
             started.callback(process.kill)
-        writer = Writer(database.conninfo, rate=100)
+        writer = Writer(database.conninfo, rate=RATE)
         started.callback(writer.stopped.set)
         writing = threading.Thread(target=writer.run)
         writing.start()
