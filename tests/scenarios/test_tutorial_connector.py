@@ -74,6 +74,7 @@ def kafka_down(tutorial: TutorialConnector) -> Iterator[None]:
     until(lambda: task_survived() or tutorial.run("status")["verdict"] in NO_FAULT, pause_seconds=1.0)
     if task_survived():
         until(lambda: "restart the worker" in str(tutorial.run("status")["next_step"]), pause_seconds=1.0)
+        assert "error" not in tutorial.run("connectors", "restart", "--dry-run")
         server.stop("connect")
         server.start("connect")
 

@@ -414,7 +414,10 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
         if stalled < facts.thresholds.stuck or not facts.undelivered:
             return None
         reason = _why_not_taken(facts)
-        advice = "check topics, rights and brokers; if nothing moves with those in order, restart the worker"
+        advice = (
+            "check topics, rights and brokers; if nothing moves with those in order, restart the worker "
+            "after the check in this verdict's runbook"
+        )
         step = NextStep(advice, ("outboxctl doctor",))
     rows = f" ({count(facts.waiting.count, 'row')} written since)" if facts.waiting.count else ""
     return Diagnosis(
