@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
@@ -15,6 +16,7 @@ from outbox_connectors.errors import Failed, UsageError
 from outbox_pipeline.watch.output import notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState, decide
 from outbox_pipeline.watch.verdict import End, SecondsLeft, UnreachableSource, Verdict
+from support.waiting import until
 from support.watch_samples import HEALTHY, verdict, with_connect, with_postgres, with_slot
 
 FINE = verdict(HEALTHY)
@@ -111,6 +113,18 @@ def test_a_command_gets_the_document(tmp_path: Path) -> None:
 def test_a_command_that_fails_is_one_line() -> None:
     with pytest.raises(Failed, match="exited with 3: no"):
         notify.run_command("echo no >&2; exit 3", {})
+
+
+def test_a_command_that_hangs_is_killed_with_its_children(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(notify, "COMMAND_SECONDS", 1.0)
+    os.mkfifo(tmp_path / "held")
+    held = os.open(tmp_path / "held", os.O_RDONLY | os.O_NONBLOCK)
+    with os.fdopen(held, "rb", buffering=0) as pipe:
+        with pytest.raises(Failed, match="did not end within 1 s"):
+            notify.run_command(f"sleep 600 > {tmp_path / 'held'}; true", {})
+        until(lambda: pipe.read() == b"", "the child has let go of the pipe")
 
 
 @pytest.mark.parametrize("url", ["ftp://x", "hook", "http:///x"])

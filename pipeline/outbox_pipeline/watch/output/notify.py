@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import signal
 import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from http.client import HTTPException
 from typing import Any
@@ -118,22 +121,27 @@ def text(notice: Notice, pipeline: str) -> str:
 def run_command(command: str, content: Mapping[str, Any]) -> None:
     """Run a shell command, passing `content` as JSON on its standard input.
 
-    Raises Failed if the command exits with a non-zero status or is killed after the 30 s timeout.
+    Raises Failed if the command exits with a non-zero status, or is killed after COMMAND_SECONDS together
+    with the processes that it started.
     """
-    try:
-        done = subprocess.run(
-            command,
-            shell=True,
-            input=json.dumps(content, default=str).encode(),
-            capture_output=True,
-            timeout=COMMAND_SECONDS,
-            check=False,
-        )
-    except subprocess.TimeoutExpired as error:
-        raise Failed(f"the command did not end within {COMMAND_SECONDS:g} s", where="--on-change") from error
-    if done.returncode != 0:
-        stderr = " ".join(done.stderr.decode(errors="replace").split())[-200:]
-        raise Failed(f"the command exited with {done.returncode}: {stderr}", where="--on-change")
+    with subprocess.Popen(
+        command,
+        shell=True,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        start_new_session=True,  # killing only the shell would leave one process behind per notification
+    ) as process:
+        try:
+            _, stderr = process.communicate(json.dumps(content, default=str).encode(), COMMAND_SECONDS)
+        except subprocess.TimeoutExpired as error:
+            with suppress(ProcessLookupError):  # it has just ended
+                os.killpg(process.pid, signal.SIGKILL)
+            problem = f"the command did not end within {COMMAND_SECONDS:g} s"
+            raise Failed(problem, where="--on-change") from error
+    if process.returncode != 0:
+        said = " ".join(stderr.decode(errors="replace").split())[-200:]
+        raise Failed(f"the command exited with {process.returncode}: {said}", where="--on-change")
 
 
 def check_webhook(url: str) -> str:
