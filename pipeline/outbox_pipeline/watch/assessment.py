@@ -65,6 +65,7 @@ class Assessor:
     history: History = field(default_factory=History)
     note_gaps: Callable[[Facts], Facts] = lambda facts: facts
     extends_trend: bool = False
+    _previous: Verdict | None = field(default=None, init=False)
 
     def step(self, sample: Sample) -> Assessment:
         """Remember the sample, derive the facts, note the gaps and choose the verdict."""
@@ -75,7 +76,20 @@ class Assessor:
             point = TrendPoint(now.at, facts.retained, now.inserted, now.produced, lags)
             past = replace(past, trend=extended(past.trend, point))
         self.history = past
-        return Assessment(facts, verdict_of(facts), past.trend)
+        verdict = _unless_unseen(verdict_of(facts), self._previous, facts)
+        self._previous = verdict
+        return Assessment(facts, verdict, past.trend)
+
+
+def _unless_unseen(verdict: Verdict, previous: Verdict | None, facts: Facts) -> Verdict:
+    """Keep a worse `previous` verdict if a server has missed this one sample: its fault may only be unseen.
+
+    If it misses the next sample too, it counts as unreachable, and that is a finding.
+    """
+    missed_once = any(facts.unreachable(server.source) is None for server in verdict.unreachable)
+    if missed_once and previous is not None and rank(previous.severity) > rank(verdict.severity):
+        return replace(previous, unreachable=verdict.unreachable)
+    return verdict
 
 
 def _setup_of(facts: Facts) -> Setup:

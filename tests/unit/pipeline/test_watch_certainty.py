@@ -12,6 +12,7 @@ import pytest
 from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.transport import NotKafkaConnect
+from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.run.one_shot import look
 from outbox_pipeline.watch.sources.sample import KafkaSample, Sample
@@ -28,6 +29,7 @@ from support.watch_samples import (
     history_of,
     later,
     verdict,
+    with_connect,
     with_slot,
 )
 
@@ -48,6 +50,15 @@ def test_one_failed_look_is_no_outage_and_two_are(gone: dict[str, Any], key: str
     assert [unreachable.source for unreachable in once.unreachable] == list(gone)
     assert verdict(HEALTHY, first, second).key == key
     assert verdict(HEALTHY, first, later(HEALTHY, 4), replace(later(HEALTHY, 6), **gone)).key == "healthy"
+
+
+def test_one_failed_look_clears_no_fault() -> None:
+    paused = with_connect(HEALTHY, state="PAUSED")
+    unseen = replace(later(HEALTHY, 2), connect=CONNECT_GONE)
+    assessor = Assessor(Thresholds())
+    before, during, after = (assessor.step(sample).verdict for sample in (paused, unseen, later(HEALTHY, 4)))
+    assert (before.key, during.key, after.key) == ("connector_stopped", "connector_stopped", "healthy")
+    assert [server.source for server in during.unreachable] == ["connect"]
 
 
 def test_rows_that_wait_while_kafka_failed_to_answer_once_are_no_dead_sink() -> None:
