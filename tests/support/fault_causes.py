@@ -62,6 +62,17 @@ def let_slots_advance(p: OperatedPipeline) -> None:
     p.sql("SELECT pg_log_standby_snapshot()")
 
 
+def await_slots_at_end(p: OperatedPipeline) -> None:
+    """Wait until no slot keeps an earlier segment. That comes some time after it has confirmed the WAL."""
+    behind = "SELECT FROM pg_replication_slots WHERE pg_current_wal_lsn() - restart_lsn > 16e6"
+
+    def at_end() -> bool:
+        let_slots_advance(p)
+        return not p.sql(f"{behind} AND database = current_database()")
+
+    until(at_end, "the slots keep no old WAL", pause_seconds=0.5)
+
+
 def pass_the_cap(p: OperatedPipeline) -> None:
     stop_connector(p)
     p.set(max_slot_wal_keep_size="64MB")

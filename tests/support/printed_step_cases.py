@@ -20,6 +20,7 @@ from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.watch.thresholds import MIB
 from support import group_offsets
 from support.fault_causes import (
+    await_slots_at_end,
     consumer_group,
     delete_connector,
     edit_for_now,
@@ -439,7 +440,7 @@ def wal_kept_until_the_next_checkpoint(p: OperatedPipeline, follow: Follow) -> N
     p.set(wal_keep_size="4GB", min_wal_size="32MB", max_wal_size="32MB")
     for _ in range(p.sql("SELECT count(*) FROM pg_ls_waldir()")[0][0] + 12):  # beyond the recycled segments
         next_segment(p)
-    p.follow_until_ok(lambda: let_slots_advance(p))
+    await_slots_at_end(p)
     p.sql("CHECKPOINT")
     p.set(wal_keep_size="0")
     p.lower(unexplained_bytes=64 * MIB)
