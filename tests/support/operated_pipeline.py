@@ -309,7 +309,7 @@ class OperatedPipeline:
             assert done.returncode in (0, *also_exits, *(FOUND if what in LOOKS else ())), (
                 done.stdout + done.stderr
             )
-            shown += done.stdout
+            shown += done.stdout + done.stderr
         return shown
 
     def start(self, service: str) -> None:
