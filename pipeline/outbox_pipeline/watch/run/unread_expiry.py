@@ -47,8 +47,8 @@ class UnreadExpiry:
     def _losses(
         self, kafka: KafkaSample, group: GroupSample, now: float, *, transactional: bool
     ) -> Iterator[ExpiredRecords]:
-        # By topic: the offsets that were lost, the start, and the time of the oldest record that is left.
-        lost: defaultdict[str, list[tuple[int, int, float]]] = defaultdict(list)
+        # By topic: the offsets that were lost, and the time of the oldest record that is left.
+        lost: defaultdict[str, list[tuple[int, float]]] = defaultdict(list)
         for partition, unread in kafka.unread(group).items():
             if partition not in group.committed or partition not in kafka.starts:
                 continue
@@ -62,13 +62,13 @@ class UnreadExpiry:
             if seen_committed == committed:
                 first = max(first, seen_first)
             if first < start:
-                lost[partition[0]].append((start - first, start, min(unread.written_at or inf, now)))
+                lost[partition[0]].append((start - first, min(unread.written_at or inf, now)))
         for topic, partitions in lost.items():
-            records, starts, times = zip(*partitions, strict=True)
+            records, times = zip(*partitions, strict=True)
+            # Of all partitions, so that it stays the same loss while the group skips one after the other.
+            starts = sum(start for (name, _), start in kafka.starts.items() if name == topic)
             kind = aggregate_type_of(self._definition.kafka.topic, topic)
-            yield ExpiredRecords(
-                group.name, topic, kind, sum(records), sum(starts), self._until(max(times), now)
-            )
+            yield ExpiredRecords(group.name, topic, kind, sum(records), starts, self._until(max(times), now))
 
     def _until(self, oldest_left: float, now: float) -> int:
         columns = self._definition.outbox.columns
