@@ -16,7 +16,7 @@ from outbox_pipeline.watch.rules import Setup, declared, rules_in
 from support.delivery_step_cases import CASES
 from support.fault_causes import TESTS
 from support.operated_pipeline import Mode, OperatedPipeline
-from support.printed_step_cases import ALL, CAPTURED, RELAYED, StepCase
+from support.printed_step_cases import ALL, CAPTURED, RELAYED, SHARDABLE, StepCase
 from support.run_length import LONG
 from support.waiting import until
 
@@ -40,6 +40,8 @@ FOLLOWED_ELSEWHERE = {
 
 def modes_of(verdict: str) -> set[Mode]:
     """Return the modes in which a rule can give this verdict."""
+    if verdict == "shards_differ":  # an adopted connector is refused a second slot
+        return set(SHARDABLE)
     captured, relayed = (verdict in dict(rules_in(setup)) for setup in (Setup.OUTBOX, Setup.RELAY))
     assert captured or relayed
     return {*(CAPTURED if captured else ()), *(RELAYED if relayed else ())}

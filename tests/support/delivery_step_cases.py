@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import threading
+
 from support import group_offsets
+from support.fault_causes import consumer_group, edit_for_now
 from support.operated_pipeline import Mode, OperatedPipeline
 from support.printed_step_cases import ALL, CASES, Follow, case
 from support.waiting import until
@@ -34,6 +37,20 @@ def records_expired_and_the_checkpoint_is_malformed(p: OperatedPipeline, follow:
     expire_before_a_look(p)
     p.sql("UPDATE {table}_checkpoint SET version = gen_random_uuid(), state = '7'")
     follow()
+
+
+@case("records_expired", ALL, Mode.CONNECTOR, person="starts the consumer", last=True)
+def retention_passes_a_stopped_group(p: OperatedPipeline, follow: Follow) -> None:
+    edit_for_now(p, watch={"groups": [group := f"{p.name}-late"]})
+    kafka = p.definition.kafka
+    group_offsets.commit(kafka, group, p.topic, group_offsets.ends(kafka, p.topic))
+    unread = p.write()
+    until(lambda: not p.missing(unread), "the events that the group does not read")
+    p.await_comparison()  # young records that are deleted before it would be missing, not expired
+    group_offsets.expire(kafka, p.topic)
+    follow()
+    (working := threading.Event()).set()
+    p.afterwards.enter_context(consumer_group(p, group, working))
 
 
 @case("reconciliation_stale", (Mode.CONNECTOR,), Mode.CONNECTOR)

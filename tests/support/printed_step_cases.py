@@ -18,7 +18,6 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.watch.thresholds import MIB
-from support import group_offsets
 from support.fault_causes import (
     await_slots_at_end,
     consumer_group,
@@ -43,7 +42,8 @@ from support.kafka_admin import administrator
 from support.operated_pipeline import Mode, OperatedPipeline
 from support.waiting import PATIENCE_SECONDS, until
 
-CAPTURED = (Mode.CONNECTOR, Mode.SHARDS, Mode.ADOPTED)
+SHARDABLE = (Mode.CONNECTOR, Mode.SHARDS)
+CAPTURED = (*SHARDABLE, Mode.ADOPTED)
 RELAYED = (Mode.RELAY,)
 ALL = tuple(Mode)
 
@@ -480,20 +480,6 @@ def many_unused_slots(p: OperatedPipeline, follow: Follow) -> None:
 # -- consumer groups
 
 
-@case("records_expired", ALL, Mode.CONNECTOR, person="starts the consumer", last=True)
-def retention_passes_a_stopped_group(p: OperatedPipeline, follow: Follow) -> None:
-    edit_for_now(p, watch={"groups": [group := f"{p.name}-late"]})
-    kafka = p.definition.kafka
-    group_offsets.commit(kafka, group, p.topic, group_offsets.ends(kafka, p.topic))
-    unread = p.write()
-    until(lambda: not p.missing(unread), "the events that the group does not read")
-    p.await_comparison()  # young records that are deleted before it would be missing, not expired
-    group_offsets.expire(kafka, p.topic)
-    follow()
-    (working := threading.Event()).set()
-    p.afterwards.enter_context(consumer_group(p, group, working))
-
-
 @case("group_stopped", ALL, person="starts the consumer")
 def consumer_not_started(p: OperatedPipeline, follow: Follow) -> None:
     edit_for_now(p, watch={"groups": [group := f"{p.name}-stopped"]})
@@ -565,7 +551,7 @@ def rows_above_the_topics_limit(p: OperatedPipeline, follow: Follow) -> None:
 # -- another publisher, another number of shards
 
 
-@case("shards_differ", CAPTURED, Mode.SHARDS, person="writes the live number into the definition")
+@case("shards_differ", SHARDABLE, Mode.SHARDS, person="writes the live number into the definition")
 def definition_changed_alone(p: OperatedPipeline, follow: Follow) -> None:
     live = p.definition.postgres.shards
     p.edit(postgres={"shards": live + 1})
@@ -573,7 +559,7 @@ def definition_changed_alone(p: OperatedPipeline, follow: Follow) -> None:
     p.edit(postgres={"shards": live})
 
 
-@case("shards_differ", CAPTURED, person="writes the new number into the definition", last=True)
+@case("shards_differ", SHARDABLE, person="writes the new number into the definition", last=True)
 def reshard_killed(p: OperatedPipeline, follow: Follow) -> None:
     count = p.definition.postgres.shards + 1
     killed_at(p, "reshard", str(count), "cut over")
