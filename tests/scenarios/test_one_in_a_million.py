@@ -25,7 +25,8 @@ from support.operated_pipeline import Mode, OperatedPipeline
 from support.run_length import LONG, sized
 from support.waiting import PATIENCE_SECONDS, until
 
-EVENTS, RATE, WRITERS, ROWS = sized(2000, 1_000_000), 2000, 4, 50
+EVENTS, WRITERS, ROWS = sized(2000, 1_000_000), 4, 50
+RATE = sized(250, 2000)  # a second; beside other tests the connector delivers only about 1,000
 NAMED_WITHIN_SECONDS = 30.0
 INSERT = """
 INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, payload, occurred_at)
