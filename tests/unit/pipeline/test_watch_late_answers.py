@@ -1,12 +1,14 @@
-"""Servers answer at different times: an offset that was read before the slot proves no loss."""
+"""Servers answer at different times: the order in which offset, slot and WAL were read proves no loss."""
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
+from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from support.watch_samples import CONNECT, MIB, NAMES, POSTGRES, WAL, verdict
 
@@ -17,3 +19,31 @@ def test_an_offset_behind_the_slot_is_read_again(stays: bool) -> None:
     connect = Mock(look=iter([behind, behind if stays else CONNECT]).__next__)
     sample = Sampler(NAMES, Mock(look=lambda: POSTGRES), connect, None).take()
     assert (verdict(sample).key == "offset_behind_slot") is stays
+
+
+def with_wal_at(position: int) -> PostgresSample:
+    return replace(POSTGRES, server=replace(POSTGRES.server, wal_position=position))
+
+
+@pytest.mark.parametrize("stays", [False, True])
+def test_the_wal_is_read_again_if_the_offset_is_beyond_its_end(stays: bool) -> None:
+    """A busy server goes on writing while Kafka Connect takes its time to answer."""
+    offset = WAL + 100 * MIB
+    postgres = Mock(look=iter([POSTGRES, POSTGRES if stays else with_wal_at(offset)]).__next__)
+    connect = Mock(look=lambda: replace(CONNECT, offset_lsn=offset))
+    sample = Sampler(NAMES, postgres, connect, None).take()
+    assert (verdict(sample).key == "history_diverged") is stays
+
+
+def test_a_reading_of_postgresql_that_missed_its_sample_is_not_used_for_the_next() -> None:
+    """Beside the newer offset of the first sample, it would show a WAL that has gone backwards."""
+    positions, may_answer = iter([WAL, WAL + MIB]), threading.Event()
+
+    def look() -> PostgresSample:
+        may_answer.wait()
+        return with_wal_at(next(positions))
+
+    sampler = Sampler(NAMES, Mock(look=look), None, None)
+    assert "postgres" in {server.source for server in sampler.take(longest_seconds=0.05).unreachable}
+    threading.Timer(0.05, may_answer.set).start()
+    assert sampler.take().postgres == with_wal_at(WAL + MIB)

@@ -292,10 +292,11 @@ class Sampler:
             self.reconciliation.begin()
         if isinstance(self._disk, SizedDisk):
             self._disk.begin()
-        for name in self._sources:
-            self._ask(name)
-        deadline = self._await_slow_postgres(deadline, longest_seconds)
+        deadline = self._ask_all(deadline, longest_seconds)
         connect, seen = answer("connect", ConnectSample), answer("postgres", PostgresSample)
+        if isinstance(seen, PostgresSample) and _offset_seems_ahead(connect, seen):
+            self._ask("postgres")
+            seen = answer("postgres", PostgresSample)
         if self._offset_seems_behind(connect, seen):
             self._ask("connect")
             connect = answer("connect", ConnectSample)
@@ -327,15 +328,28 @@ class Sampler:
             sample = replace(sample, reconciliation=self.reconciliation.result(left))
         return sample
 
-    def _await_slow_postgres(self, deadline: float, silence_seconds: float) -> float:
-        """Wait for PostgreSQL as long as it keeps answering, at most LONGEST_SECONDS; return the deadline.
+    def _ask_all(self, deadline: float, seconds: float) -> float:
+        """Ask every server and wait for PostgreSQL. Returns the deadline, which may have been extended."""
+        latest = time.monotonic() + LONGEST_SECONDS
+        asked_earlier = not self._is_idle("postgres")
+        for name in self._sources:
+            self._ask(name)
+        deadline = self._await_slow_postgres(deadline, latest, seconds)
+        late = self._answer("postgres", PostgresSample, deadline, seconds) if asked_earlier else None
+        if isinstance(late, PostgresSample):
+            # It may be older than the last sample's offset, and the WAL would seem to have gone backwards.
+            self._ask("postgres")
+            deadline = self._await_slow_postgres(deadline, latest, seconds)
+        return deadline
+
+    def _await_slow_postgres(self, deadline: float, latest: float, silence_seconds: float) -> float:
+        """Wait for PostgreSQL as long as it keeps answering, at most until `latest`; return the deadline.
 
         A first sample takes dozens of round trips, and a distant or busy server is not unreachable.
         """
         source = self._sources.get("postgres")
         if not isinstance(source, PostgresSource | TablesSource):
             return deadline
-        latest = time.monotonic() + LONGEST_SECONDS
         sampling = self._running["postgres"]
         while not wait([sampling], deadline - time.monotonic()).done:
             extended = min(latest, source.answered_at + silence_seconds)
@@ -439,6 +453,15 @@ class Sampler:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _offset_seems_ahead(connect: ConnectSample | UnreachableSource | None, seen: PostgresSample) -> bool:
+    """Return whether the stored offset is beyond the end of the WAL.
+
+    This can be a false alarm, because the offset may have been stored after the WAL's end was read. The
+    caller therefore reads PostgreSQL again.
+    """
+    return isinstance(connect, ConnectSample) and (connect.offset_lsn or 0) > seen.server.wal_position
 
 
 def _kafka_of_tables(definition: Definition) -> KafkaSource:
