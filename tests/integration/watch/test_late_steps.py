@@ -7,6 +7,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from psycopg import sql
 
 from fixtures.stack import Database
 from outbox_connectors.findings import NextStep
@@ -42,6 +43,8 @@ def test_a_later_session_with_the_same_pid_is_not_ended(database: Database) -> N
 def test_no_limit_is_set_that_a_slot_has_passed_since(database: Database, limit: str, is_set: bool) -> None:
     written = "SELECT FROM pg_file_settings WHERE name = 'max_slot_wal_keep_size' AND setting = %s"
     with database.connect() as conn:
+        without_asserts = sql.SQL("ALTER DATABASE {} SET plpgsql.check_asserts = off")
+        conn.execute(without_asserts.format(sql.Identifier(database.name)))
         conn.execute(HOLD_A_SLOT, (database.name,))
         conn.execute("SELECT pg_logical_emit_message(true, 'wal', repeat('x', 2000000))")
         try:

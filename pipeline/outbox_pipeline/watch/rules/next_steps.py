@@ -22,10 +22,11 @@ _DROP_ON_STANDBY: Final = (
     "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots "
     "WHERE slot_name = {} AND restart_lsn {} AND NOT active AND pg_is_in_recovery()"
 )
-# ALTER SYSTEM takes no condition, so an error before it has to stop psql.
+# ALTER SYSTEM takes no condition, so an error before it has to stop psql. ASSERT would not do: the setting
+# plpgsql.check_asserts turns it off.
 _CHECK_LIMIT: Final = (
-    "DO $$BEGIN ASSERT NOT EXISTS (SELECT FROM pg_replication_slots WHERE wal_status IN ('reserved', "
-    "'extended') AND {} - restart_lsn > pg_size_bytes({})), 'a slot keeps more by now'; END$$"
+    "DO $$BEGIN IF EXISTS (SELECT FROM pg_replication_slots WHERE wal_status IN ('reserved', 'extended') "
+    "AND {} - restart_lsn > pg_size_bytes({})) THEN RAISE 'a slot keeps more by now'; END IF; END$$"
 )
 # The categories R and T of pg_get_keywords(), which need quotes to name a schema, table or publication.
 _RESERVED_WORDS = """
