@@ -214,7 +214,10 @@ def _write_off(
     document = replace(done, gaps=(*done.gaps, *local_gaps)).document()
     lines = _write_off_lines(invocation, done, local_gaps, dry_run=dry_run)
     if tables:
-        lines.append(f"and the changes without a record that were shown for {count(len(tables), 'table')}")
+        lines.append(
+            f"and the changes without a record that were shown for {count(len(tables), 'table')}, "
+            "unless more have been counted since"
+        )
     return CommandResult({**document, "dry_run": dry_run}, lines)
 
 
