@@ -37,6 +37,18 @@ def test_the_scheduled_workflow_runs_every_part_of_the_soak() -> None:
     assert workflow["jobs"]["long"]["strategy"]["matrix"]["part"] == listed.stdout.split()
 
 
+def test_every_test_that_the_tiers_leave_to_the_soak_is_in_one_of_its_parts() -> None:
+    script = (ROOT / "scripts/soak").read_text("utf-8")
+    paths = " ".join(re.findall(r"tests/[a-z][\w/{},]*\.py(?!::)", script))
+    in_parts = subprocess.check_output(["bash", "-c", f"echo {paths}"], text=True).split()
+    left_to_soak = {
+        str(path.relative_to(ROOT))
+        for path in (ROOT / "tests").rglob("*.py")
+        if path.name.startswith("soak_") or re.search(r"pytest\.mark\.soak\b", path.read_text("utf-8"))
+    }
+    assert left_to_soak.difference(in_parts) == set()
+
+
 def test_the_scheduled_workflow_tries_the_newest_published_libraries() -> None:
     workflow = yaml.safe_load((ROOT / ".github/workflows/scheduled.yml").read_text("utf-8"))
     assert {"target": "test-upstream"} in workflow["jobs"]["long"]["strategy"]["matrix"]["include"]
