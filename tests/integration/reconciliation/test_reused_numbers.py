@@ -17,6 +17,7 @@ from outbox_pipeline.operations import missing_rows, prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compaction, compare
 from outbox_pipeline.relay import dead_letters
 from support.hand_published import HandPublished, adopted, missing, write
+from support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -24,6 +25,7 @@ IDENTITY: LiteralString = "bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY"
 SERIALS = pytest.mark.parametrize("id_type", ["bigserial PRIMARY KEY", IDENTITY], ids=["serial", "identity"])
 TRUNCATE: LiteralString = 'TRUNCATE "Events" RESTART IDENTITY'
 SETVAL: LiteralString = """DELETE FROM "Events"; SELECT setval('"Events_Id_seq"', 1, false)"""
+INSERTED: LiteralString = "SELECT n_tup_ins FROM pg_stat_user_tables WHERE relname = 'Events'"
 
 
 def pruned(by_hand: HandPublished, definition: Definition) -> int:
@@ -87,6 +89,8 @@ def test_without_times_only_records_after_a_restart_count(relayed: Relayed) -> N
         by_hand.produce(write(by_hand, 1))
         by_hand.run(TRUNCATE)
         rows = write(by_hand, 2)
+        # Only the statistics show this restart, and each late row would look like another one.
+        until(lambda: by_hand.run(INSERTED) == [(4,)], "the statistics of all rows")
         status = by_hand.decided(reconciler)
         assert (status.delivered, status.unknown) == (0, 2)
         by_hand.produce(rows)
