@@ -1,13 +1,11 @@
-"""The parts of the benchmark run to their end, at a size at which the figures mean nothing.
-
-They run on the stack of the tests, since starting servers would take longer than all of them.
-"""
+"""The parts of the benchmark run to their end, at a size at which the figures mean nothing."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
+from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
@@ -18,15 +16,11 @@ from benchmarks.figures import Run
 from benchmarks.main import DEFAULT
 from benchmarks.product import WORKING_TREE
 from benchmarks.rounds import Bench
-from benchmarks.servers import Servers
-from fixtures.stack import Stack
-from local_stack.instance import load
-from local_stack.layout import Layout
+from benchmarks.servers import Servers, started
 from support.pages import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-WITH_CONNECT = ("connector", "effect", "writer", "audit")
 BY_COMMAND = "jobs"
 
 
@@ -39,23 +33,22 @@ def check_figures(run: Run) -> None:
     assert {(row.work, name) for row in rows for name in (row.variant, *row.references)} <= measured
 
 
-def measure(stack: Stack, part: str) -> None:
-    servers = Servers(stack.name, load(Layout(), stack.name), stack.environ)
+@pytest.fixture(scope="module")
+def servers() -> Iterator[Servers]:
+    """One stack for all parts, with the settings that the benchmark needs."""
+    with started("test-bench-parts", []) as running:
+        yield running
+
+
+@pytest.mark.soak
+@pytest.mark.postgres
+@pytest.mark.kafka
+@pytest.mark.connect
+@pytest.mark.parametrize("part", [part for part in DEFAULT if part != BY_COMMAND])
+def test_a_part(servers: Servers, part: str) -> None:
     module = import_module(f"benchmarks.{part}")
     figures = module.measure(Bench(servers, [WORKING_TREE], print, scale=0.02, rounds=1, warm_up_seconds=0))
     check_figures(Run("", "", "", 1, 0.02, tuple(figures), module.GOALS))
-
-
-@pytest.mark.parametrize("part", WITH_CONNECT)
-@pytest.mark.soak
-def test_a_part_with_connect(stack: Stack, part: str) -> None:
-    measure(stack, part)
-
-
-@pytest.mark.parametrize("part", [part for part in DEFAULT if part not in (*WITH_CONNECT, BY_COMMAND)])
-@pytest.mark.soak
-def test_a_part_without_connect(broker: Stack, part: str) -> None:
-    measure(broker, part)
 
 
 @pytest.mark.postgres
