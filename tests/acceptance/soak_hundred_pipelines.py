@@ -112,6 +112,12 @@ def test_the_sick_ones_come_first(folder: Path) -> None:
             "heartbeats for all",
             pause_seconds=5,
         )
+        until(
+            lambda: all(watch.metric("outbox_watch_last_maintenance_timestamp_seconds").values()),
+            "maintenance for all",
+            pause_seconds=5,
+        )
+        assert "unreachable" not in watch.log.read_text()  # the watch has not overloaded itself
         assert run_outboxctl(["-f", str(folder / f"{PAUSED}.yaml"), "connectors", "pause"], ()).code == 0
         run(SERVERS[-1], "kill", "postgres")
         until(lambda: wanted.items() <= watch.verdicts().items(), "the verdicts", pause_seconds=5)

@@ -23,6 +23,7 @@ from outbox_pipeline.watch.run.live import RunningWatch
 from outbox_pipeline.watch.run.turns import Turns
 
 START_GAP_SECONDS = 0.1  # between two pipelines, so that they do not all connect and sample at once
+FIRST_SAMPLES_AT_ONCE = 2
 RESTART_SECONDS = 30.0
 
 # Creates the watch of a pipeline, and the function that gets its assessments.
@@ -39,7 +40,8 @@ class CombinedWatch:
 
     def __init__(self, found: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None]) -> None:
         self._definitions, self._new_watch, self._report = found.definitions, new_watch, report
-        self._answering, self._silent = Turns(), Turns()
+        self._starting, self._answering, self._silent = Turns(FIRST_SAMPLES_AT_ONCE), Turns(), Turns()
+        self._maintaining = Turns(1)  # maintenance falls due for all pipelines at the same time
         self._stopped = threading.Event()
         self._running: dict[str, RunningWatch] = {}
         self._errors: dict[str, OutboxError] = dict(found.rejected)
@@ -90,10 +92,13 @@ class CombinedWatch:
         """Choose the queue in which a pipeline's monitor waits to take its next sample.
 
         Pipelines with an unresponsive server share a separate queue, so that they cannot delay the healthy
-        pipelines.
+        pipelines. First samples have a narrow queue. They open all connections and cost several times as
+        much, so that too many at once would run out of time and report healthy servers as unreachable.
         """
         answer = watch.state.answer
-        return self._silent if answer is not None and answer.facts.sample.unreachable else self._answering
+        if answer is None:
+            return self._starting
+        return self._silent if answer.facts.sample.unreachable else self._answering
 
     def _watch(self, definition: Definition) -> None:
         watch, show = self._new_watch(definition)
@@ -101,7 +106,7 @@ class CombinedWatch:
         self._errors.pop(definition.source, None)
         try:
             if not self._stopped.is_set():  # otherwise `stop` may have missed this watch
-                watch.run(show, partial(self._turns_of, watch))
+                watch.run(show, partial(self._turns_of, watch), lambda: self._maintaining)
         finally:
             del self._running[definition.pipeline]
         if watch.failure:

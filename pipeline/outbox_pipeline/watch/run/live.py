@@ -267,11 +267,17 @@ class RunningWatch:
             last_maintenance_at=self._maintenance_runs.last_done_at,
         )
 
-    def run(self, show: Callable[[Assessment], None], turn: Turn = nullcontext) -> None:
-        """Watch until stopped, and pass each assessment to `show`. Each sample is taken within a `turn`.
+    def run(
+        self,
+        show: Callable[[Assessment], None],
+        turn: Turn = nullcontext,
+        maintenance_turn: Turn = nullcontext,
+    ) -> None:
+        """Watch until stopped, and pass each assessment to `show`.
 
-        A maintenance run that is in progress at the end is interrupted. Raises Failed if the HTTP port is in
-        use, and Refused if `postgres.admin` points to a connection pooler.
+        Each sample is taken within a `turn`, and maintenance runs within a `maintenance_turn`. A maintenance
+        run that is in progress at the end is interrupted. Raises Failed if the HTTP port is in use, and
+        Refused if `postgres.admin` points to a connection pooler.
         """
         options = self._options
         with ExitStack() as stack:
@@ -297,7 +303,7 @@ class RunningWatch:
                         stack, "latency", partial(shard.latency.run, self._definition.kafka, self._stopped)
                     )
             if options.maintain is not None:
-                self._start(stack, "maintenance", partial(self._maintain, options.maintain))
+                self._start(stack, "maintenance", partial(self._maintain, options.maintain, maintenance_turn))
             if options.sample:
                 self._sample(show, turn)
             else:
@@ -350,11 +356,14 @@ class RunningWatch:
             due = max(due + pause, time.monotonic())
             wait_awake(self._stopped, due - time.monotonic())
 
-    def _maintain(self, maintain: Callable[[], object]) -> None:
+    def _maintain(self, maintain: Callable[[], object], turn: Turn) -> None:
         def unless_foreign() -> object:
-            if self._options.only_ours and (reason := self._not_ours()):
-                return f"skipped: {reason}"
-            return maintain()
+            with turn():
+                if self._stopped.is_set():
+                    return ""
+                if self._options.only_ours and (reason := self._not_ours()):
+                    return f"skipped: {reason}"
+                return maintain()
 
         repeat(
             unless_foreign,

@@ -1,4 +1,4 @@
-"""Limit how many pipelines are sampled concurrently, without letting a hung server block the rest."""
+"""Limit how many pipelines are worked on concurrently, without letting a hung server block the rest."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ SLOW_SECONDS: Final = 1.0  # after this, a pipeline is assumed to be blocked and
 
 
 class Turns:
-    """A context manager that limits the threads that sample pipelines concurrently to AT_ONCE.
+    """A context manager that admits at most `at_once` threads at a time.
 
     A thread stops counting towards the limit after SLOW_SECONDS, so one that hangs cannot block the others.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, at_once: int = AT_ONCE) -> None:
+        self._at_once = at_once
         self._queue = threading.Lock()  # held by the thread that is next
         self._freed = threading.Condition()
         self._slow_at: dict[int, float] = {}
@@ -24,7 +25,7 @@ class Turns:
     def __enter__(self) -> None:
         with self._queue, self._freed:
             now = time.monotonic()
-            while len(busy := [at for at in self._slow_at.values() if at > now]) >= AT_ONCE:
+            while len(busy := [at for at in self._slow_at.values() if at > now]) >= self._at_once:
                 self._freed.wait(min(busy) - now)
                 now = time.monotonic()
             self._slow_at[threading.get_ident()] = now + SLOW_SECONDS
