@@ -86,6 +86,9 @@ def follow_guides(reader: ReaderTerminal) -> None:
     reader.follow(before)
     with psycopg.connect(stack.conninfo(), autocommit=True) as conn:
         conn.execute("CREATE DATABASE shop_new TEMPLATE shop")
+        ((file,),) = conn.execute("SHOW hba_file")
+        Path(file).write_text(Path(file).read_text().replace("host shop shop_cdc", "host shop_new shop_cdc"))
+        conn.execute("SELECT pg_reload_conf()")
     reader.follow(after)
     reader.run("outboxctl send order 4 OrderPaid '{}'")
     reader.run("outboxctl consume billing:app  # Ctrl-C", "order 4 is paid")
