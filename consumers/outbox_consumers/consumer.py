@@ -22,7 +22,14 @@ from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.process_crashes import ProcessCrashes
 from outbox_consumers.handlers.attempt import Attempts
-from outbox_consumers.handlers.database import BookkeepingConnection, Database, Dsn, connect, located
+from outbox_consumers.handlers.database import (
+    BookkeepingConnection,
+    Database,
+    Dsn,
+    connect,
+    located,
+    outage_as_unreachable,
+)
 from outbox_consumers.handlers.executor import Executor
 from outbox_consumers.handlers.middleware import M
 from outbox_consumers.handlers.optional_tracing import trace_handlers
@@ -375,7 +382,7 @@ class Consumer:
         crashes = ProcessCrashes(
             self.name, database.table, uuid.uuid4(), self._batch_size, disabled=database.pooler
         )
-        with ExitStack() as stack:
+        with outage_as_unreachable(), ExitStack() as stack:
             bookkeeping = stack.enter_context(closing(BookkeepingConnection(database, crashes.join)))
             bookkeeping.open()
             offsets = Offsets(

@@ -28,6 +28,7 @@ class CommitCutter:
         self.port = 0
         self._server = (host, port)
         self._wanted: deque[Where] = deque()
+        self.messages_until_cut = 0  # if set to n, the n-th message of any kind is cut before the server
 
     def cut(self, where: Where) -> None:
         """Cut the next COMMIT there."""
@@ -69,6 +70,11 @@ class CommitCutter:
             for writer in writers:
                 writer.transport.abort()
 
+    def count_message(self) -> bool:
+        """Say whether this is the message that `messages_until_cut` has chosen."""
+        self.messages_until_cut -= 1
+        return self.messages_until_cut == 0
+
     def take(self) -> Where | None:
         """Say whether this COMMIT is one to cut."""
         if not self._wanted:
@@ -92,6 +98,8 @@ class _Link:
 
     async def questions(self, client: asyncio.StreamReader) -> None:
         while data := await client.read(65536):
+            if self._cutter.count_message():
+                return
             if named := PREPARED.search(data):
                 self._prepared = b"\0" + named[1] + b"\0"
             if COMMIT in data or self._prepared in data:

@@ -23,7 +23,7 @@ from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.durable.lease import LeaseRenewal
 from outbox_consumers.durable.registered_worker import RegisteredWorker, WorkerConnection
 from outbox_consumers.errors import UsageError
-from outbox_consumers.handlers.database import Database
+from outbox_consumers.handlers.database import Database, outage_as_unreachable
 from outbox_consumers.handlers.executor import Executor
 from outbox_consumers.handlers.orm import Orm, handler_transactions
 from outbox_consumers.handlers.pool import Pool
@@ -146,6 +146,7 @@ class JobApplication(ABC):
             roles["receiver"] = Role(lambda name: receive(), self.stop, self._receiver._monitored())
         if self._orm is not None:  # a mistake is reported once, and not by each worker again and again
             with (
+                outage_as_unreachable(),
                 closing(WorkerConnection(self._database)) as own,
                 closing(Executor()) as executor,
                 handler_transactions(self._orm, own, Pool(own.connection, 1), executor),
@@ -252,7 +253,7 @@ class JobApplication(ABC):
 
     @contextmanager
     def _connected(self) -> Iterator[psycopg.Connection[Any]]:
-        with closing(WorkerConnection(self._database)) as bookkeeping:
+        with outage_as_unreachable(), closing(WorkerConnection(self._database)) as bookkeeping:
             bookkeeping.open()
             yield bookkeeping.connection()
 

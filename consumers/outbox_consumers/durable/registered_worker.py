@@ -18,7 +18,7 @@ from outbox_consumers.durable.jobs import WorkCounters, missing
 from outbox_consumers.durable.lease import JobsInProgress, Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.errors import ReadOnlyDatabase
-from outbox_consumers.handlers.database import BookkeepingConnection, Database, connect
+from outbox_consumers.handlers.database import BookkeepingConnection, Database, connect, outage_as_unreachable
 from outbox_consumers.handlers.orm import Orm
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
 from outbox_consumers.handlers.watchdog import Backlog, Watchdog
@@ -99,7 +99,7 @@ class RegisteredWorker(ABC):
         Raises Unreachable, ReadOnlyDatabase or InboxUnusable if startup fails. If the database becomes
         unreachable later, the worker waits for it.
         """
-        with closing(self._bookkeeping), ExitStack() as running:
+        with outage_as_unreachable(), closing(self._bookkeeping), ExitStack() as running:
             self._bookkeeping.open()
             running.enter_context(self._prepared_for(host))
             self._ensure_registered()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -27,6 +27,7 @@ from outbox_consumers.errors import (
     Unreachable,
     UsageError,
 )
+from outbox_consumers.handlers.retry import is_database_error, is_transient
 from outbox_consumers.inbox import row_security
 from outbox_consumers.inbox.claims import OwnStatements, cursor_of, inbox_missing
 
@@ -223,14 +224,9 @@ def located(database: Database) -> Database:
     The consumer needs them because a handler may change search_path, for example to a tenant's schema. They
     are read on a new connection. Raises the same errors as `BookkeepingConnection.open`.
     """
-    bookkeeping = BookkeepingConnection(database)
-    try:
+    with outage_as_unreachable(), closing(BookkeepingConnection(database)) as bookkeeping:
         bookkeeping.open()
         rows = cursor_of(bookkeeping.connection()).execute(sql.get("find_table_schemas")).fetchall()
-    except psycopg.OperationalError as error:
-        raise _unreachable(error) from error
-    finally:
-        bookkeeping.close()
     schemas = dict(rows)
     table = database.table
     if table in schemas:
@@ -247,7 +243,21 @@ def qualified(conn: psycopg.Connection[Any], table: str) -> str:
     return table if row is None or "." in row[0] else f"{row[0]}.{table}"
 
 
-def _unreachable(error: psycopg.OperationalError) -> Unreachable:
+@contextmanager
+def outage_as_unreachable() -> Iterator[None]:
+    """Raise Unreachable in place of a transient database error, such as a connection that is lost.
+
+    A start is surrounded with this, so that its caller can tell an outage from a wrong configuration.
+    """
+    try:
+        yield
+    except Exception as error:
+        if is_database_error(error) and is_transient(error):
+            raise _unreachable(error) from error
+        raise
+
+
+def _unreachable(error: Exception) -> Unreachable:
     return unreachable(
         str(error),
         "PostgreSQL",

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import psycopg
@@ -19,6 +20,8 @@ from outbox_consumers import Consumer, DurableInbox
 from outbox_consumers.errors import Failed, InboxUnusable
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.loop import embedded
+from support.commit_cutter import CommitCutter
+from support.orms import ONE_OF_EACH, opened
 from support.waiting import PATIENCE_SECONDS, until
 
 PROMPT_SECONDS = 5.0  # on a busy machine; Kafka's time-outs add up to more than twice as much
@@ -88,6 +91,42 @@ def test_it_begins_once_its_database_and_then_its_topic_are_there(
     with psycopg.connect(bench.server.conninfo(), autocommit=True) as admin:
         asyncio.run(main(admin))
     bench.applied_once()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("orm_kind", [None, *ONE_OF_EACH])
+@pytest.mark.parametrize("kind", [Consumer, DurableInbox])
+def test_it_begins_although_its_connection_is_lost_at_any_message_of_the_start(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, kind: type, orm_kind: str | None
+) -> None:
+    monkeypatch.setattr(embedded, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(embedded, "START_SECONDS", PATIENCE_SECONDS)
+    with psycopg.connect(bench.dsn) as conn:
+        schema.apply(conn, job_tables.steps())
+    cutter = CommitCutter(bench.server.environ["PGHOST"], int(bench.server.environ["PGPORT"]))
+
+    async def start_is_cut(app: Consumer | DurableInbox, message: int) -> bool:
+        cutter.messages_until_cut = message
+        async with app.running():
+            was_cut, cutter.messages_until_cut = cutter.messages_until_cut <= 0, 0
+            await reached(lambda: app.health().problem is None)
+        return was_cut
+
+    async def main(app: Consumer | DurableInbox) -> None:
+        message = 1
+        while await start_is_cut(app, message):
+            message += 1
+        assert message > 10
+        if orm and orm.asynchronous:
+            await orm.sessions.kw["bind"].dispose()
+
+    with cutter.running(), ExitStack() as stack:
+        dsn = make_conninfo(bench.dsn, port=cutter.port, sslmode="disable", gssencmode="disable")
+        orm = stack.enter_context(opened(orm_kind, dsn)) if orm_kind else None
+        settings: dict[str, Any] = {"dsn": dsn, "sessions": orm and orm.sessions}
+        app = bench.app(**settings) if kind is Consumer else DurableInbox("billing", **settings)
+        app.handler("Placed")(orm.handler(lambda held, event: None) if orm else write_effect)
+        asyncio.run(main(app))
 
 
 def test_jobs_are_handled_while_the_receiver_waits_for_kafka(bench: Bench) -> None:

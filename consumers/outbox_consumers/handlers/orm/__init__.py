@@ -16,7 +16,7 @@ from typing import Final
 
 import psycopg
 
-from outbox_connectors.shared.clients.drivers import Rows
+from outbox_connectors.shared.clients.drivers import Rows, sqlstate_of
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.errors import NoConnection, Unreachable, UsageError
@@ -26,9 +26,10 @@ from outbox_consumers.handlers.orm.base import Orm
 from outbox_consumers.handlers.orm.connection_limit import ConnectionLimit
 from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.psycopg_transaction import psycopg_transactions
+from outbox_consumers.handlers.retry import is_database_error
 from outbox_consumers.handlers.routes import is_asynchronous
 from outbox_consumers.handlers.statements import TransactionSettings, closing_in_role, local_settings
-from outbox_consumers.handlers.transaction import NewTransaction
+from outbox_consumers.handlers.transaction import NewTransaction, no_connection
 from outbox_consumers.handlers.versions import require_supported
 
 __all__ = ["Orm", "check_handler", "dsn_of", "handler_transactions", "orm_of", "pool_size_of"]
@@ -131,6 +132,10 @@ def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> str:
         theirs = orm.transaction(TransactionSettings(local_settings(own.database)), ConnectionLimit(1))
         try:
             rows.extend(await theirs.execute(sql.get("check_sessions"), lock))
+        except Exception as error:
+            if is_database_error(error) and sqlstate_of(error) is None:  # the server has not answered
+                raise no_connection(error) from error
+            raise
         finally:
             await theirs.close()
 
