@@ -108,6 +108,7 @@ def staging(production: Pipeline) -> Iterator[Pipeline]:
         yield at(production, name)
 
 
+@pytest.mark.slow
 def test_a_copy_changes_nothing_of_the_original(production: Pipeline, staging: Pipeline) -> None:
     write(staging)
     refuses(

@@ -120,6 +120,7 @@ def test_a_key_with_another_name_and_type(new_site: NewSite, filtering: Stack) -
         assert differing(conn, site.definition) == []
 
 
+@pytest.mark.slow
 def test_postgresql_14(new_site: NewSite, postgres_server: Callable[[int], Stack]) -> None:
     site = new_site(postgres_server(14), postgres={"shards": 2})
     expected = "row filters of PostgreSQL 15, but the server is 14"

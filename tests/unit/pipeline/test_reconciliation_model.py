@@ -325,6 +325,7 @@ def live(life: Life, history: Sequence[tuple[str, int]]) -> None:
     assert life.forged or all(row.reached_kafka or row.written_off for row in life.servers.rows.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("serial_ids", [False, True], ids=["uuid", "serial"])
 def test_random_lives(serial_ids: bool) -> None:
     for seed in range(SEED, SEED + sized(100, 5000)):
