@@ -24,6 +24,7 @@ from outbox_pipeline.watch.run.turns import Turns
 
 START_GAP_SECONDS = 0.1  # between two pipelines, so that they do not all connect and sample at once
 FIRST_SAMPLES_AT_ONCE = 2
+FIRST_SAMPLE_SLOW_SECONDS = 3.0  # on a busy machine, a first sample takes this long without being blocked
 RESTART_SECONDS = 30.0
 
 # Creates the watch of a pipeline, and the function that gets its assessments.
@@ -40,7 +41,8 @@ class CombinedWatch:
 
     def __init__(self, found: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None]) -> None:
         self._definitions, self._new_watch, self._report = found.definitions, new_watch, report
-        self._starting, self._answering, self._silent = Turns(FIRST_SAMPLES_AT_ONCE), Turns(), Turns()
+        self._starting = Turns(FIRST_SAMPLES_AT_ONCE, FIRST_SAMPLE_SLOW_SECONDS)
+        self._answering, self._silent = Turns(), Turns()
         self._maintaining = Turns(1)  # maintenance falls due for all pipelines at the same time
         self._stopped = threading.Event()
         self._running: dict[str, RunningWatch] = {}

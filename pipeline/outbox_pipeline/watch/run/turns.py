@@ -13,11 +13,11 @@ SLOW_SECONDS: Final = 1.0  # after this, a pipeline is assumed to be blocked and
 class Turns:
     """A context manager that admits at most `at_once` threads at a time.
 
-    A thread stops counting towards the limit after SLOW_SECONDS, so one that hangs cannot block the others.
+    A thread stops counting towards the limit after `slow_seconds`, so one that hangs cannot block the rest.
     """
 
-    def __init__(self, at_once: int = AT_ONCE) -> None:
-        self._at_once = at_once
+    def __init__(self, at_once: int = AT_ONCE, slow_seconds: float = SLOW_SECONDS) -> None:
+        self._at_once, self._slow_seconds = at_once, slow_seconds
         self._queue = threading.Lock()  # held by the thread that is next
         self._freed = threading.Condition()
         self._slow_at: dict[int, float] = {}
@@ -28,7 +28,7 @@ class Turns:
             while len(busy := [at for at in self._slow_at.values() if at > now]) >= self._at_once:
                 self._freed.wait(min(busy) - now)
                 now = time.monotonic()
-            self._slow_at[threading.get_ident()] = now + SLOW_SECONDS
+            self._slow_at[threading.get_ident()] = now + self._slow_seconds
 
     def __exit__(self, *_: object) -> None:
         with self._freed:
