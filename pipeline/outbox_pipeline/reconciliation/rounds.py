@@ -170,6 +170,7 @@ class Round:
     wanted: PositionSet | None = None  # if set, reading ends once these rows are found
     stored: Checkpoint | None = None  # of the same rows, if this is a comparison
     _lowest_found: dict[str, int] = field(default_factory=dict)  # a position for each topic
+    _present_ends: dict[str, list[int]] = field(default_factory=dict)  # a target's ends may be older
 
     def run(self, lock_holder: int | None) -> None:
         """Take a mark, and move the checkpoint to the newest mark that is settled."""
@@ -231,7 +232,8 @@ class Round:
                 if progress.offset < state.ends[index]:
                     grown.append((name, index))
         self._start_over_if_truncated(grown)
-        return {name: list(state.ends) for name, state in described.items()}
+        self._present_ends = {name: list(state.ends) for name, state in described.items()}
+        return dict(self._present_ends)
 
     def _count_older(self, name: str, state: TopicOffsets, before: float) -> int:
         """Count the offsets with which a topic's partitions begin, up to the first record since `before`."""
@@ -342,6 +344,25 @@ class Round:
             progress = self.checkpoint.topics[name].partitions[index]
             if progress.start > unread.start:
                 progress.skip_expired(unread.stop, target.position, retained_since(name))
+                if progress.start >= unread.stop and self.rows.has_times:
+                    self._look_at_oldest_record((name, index))
+
+    def _look_at_oldest_record(self, partition: Partition) -> None:
+        """Note the time of a partition's oldest record, if it has one, although that lies beyond the target.
+
+        Without it, rows whose records were removed by retention by size would be called missing.
+        """
+        name, index = partition
+        progress = self._progress(partition)
+        left = range(progress.start, self._present_ends[name][index])
+        if not left:
+            return
+        progress.awaits_record = True
+        with closing(self.kafka.read({partition: left}, self.routing.form, inf, messages=False)) as reading:
+            for batches in reading:
+                if partition in batches and batches[partition].first_time is not None:
+                    self._note_oldest_time(partition, batches[partition])
+                    return
 
     def retained_since(self, name: str) -> float:
         """Return the time from which the topic's retention has removed nothing."""

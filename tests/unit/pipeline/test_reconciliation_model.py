@@ -437,6 +437,13 @@ def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expi
             [1, 4],
             [2],
         ),
+        # Retention by size removes all records up to the mark that an open transaction holds the round to.
+        ("write:0 send step:0 begin write:0 send trim:0 step", [], [1]),
+        (
+            "write:0 send step:0 begin confirm step:0 rollback begin write:0 write:0 send trim:0 trim:0 step",
+            [],
+            [1, 4],
+        ),
         ("partition_table write send step rewrite_row:0 lose", [1], []),
         ("partition_table write write send step restart_sequence:0 write lose", [1], []),
         ("write lose confirm step forge:0 audit", [1], []),
