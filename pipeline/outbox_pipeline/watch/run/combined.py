@@ -23,8 +23,10 @@ from outbox_pipeline.watch.run.live import RunningWatch
 from outbox_pipeline.watch.run.turns import Turns
 
 START_GAP_SECONDS = 0.1  # between two pipelines, so that they do not all connect and sample at once
-FIRST_SAMPLES_AT_ONCE = 2
-FIRST_SAMPLE_SLOW_SECONDS = 3.0  # on a busy machine, a first sample takes this long without being blocked
+# First samples and maintenance open connections, and cost several times as much as a later sample. They fall
+# due for all pipelines together, so that without a narrow queue healthy servers would seem not to answer.
+COSTLY_AT_ONCE = 2
+COSTLY_SLOW_SECONDS = 5.0  # on a busy machine, such work takes this long without being blocked
 RESTART_SECONDS = 30.0
 
 # Creates the watch of a pipeline, and the function that gets its assessments.
@@ -41,9 +43,8 @@ class CombinedWatch:
 
     def __init__(self, found: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None]) -> None:
         self._definitions, self._new_watch, self._report = found.definitions, new_watch, report
-        self._starting = Turns(FIRST_SAMPLES_AT_ONCE, FIRST_SAMPLE_SLOW_SECONDS)
+        self._costly = Turns(COSTLY_AT_ONCE, COSTLY_SLOW_SECONDS)
         self._answering, self._silent = Turns(), Turns()
-        self._maintaining = Turns(1)  # maintenance falls due for all pipelines at the same time
         self._stopped = threading.Event()
         self._running: dict[str, RunningWatch] = {}
         self._errors: dict[str, OutboxError] = dict(found.rejected)
@@ -94,12 +95,11 @@ class CombinedWatch:
         """Choose the queue in which a pipeline's monitor waits to take its next sample.
 
         Pipelines with an unresponsive server share a separate queue, so that they cannot delay the healthy
-        pipelines. First samples have a narrow queue. They open all connections and cost several times as
-        much, so that too many at once would run out of time and report healthy servers as unreachable.
+        pipelines. First samples share a narrow queue with maintenance.
         """
         answer = watch.state.answer
         if answer is None:
-            return self._starting
+            return self._costly
         return self._silent if answer.facts.sample.unreachable else self._answering
 
     def _watch(self, definition: Definition) -> None:
@@ -108,7 +108,7 @@ class CombinedWatch:
         self._errors.pop(definition.source, None)
         try:
             if not self._stopped.is_set():  # otherwise `stop` may have missed this watch
-                watch.run(show, partial(self._turns_of, watch), lambda: self._maintaining)
+                watch.run(show, partial(self._turns_of, watch), lambda: self._costly)
         finally:
             del self._running[definition.pipeline]
         if watch.failure:
