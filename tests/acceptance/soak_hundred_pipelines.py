@@ -95,6 +95,7 @@ def measured_status(folder: Path, title: str) -> list[str]:
         _, ending, used = os.wait4(process.pid, 0)
     seconds, cpu, megabytes = time.monotonic() - began, used.ru_utime + used.ru_stime, used.ru_maxrss / 1024
     print(f"{title}: {seconds:.1f} s, {cpu:.1f} s of CPU, {megabytes:.0f} MB; {lines[-1]}")
+    print(*(line[:140] for line in lines[1:14]), sep="\n")
     assert os.waitstatus_to_exitcode(ending) in (ExitCode.WARNING, ExitCode.CRITICAL)
     assert megabytes < MOST_MEGABYTES
     return lines[1:-1]
@@ -128,7 +129,6 @@ def test_the_sick_ones_come_first(folder: Path) -> None:
     measured_status(folder, "status, two samples 2 s apart")
     time.sleep(2)  # from then on the history replaces the first sample
     direct = measured_status(folder, "status, one sample")
-    print(*(line[:140] for line in direct[:13]), sep="\n")
     cells = [row.split() for row in direct]
     assert {row[0]: row[2] for row in cells[: len(wanted)]} == wanted
     assert [row[1] for row in cells[len(wanted) :]] == ["ok"] * (len(NAMES) - len(wanted))

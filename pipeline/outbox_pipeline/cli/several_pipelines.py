@@ -21,6 +21,10 @@ from outbox_pipeline.watch.run.turns import Turns
 
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
 OPEN_FILES: Final = 65_536
+# Each pipeline opens all its connections, within a short time limit. With more at once, or with less patience
+# before one counts as blocked, some would spend that time waiting for this process and seem unreachable.
+AT_ONCE: Final = 4
+SLOW_SECONDS: Final = 2.5
 
 Answer = TypeVar("Answer")
 
@@ -40,7 +44,7 @@ def run_each(
     invocation: Invocation, work: Callable[[Definition, Turns], Answer]
 ) -> tuple[list[tuple[Definition, Answer]], dict[str, OutboxError]]:
     """Run `work` for each pipeline in its own thread. The errors are keyed by definition file."""
-    found, turns = load(invocation), Turns()
+    found, turns = load(invocation), Turns(AT_ONCE, SLOW_SECONDS)
 
     def in_turn(definition: Definition) -> Answer:
         with turns:
