@@ -178,7 +178,8 @@ def register(
     Validates the configuration with Connect, shows the differences, and watches the task afterwards. The
     previous configuration is saved in a file (mode 0600, including its secrets).
 
-    Exits 1 if Connect rejects the configuration or the task fails while it is watched.
+    Exits 1 if Connect rejects the configuration, if the task fails while it is watched, or if there is
+    nothing to change and the task has failed.
 
     An update restarts the task, and is refused (exit code 7) if that could lose rows.
 
@@ -204,6 +205,9 @@ def register(
         if replaces is not None and plan.action != "none":
             connector_update.refuse_other(target, replaces)
         before = connector_update.check(target, config, plan, force=force, from_file=json_file is not None)
+        if not dry_run and plan.action == "none" and (found := target.status()).failed:
+            document["status"] = _status_document(found)
+            return CommandResult(document, _status_lines(found), ExitCode.FAILED)
         if dry_run or plan.action == "none":
             return CommandResult(document, ())
         had_failed = connector_update.store(

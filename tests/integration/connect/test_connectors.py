@@ -153,6 +153,10 @@ def test_a_failed_task_shows_the_line_that_matters_and_is_restarted_alone(pipeli
     ran = pipeline.outboxctl("register", "--wait", str(int(PATIENCE_SECONDS)))  # it ends with the failure
     assert ran.code == 1, ran.text
     assert "Publication autocreation is disabled" in ran.out
+    again = pipeline.outboxctl("register")
+    assert again.code == 1, again.text
+    assert "nothing to change" in again.out
+    assert "Publication autocreation is disabled" in again.out
     looked = pipeline.outboxctl("status", "--json")
     assert looked.code == 5
     assert "Publication autocreation is disabled" in looked.document["tasks"][0]["why"]
