@@ -170,6 +170,12 @@ def test_without_kafka_connect_tells_which_topics_were_never_used() -> None:
         assert "2 cannot be compared" in answer.cause
 
 
+def test_a_topic_that_was_never_created_is_named() -> None:
+    without_it = KafkaSample({("p.s.items", 0): 300}, {}, ())
+    samples = (replace(sample, kafka=without_it) for sample in loss())
+    assert "topic p.s.orders does not exist" in verdict(*samples).cause
+
+
 def test_a_deleted_topic_is_named_as_the_cause() -> None:
     first, *others = loss()
     without_it = KafkaSample({("p.s.items", 0): 300}, {}, ())

@@ -73,6 +73,8 @@ def _changes_without_records(facts: Facts) -> Diagnosis | None:
         )
     topics = some_of(list(table.topics))
     seen = f"topic {topics} has not grown" if facts.sample.kafka else f"Connect has never used topic {topics}"
+    if facts.kafka is not None and facts.kafka.totals().keys().isdisjoint(table.topics):
+        seen = f"topic {topics} does not exist"
     if first.has_grown:
         seen = f"topic {topics} has grown, but lacks that many records"
     if facts.kafka is not None and _was_deleted(table.topics, facts.arrivals, facts.kafka):
