@@ -21,6 +21,7 @@ SECONDS = """
 @pytest.mark.parametrize(
     ("payload", "content_type"), [("jsonb", "application/json"), ("bytea", "application/octet-stream")]
 )
+@pytest.mark.slow
 def test_a_message_has_the_bytes_of_the_record(
     unapplied: ToRabbitMQ, payload: str, content_type: str
 ) -> None:

@@ -168,6 +168,7 @@ def test_jsonb_rows(
     compare(by_debezium, by_relay)
 
 
+@pytest.mark.slow
 def test_bytea_rows_of_a_partitioned_outbox_with_heartbeats(
     new_relayed: NewRelayed,  # in front, so that its roles go after all databases
     stack: Stack,

@@ -256,6 +256,7 @@ ORM_PATHS: Final[dict[str, Callable[[Bench, Cases, str, Orm], Rows]]] = {
         if name in ONE_OF_EACH or path in ("default", "jobs")
     ],
 )
+@pytest.mark.slow
 def test_handlers_behave_as_in_the_usual_transaction_of_their_orm(bench: Bench, name: str, path: str) -> None:
     bench.run(TABLES)
     # An application closes its pool before its event loop ends. Here, there is none to close.

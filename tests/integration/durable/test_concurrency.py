@@ -96,6 +96,7 @@ def test_a_time_limit_ends_only_its_own_job(jobs_db: JobDatabase, asynchronous: 
 
 @pytest.mark.parametrize("name", ["psycopg", "sync psycopg2"])
 @pytest.mark.parametrize("late", [False, True], ids=["locks in time", "locks after its limit"])
+@pytest.mark.slow
 def test_a_thread_that_hangs_loses_its_locks_and_shows_in_the_health(
     jobs_db: JobDatabase, name: str, late: bool
 ) -> None:

@@ -94,6 +94,7 @@ def check(pipeline: Pipeline, written: Aggregates) -> None:
 
 
 @pytest.mark.core
+@pytest.mark.slow
 def test_a_slot_that_was_dropped(pipeline: Pipeline) -> None:
     written = Aggregates(pipeline)
     written.write(10)
