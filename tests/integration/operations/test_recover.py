@@ -93,8 +93,6 @@ def check(pipeline: Pipeline, written: Aggregates) -> None:
     assert all(a < b for found in order.values() for a, b in pairwise(found))
 
 
-@pytest.mark.core
-@pytest.mark.slow
 def test_a_slot_that_was_dropped(pipeline: Pipeline) -> None:
     written = Aggregates(pipeline)
     written.write(10)
