@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from outbox_connectors.errors import Failed
 from outbox_pipeline.watch.run.live import FIRST_SECONDS, ScheduledRuns, repeat
@@ -58,3 +60,25 @@ def test_a_failure_of_any_kind_is_a_line_and_a_number_and_the_next_time_comes() 
 
 def test_nothing_is_done_after_the_end() -> None:
     assert done()[0] == ScheduledRuns()
+
+
+def test_a_stop_during_the_wait_for_a_turn_is_no_run() -> None:
+    stop, runs = threading.Event(), ScheduledRuns()
+
+    @contextmanager
+    def late_turn() -> Iterator[None]:
+        stop.set()
+        yield
+
+    repeat(
+        _break,
+        "maintenance",
+        every_seconds=0.0,
+        stopped=stop.is_set,
+        wait=stop.wait,
+        clock=lambda: 1000.0,
+        report=print,
+        runs=runs,
+        turn=late_turn,
+    )
+    assert runs == ScheduledRuns()

@@ -76,15 +76,19 @@ def repeat(
     clock: Callable[[], float],
     report: Callable[[str], None],
     runs: ScheduledRuns,
+    turn: Turn = nullcontext,
 ) -> None:
-    """Run `job` every `every_seconds` until `stopped()` is true.
+    """Run `job` every `every_seconds`, each time within a `turn`, until `stopped()` is true.
 
     A failure is reported and counted in `runs`, and the job runs again when it is next due.
     """
     wait(min(every_seconds, FIRST_SECONDS))
     while not stopped():
         try:
-            said = str(job())
+            with turn():
+                if stopped():  # while it waited for its turn
+                    return
+                said = str(job())
         except Exception as error:  # the watch must survive any failure of the job
             runs.failed += 1
             runs.failed_in_a_row += 1
@@ -358,12 +362,9 @@ class RunningWatch:
 
     def _maintain(self, maintain: Callable[[], object], turn: Turn) -> None:
         def unless_foreign() -> object:
-            with turn():
-                if self._stopped.is_set():
-                    return ""
-                if self._options.only_ours and (reason := self._not_ours()):
-                    return f"skipped: {reason}"
-                return maintain()
+            if self._options.only_ours and (reason := self._not_ours()):
+                return f"skipped: {reason}"
+            return maintain()
 
         repeat(
             unless_foreign,
@@ -374,6 +375,7 @@ class RunningWatch:
             clock=time.time,
             report=self._report,
             runs=self._maintenance_runs,
+            turn=turn,
         )
 
     def _not_ours(self) -> str | None:
