@@ -111,7 +111,9 @@ def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTabl
     The connection is closed when `opened` exits. Raises Refused if reading the inbox could run code written
     by an untrusted role.
     """
-    conn = opened.enter_context(postgres.connect(consumer.dsn, application_name="outboxctl audit"))
+    conn = opened.enter_context(
+        postgres.connect(consumer.dsn, application_name="outboxctl audit", given_as="the dsn")
+    )
     schema, _, name = qualified(conn, consumer.table).rpartition(".")
     table = TableName(schema or "public", name)
     postgres.administer(conn)

@@ -60,7 +60,9 @@ def connect(dsn: str, command: str, table: str) -> Connection:
 
     `dsn` may point to a connection pooler. If `table` has no schema, it is looked up in the search_path.
     """
-    conn = postgres.connect(Secret(dsn), application_name=f"outboxctl {command}", pooler=True)
+    conn = postgres.connect(
+        Secret(dsn), application_name=f"outboxctl {command}", pooler=True, given_as="the dsn"
+    )
     try:
         names = [*sql.tables(table).values(), sql.table(f"{table}_worker")]
         names += map(sql.table, webhook_tables.names(table).values())

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from fixtures.consumer import Bench, running
+from fixtures.provision import run_outboxctl
 from outbox_consumers import DeadLetterLimit, Event, Reject
 from outbox_consumers.failures.dead_letter import (
     DeadLetterLimiter,
@@ -104,3 +105,8 @@ def test_a_retried_letter_is_handled_by_the_running_consumer(bench: Bench, lette
 def test_refusals_are_one_line(bench: Bench, letters: Letters) -> None:
     assert "not an ISO 8601 time" in letters("list", "--since", "yesterday", code=2)
     assert "outboxctl inbox init" in letters("list", "--table", "nowhere", code=1)
+
+
+def test_a_missing_database_is_to_be_corrected_in_the_dsn(bench: Bench) -> None:
+    absent = from_file(bench.database.server.conninfo("absent"))
+    assert run_outboxctl(["dead-letters", "list", "--dsn", absent], ()).err.endswith("correct the dsn\n")

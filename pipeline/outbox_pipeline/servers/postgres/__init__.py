@@ -24,6 +24,7 @@ from outbox_pipeline.servers.postgres.guarded_connection import GuardedConnectio
 
 # SQLSTATEs of a session terminated by a shutdown, administrator or time-out (PostgreSQL docs, appendix A).
 _SESSION_ENDED: Final = frozenset({"25P03", "25P04", "57P01", "57P02", "57P03", "57P05"})
+_ADMIN: Final = "postgres.admin"
 Row = TypeVar("Row")
 
 
@@ -34,6 +35,7 @@ def connect(
     dbname: str | None = None,
     replication: bool = False,
     pooler: bool = False,
+    given_as: str = _ADMIN,
 ) -> Connection:
     """Open a PostgreSQL session in autocommit mode, with the `search_path` that the server gives it.
 
@@ -52,12 +54,12 @@ def connect(
     Raises Refused for a pooler, for a server that is too old, and if an untrusted role overloads one of
     PostgreSQL's functions or operators in the `search_path`. Raises DefinitionError if libpq cannot parse
     `conninfo`, and Unreachable for any other failure. The message omits `conninfo`, which may contain a
-    password.
+    password, and calls it `given_as`.
     """
     settings = _settings(conninfo, os.environ, application_name, dbname)
     if replication:
-        return _open(settings | {"replication": "database"})
-    with _opening(settings, pooler=pooler) as conn:
+        return _open(settings | {"replication": "database"}, given_as)
+    with _opening(settings, given_as, pooler=pooler) as conn:
         trust.refuse_overloads(conn)
     return conn
 
@@ -94,7 +96,7 @@ def admin_session(
 
     The session is closed, with psycopg.OperationalError, if an answer takes longer than `answer_seconds`.
     """
-    with _opening(_settings(conninfo, os.environ, application_name, database or None)) as conn:
+    with _opening(_settings(conninfo, os.environ, application_name, database or None), _ADMIN) as conn:
         administer(conn)
     conn.policy = policy
     conn.answer_seconds = answer_seconds
@@ -112,16 +114,18 @@ def administer(conn: Connection) -> None:
 
 
 @contextmanager
-def _opening(settings: Mapping[str, str], *, pooler: bool = False) -> Iterator[GuardedConnection]:
+def _opening(
+    settings: Mapping[str, str], given_as: str, *, pooler: bool = False
+) -> Iterator[GuardedConnection]:
     """Open a session. Until the block ends, a server that has accepted the login must answer in time."""
-    conn = _open(settings)
+    conn = _open(settings, given_as)
     conn.answer_seconds = time_limits.POSTGRES_FIRST_ANSWER
     with _closed_on_failure(conn):
         refuse_old_postgres(conn.info.server_version, _place(settings, os.environ))
         if pooler:
             conn.prepare_threshold = None
         else:
-            _refuse_pooler(conn, settings)
+            _refuse_pooler(conn, settings, given_as)
             conn.execute(statements.get("set_jit_off"), {"local": False})
         conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
         if not (conn.info.parameter_status("DateStyle") or "").startswith("ISO"):
@@ -130,24 +134,24 @@ def _opening(settings: Mapping[str, str], *, pooler: bool = False) -> Iterator[G
     conn.answer_seconds = None
 
 
-def _open(settings: Mapping[str, str]) -> GuardedConnection:
+def _open(settings: Mapping[str, str], given_as: str) -> GuardedConnection:
     try:
         return GuardedConnection.connect(libpq.make_conninfo(**settings), autocommit=True)
     except psycopg.OperationalError as error:
         raise unreachable(
             str(error),
             _place(settings, os.environ),
-            dsn="postgres.admin",
-            database="postgres.connector.database",
+            dsn=given_as,
+            database="postgres.connector.database" if given_as == _ADMIN else given_as,
         ) from error
 
 
-def _refuse_pooler(conn: Connection, settings: Mapping[str, str]) -> None:
-    if shares_sessions(conn, lambda: _open(settings), time_limits.POSTGRES_FIRST_ANSWER):
+def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: str) -> None:
+    if shares_sessions(conn, lambda: _open(settings, given_as), time_limits.POSTGRES_FIRST_ANSWER):
         raise Refused(
             "a connection pooler gives the server session to other clients between transactions",
             where=_place(settings, os.environ),
-            remedy="outboxctl needs a session of its own: point postgres.admin at the server itself",
+            remedy=f"outboxctl needs a session of its own: point {given_as} at the server itself",
         )
 
 
