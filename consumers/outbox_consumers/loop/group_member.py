@@ -169,8 +169,6 @@ class GroupMember:
             client.subscribe(self._topics, self._on_assign, self._on_revoke, self._on_revoke)
         except BaseException as error:
             self.close()
-            if isinstance(error, psycopg.OperationalError):
-                raise Unreachable(describe(error), where="PostgreSQL") from None
             if not isinstance(error, KafkaException):
                 raise
             reason = error.args[0]
