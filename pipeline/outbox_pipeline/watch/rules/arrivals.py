@@ -15,7 +15,7 @@ from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.arrivals import Arrivals, TableArrivals, shared_topics
 from outbox_pipeline.watch.rules import Diagnosis, Setup, rule_of
-from outbox_pipeline.watch.sources.sample import KafkaSample, TableListing
+from outbox_pipeline.watch.sources.sample import TableListing
 
 NAMES_IN_EVIDENCE = 100
 NO_RECORDS = "no_records"  # the code of the gap
@@ -72,14 +72,18 @@ def _changes_without_records(facts: Facts) -> Diagnosis | None:
             f"put the new name into the connector's include list, or undo the rename. {_AFTERWARDS}"
         )
     topics = some_of(list(table.topics))
-    seen = f"topic {topics} has not grown" if facts.sample.kafka else f"Connect has never used topic {topics}"
-    if facts.kafka is not None and facts.kafka.totals().keys().isdisjoint(table.topics):
-        seen = f"topic {topics} does not exist"
-    if first.has_grown:
-        seen = f"topic {topics} has grown, but lacks that many records"
-    if facts.kafka is not None and _was_deleted(table.topics, facts.arrivals, facts.kafka):
+    is_absent = facts.kafka is not None and facts.kafka.totals().keys().isdisjoint(table.topics)
+    if is_absent and all(topic in facts.arrivals.ends for topic in table.topics):
         seen = f"topic {topics} has been deleted"
         step = NextStep(f"create the topic again: Connect's producer waits for it. {_AFTERWARDS}")
+    elif first.has_grown:
+        seen = f"topic {topics} has grown, but lacks that many records"
+    elif is_absent:
+        seen = f"topic {topics} does not exist"
+    elif facts.sample.kafka:
+        seen = f"topic {topics} has not grown"
+    else:
+        seen = f"Connect has never used topic {topics}"
     seconds = facts.sample.at - first.awaited_at
     cause = (
         f"changes of {name} do not seem to arrive: the statistics count about "
@@ -91,11 +95,6 @@ def _changes_without_records(facts: Facts) -> Diagnosis | None:
     return Diagnosis(
         cause, step, {"tables": names[:NAMES_IN_EVIDENCE], "rows": first.rows, "seconds": seconds}
     )
-
-
-def _was_deleted(topics: tuple[str, ...], arrivals: Arrivals, kafka: KafkaSample) -> bool:
-    existing = kafka.totals()
-    return all(topic in arrivals.ends and topic not in existing for topic in topics)
 
 
 def summary(facts: Facts) -> tuple[str, dict[str, object]]:
