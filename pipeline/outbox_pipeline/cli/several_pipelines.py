@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
+import platform
 import resource
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -21,10 +23,12 @@ from outbox_pipeline.watch.run.turns import Turns
 
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
 OPEN_FILES: Final = 65_536
+MALLOC_ARENAS: Final = 2
+_M_ARENA_MAX: Final = -8  # from glibc's malloc.h
 # Each pipeline opens all its connections, within a short time limit. With more at once, or with less patience
 # before one counts as blocked, some would spend that time waiting for this process and seem unreachable.
-AT_ONCE: Final = 4
-SLOW_SECONDS: Final = 2.5
+COMMANDS_AT_ONCE: Final = 4
+COMMAND_SLOW_SECONDS: Final = 2.5
 
 Answer = TypeVar("Answer")
 
@@ -32,6 +36,7 @@ Answer = TypeVar("Answer")
 def load(invocation: Invocation) -> DefinitionSet:
     """Load the definitions, and prepare the process for hundreds of threads and connections."""
     sys.setswitchinterval(SWITCH_SECONDS)
+    _limit_malloc_arenas()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
     with suppress(ValueError, OSError):
@@ -40,11 +45,21 @@ def load(invocation: Invocation) -> DefinitionSet:
     return replace(loaded, definitions=with_disk_sizes(loaded.definitions, invocation.disk_sizes))
 
 
+def _limit_malloc_arenas() -> None:
+    """Let the threads share their free memory, unless the user has chosen a limit.
+
+    By default, glibc spreads threads over eight arenas for each core, and memory that is freed in one arena
+    cannot be used by the threads of another (see mallopt(3)).
+    """
+    if platform.libc_ver()[0] == "glibc" and "MALLOC_ARENA_MAX" not in os.environ:
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, MALLOC_ARENAS)
+
+
 def run_each(
     invocation: Invocation, work: Callable[[Definition, Turns], Answer]
 ) -> tuple[list[tuple[Definition, Answer]], dict[str, OutboxError]]:
     """Run `work` for each pipeline in its own thread. The errors are keyed by definition file."""
-    found, turns = load(invocation), Turns(AT_ONCE, SLOW_SECONDS)
+    found, turns = load(invocation), Turns(COMMANDS_AT_ONCE, COMMAND_SLOW_SECONDS)
 
     def in_turn(definition: Definition) -> Answer:
         with turns:

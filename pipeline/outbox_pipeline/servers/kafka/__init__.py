@@ -41,7 +41,11 @@ log.addHandler(logging.NullHandler())
 # Defaults of an admin client, overridden by the definition. A broker that has just started, or was cut off
 # from its controller, briefly reports no controller. A client that connects at that time asks again only at
 # its next metadata refresh, by default five minutes later (librdkafka 2.16, Kafka 4.3).
-DEFAULT_SETTINGS: Final = {"log_level": 2, "topic.metadata.refresh.interval.ms": 1000}
+DEFAULT_SETTINGS: Final = {
+    "log_level": 2,
+    "topic.metadata.refresh.interval.ms": 1000,
+    "enable.metrics.push": False,  # saves memory, as in `groupless_consumer`
+}
 
 # For `groupless_consumer`: read the committed records of a partition, and report its end.
 TO_THE_END: Final[Mapping[str, Any]] = {
