@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from uuid import UUID
 
 from support import group_offsets
 from support.fault_causes import consumer_group, edit_for_now
@@ -55,6 +56,7 @@ def retention_passes_a_stopped_group(p: OperatedPipeline, follow: Follow) -> Non
 
 @case("maintenance_overdue", (*SHARDABLE, Mode.RELAY), Mode.RELAY, last=True)
 def nobody_has_pruned(p: OperatedPipeline, follow: Follow) -> None:
+    p.write(first_id=UUID(int=1))  # the watch takes the lowest id for the oldest, and the others are random
     p.await_comparison()
     if p.mode is Mode.RELAY:
         p.sql("UPDATE {table}_history SET relayed_at = relayed_at - interval '12 days'")

@@ -17,7 +17,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 from unittest import mock
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import psycopg
 import yaml
@@ -177,9 +177,11 @@ class OperatedPipeline:
 
     # -- the application
 
-    def write(self, payload: str = "{}", aggregate_type: str = "order") -> list[str]:
+    def write(
+        self, payload: str = "{}", aggregate_type: str = "order", first_id: UUID | None = None
+    ) -> list[str]:
         """Commit four events of different aggregates, and return their ids. Orders must arrive."""
-        ids = [uuid4() for _ in range(4)]
+        ids = [first_id or uuid4(), uuid4(), uuid4(), uuid4()]
         columns = "aggregate_type, aggregate_id, event_type, payload, event_version, occurred_at"
         values = "%s, n::text, 'Placed', %s::jsonb, 1, now()"
         if self.mode is Mode.ADOPTED:
