@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
-import platform
 import resource
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -23,8 +21,6 @@ from outbox_pipeline.watch.run.turns import Turns
 
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
 OPEN_FILES: Final = 65_536
-MALLOC_ARENAS: Final = 2
-_M_ARENA_MAX: Final = -8  # from glibc's malloc.h
 # Each pipeline opens all its connections, within a short time limit. With more at once, or with less patience
 # before one counts as blocked, some would spend that time waiting for this process and seem unreachable.
 COMMANDS_AT_ONCE: Final = 4
@@ -36,23 +32,12 @@ Answer = TypeVar("Answer")
 def load(invocation: Invocation) -> DefinitionSet:
     """Load the definitions, and prepare the process for hundreds of threads and connections."""
     sys.setswitchinterval(SWITCH_SECONDS)
-    _limit_malloc_arenas()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, allowed), hard))
     loaded = invocation.observer().all() if invocation.observes else load_all(invocation.files, os.environ)
     return replace(loaded, definitions=with_disk_sizes(loaded.definitions, invocation.disk_sizes))
-
-
-def _limit_malloc_arenas() -> None:
-    """Let the threads share their free memory, unless the user has chosen a limit.
-
-    By default, glibc spreads threads over eight arenas for each core, and memory that is freed in one arena
-    cannot be used by the threads of another (see mallopt(3)).
-    """
-    if platform.libc_ver()[0] == "glibc" and "MALLOC_ARENA_MAX" not in os.environ:
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, MALLOC_ARENAS)
 
 
 def run_each(
