@@ -14,6 +14,7 @@ from contextlib import closing, contextmanager, suppress
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final
+from uuid import UUID
 
 import psycopg
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, TopicPartition
@@ -67,7 +68,10 @@ class AgingPipeline(OperatedPipeline):
 
     # -- the application
 
-    def write(self, payload: str = "{}", aggregate_type: str = "order") -> list[str]:
+    def write(
+        self, payload: str = "{}", aggregate_type: str = "order", first_id: UUID | None = None
+    ) -> list[str]:
+        assert first_id is None, "`outbox.add` chooses the ids"
         with self.database.connect() as conn:
             with conn.transaction():
                 ids = [self.add(conn, aggregate_type) for _ in range(4)]
