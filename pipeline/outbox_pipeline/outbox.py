@@ -238,6 +238,8 @@ def add(
     Raises EventError for an invalid event, before any SQL is sent. Raises UsageError if `conn` is closed,
     not on PostgreSQL or outside a transaction. Also raises UsageError if the payload's type does not match
     its column, or if a header column or the table of dedup keys is missing; the transaction is then aborted.
+    An `aggregate_type` with a dot must be listed in `kafka.aggregates`. Otherwise a check constraint rejects
+    the row, and the driver raises its own error.
     """
     new_event = event(payload, event_id=event_id, occurred_at=occurred_at, **fields)
     steps = _steps_for_one(new_event, dedup_key, keep, table)

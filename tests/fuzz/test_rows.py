@@ -1,4 +1,4 @@
-"""Any event is written or refused before it reaches the table; any row is published or a dead letter."""
+"""Any event is written or refused as documented; any row is published or a dead letter."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from fixtures.relay import Relayed
 from fuzz.hostile_values import CONTROLS, DOCUMENTS, TEXTS, any_of
 from fuzz.runner import fuzz, outboxctl
 from outbox_pipeline import outbox, relay
+from outbox_pipeline.provision import dotted_types
 from support.waiting import until
 
 EVENT: dict[str, Any] = {
@@ -44,16 +45,22 @@ COLUMNS = st.one_of(
         st.just("occurred_at"), st.sampled_from(("infinity", "-infinity", "4000-01-01 BC", "99999-01-01"))
     ),
 )
+DOTTED_TYPE: list[tuple[str, Any]] = [("aggregate_type", "a.b.c")]
 TOPIC_TOO_LONG: list[tuple[str, Any]] = [("aggregate_type", "a" * 300)]
 
 
 def test_events_of_a_writer(relayed: Relayed) -> None:
     def check(fields: list[tuple[str, Any]]) -> None:
-        with suppress(outbox.EventError), conn.transaction(force_rollback=True):
-            outbox.add(conn, **(EVENT | dict(fields)))
+        event = EVENT | dict(fields)
+        try:
+            with suppress(outbox.EventError), conn.transaction(force_rollback=True):
+                outbox.add(conn, **event)
+        except psycopg.errors.CheckViolation as error:  # only the table knows which dotted types are listed
+            if error.diag.constraint_name != dotted_types.CHECK or "." not in event["aggregate_type"]:
+                raise
 
     with relayed.connect() as conn:
-        fuzz(st.lists(FIELDS, min_size=1, max_size=2), check, examples=200)
+        fuzz(st.lists(FIELDS, min_size=1, max_size=2), check, examples=200, regressions=[DOTTED_TYPE])
 
 
 def drop_checks(conn: psycopg.Connection[Any]) -> None:
