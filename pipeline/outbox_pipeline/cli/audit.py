@@ -112,7 +112,7 @@ def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTabl
     by an untrusted role.
     """
     conn = opened.enter_context(
-        postgres.connect(consumer.dsn, application_name="outboxctl audit", given_as="the dsn")
+        postgres.connect(consumer.dsn, application_name="outboxctl audit", given_as=postgres.CONSUMER_DSN)
     )
     schema, _, name = qualified(conn, consumer.table).rpartition(".")
     table = TableName(schema or "public", name)

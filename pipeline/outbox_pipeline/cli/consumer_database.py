@@ -61,7 +61,7 @@ def connect(dsn: str, command: str, table: str) -> Connection:
     `dsn` may point to a connection pooler. If `table` has no schema, it is looked up in the search_path.
     """
     conn = postgres.connect(
-        Secret(dsn), application_name=f"outboxctl {command}", pooler=True, given_as="the dsn"
+        Secret(dsn), application_name=f"outboxctl {command}", pooler=True, given_as=postgres.CONSUMER_DSN
     )
     try:
         names = [*sql.tables(table).values(), sql.table(f"{table}_worker")]

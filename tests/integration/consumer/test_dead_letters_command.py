@@ -109,4 +109,6 @@ def test_refusals_are_one_line(bench: Bench, letters: Letters) -> None:
 
 def test_a_missing_database_is_to_be_corrected_in_the_dsn(bench: Bench) -> None:
     absent = from_file(bench.database.server.conninfo("absent"))
-    assert run_outboxctl(["dead-letters", "list", "--dsn", absent], ()).err.endswith("correct the dsn\n")
+    result = run_outboxctl(["dead-letters", "list", "--dsn", absent], ())
+    assert result.code == 6
+    assert result.err.endswith("correct the dsn\n")

@@ -38,14 +38,14 @@ REFUSED_SETTINGS: Final = (KafkaException, ValueError, TypeError, SystemError)
 log = logging.getLogger(__name__)
 log.addHandler(logging.NullHandler())
 
+# Defaults of every client that only looks at Kafka. Client telemetry (KIP-714) was measured at 430 kB for a
+# consumer and 145 kB for an admin client.
+_QUIET: Final = {"log_level": 2, "enable.metrics.push": False}
+
 # Defaults of an admin client, overridden by the definition. A broker that has just started, or was cut off
 # from its controller, briefly reports no controller. A client that connects at that time asks again only at
 # its next metadata refresh, by default five minutes later (librdkafka 2.16, Kafka 4.3).
-DEFAULT_SETTINGS: Final = {
-    "log_level": 2,
-    "topic.metadata.refresh.interval.ms": 1000,
-    "enable.metrics.push": False,  # saves memory, as in `groupless_consumer`
-}
+DEFAULT_SETTINGS: Final = {**_QUIET, "topic.metadata.refresh.interval.ms": 1000}
 
 # For `groupless_consumer`: read the committed records of a partition, and report its end.
 TO_THE_END: Final[Mapping[str, Any]] = {
@@ -172,8 +172,7 @@ def groupless_consumer(
     `settings` override kafka.client. Connection errors are appended to `reasons`. Raises as `new_client`.
     """
     options = {
-        "log_level": 2,
-        "enable.metrics.push": False,  # client telemetry (KIP-714) costs 430 kB per client, measured
+        **_QUIET,
         **client_settings(kafka),
         "group.id": group,
         "allow.auto.create.topics": False,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Final, TypeVar
 
 import psycopg
@@ -24,8 +25,19 @@ from outbox_pipeline.servers.postgres.guarded_connection import GuardedConnectio
 
 # SQLSTATEs of a session terminated by a shutdown, administrator or time-out (PostgreSQL docs, appendix A).
 _SESSION_ENDED: Final = frozenset({"25P03", "25P04", "57P01", "57P02", "57P03", "57P05"})
-_ADMIN: Final = "postgres.admin"
 Row = TypeVar("Row")
+
+
+@dataclass(frozen=True)
+class SettingNames:
+    """What a message calls the settings in which the user gave the connection string and the database."""
+
+    conninfo: str
+    database: str
+
+
+_DEFINITION: Final = SettingNames("postgres.admin", "postgres.connector.database")
+CONSUMER_DSN: Final = SettingNames("the dsn", "the dsn")
 
 
 def connect(
@@ -35,7 +47,7 @@ def connect(
     dbname: str | None = None,
     replication: bool = False,
     pooler: bool = False,
-    given_as: str = _ADMIN,
+    given_as: SettingNames = _DEFINITION,
 ) -> Connection:
     """Open a PostgreSQL session in autocommit mode, with the `search_path` that the server gives it.
 
@@ -54,9 +66,9 @@ def connect(
     Raises Refused for a pooler, for a server that is too old, and if an untrusted role overloads one of
     PostgreSQL's functions or operators in the `search_path`. Raises DefinitionError if libpq cannot parse
     `conninfo`, and Unreachable for any other failure. The message omits `conninfo`, which may contain a
-    password, and calls it `given_as`.
+    password, and names the setting from `given_as`.
     """
-    settings = _settings(conninfo, os.environ, application_name, dbname)
+    settings = _settings(conninfo, given_as, os.environ, application_name, dbname)
     if replication:
         return _open(settings | {"replication": "database"}, given_as)
     with _opening(settings, given_as, pooler=pooler) as conn:
@@ -96,7 +108,8 @@ def admin_session(
 
     The session is closed, with psycopg.OperationalError, if an answer takes longer than `answer_seconds`.
     """
-    with _opening(_settings(conninfo, os.environ, application_name, database or None), _ADMIN) as conn:
+    settings = _settings(conninfo, _DEFINITION, os.environ, application_name, database or None)
+    with _opening(settings, _DEFINITION) as conn:
         administer(conn)
     conn.policy = policy
     conn.answer_seconds = answer_seconds
@@ -115,7 +128,7 @@ def administer(conn: Connection) -> None:
 
 @contextmanager
 def _opening(
-    settings: Mapping[str, str], given_as: str, *, pooler: bool = False
+    settings: Mapping[str, str], given_as: SettingNames, *, pooler: bool = False
 ) -> Iterator[GuardedConnection]:
     """Open a session. Until the block ends, a server that has accepted the login must answer in time."""
     conn = _open(settings, given_as)
@@ -134,24 +147,24 @@ def _opening(
     conn.answer_seconds = None
 
 
-def _open(settings: Mapping[str, str], given_as: str) -> GuardedConnection:
+def _open(settings: Mapping[str, str], given_as: SettingNames) -> GuardedConnection:
     try:
         return GuardedConnection.connect(libpq.make_conninfo(**settings), autocommit=True)
     except psycopg.OperationalError as error:
         raise unreachable(
             str(error),
             _place(settings, os.environ),
-            dsn=given_as,
-            database="postgres.connector.database" if given_as == _ADMIN else given_as,
+            dsn=given_as.conninfo,
+            database=given_as.database,
         ) from error
 
 
-def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: str) -> None:
+def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: SettingNames) -> None:
     if shares_sessions(conn, lambda: _open(settings, given_as), time_limits.POSTGRES_FIRST_ANSWER):
         raise Refused(
             "a connection pooler gives the server session to other clients between transactions",
             where=_place(settings, os.environ),
-            remedy=f"outboxctl needs a session of its own: point {given_as} at the server itself",
+            remedy=f"outboxctl needs a session of its own: point {given_as.conninfo} at the server itself",
         )
 
 
@@ -207,7 +220,11 @@ def failure(error: psycopg.Error) -> OutboxError:
 
 
 def _settings(
-    conninfo: Secret, environ: Mapping[str, str], application_name: str, dbname: str | None
+    conninfo: Secret,
+    given_as: SettingNames,
+    environ: Mapping[str, str],
+    application_name: str,
+    dbname: str | None,
 ) -> dict[str, str]:
     # libpq reads a string up to its first NUL, and takes what was cut off from the environment.
     if "\0" in conninfo.value + application_name + (dbname or ""):
@@ -217,7 +234,7 @@ def _settings(
     except psycopg.ProgrammingError:
         raise DefinitionError(
             "libpq cannot parse the connection string",
-            where="postgres.admin",
+            where=given_as.conninfo,
             remedy="write host=… port=… user=… or postgresql://user@host:port/database",
         ) from None
     settings = {name: str(value) for name, value in parsed.items() if value is not None}
