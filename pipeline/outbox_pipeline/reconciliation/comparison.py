@@ -261,10 +261,17 @@ class ComparisonRun:
 
     def _judge_passed(self, round_: Round, mark: Mark) -> None:
         """Judge the rows that the stored checkpoint has decided, even if the slot is behind them now."""
-        if self._rows.state.always:  # otherwise a writer may just have filled such a position
-            passed = Mark(at=0.0, confirmed=[], ends={}, position=self._stored.decided, writers=[], lsn=0)
-            self._checkpoint.marks = [passed, mark]
-            self._take_round(round_, mark, first=False)
+        checkpoint, state = self._checkpoint, self._rows.state
+        if not state.always:  # a writer may just have filled such a position
+            return
+        # This one outcome is given without waiting for the slot, so its rows may still be on their way.
+        reason = ReasonCode.OLDER_RECORD
+        maybe_unsent = checkpoint.in_flight & self._stored.positions(Outcome.UNKNOWN, reason=reason)
+        for name, numbers in self._by_topic.items():
+            checkpoint.set_outcome(Outcome.UNKNOWN, name, reason, numbers & maybe_unsent, state.at)
+        passed = Mark(at=0.0, confirmed=[], ends={}, position=self._stored.decided, writers=[], lsn=0)
+        checkpoint.marks = [passed, mark]
+        self._take_round(round_, mark, first=False)
 
     def _take_round(self, round_: Round, mark: Mark, *, first: bool) -> None:
         checkpoint = self._checkpoint

@@ -409,6 +409,14 @@ def test_an_older_record_proves_no_reused_id_though_nobody_saw_the_restart() -> 
     assert list(checkpoint.positions(Outcome.UNKNOWN)) == [1]
 
 
+def test_an_unsent_row_is_not_missing_once_the_older_record_of_its_id_has_expired() -> None:
+    life = Life(serial_ids=True)
+    for action in ("write", "begin", "rewrite_row", "step", "trim", "audit"):
+        life.act(action, 4)
+    assert list(life.checkpoint().positions(Outcome.UNKNOWN, reason=ReasonCode.OLDER_RECORD)) == [1]
+    assert not life.settle().unresolved
+
+
 @pytest.mark.parametrize(("expiry", "lost"), [("", 1), ("age:0 age:0 step", 0)], ids=["kept", "expired"])
 def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expiry: str, lost: int) -> None:
     history = f"write:0 send step {'confirm ' * 10} prune {expiry} delete_topic"
