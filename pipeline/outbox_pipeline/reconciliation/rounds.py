@@ -474,8 +474,10 @@ class Round:
         for part in candidates.parts(WINDOW if self.rows.state.sequence else MAX_BIGINT):
             in_flight_before = len(checkpoint.in_flight)
             due, gone = self._due(part, target)
-            # A partition may have grown again to exactly the offset up to which it was read.
-            partitions = [partition for name in due for partition in self._partitions(name)]
+            # A partition may have grown again to exactly the offset up to which it was read. The only sign
+            # of that is a row that was not found, and a deleted row does not tell its topic.
+            suspects = list(checkpoint.topics if gone and not checkpoint.relayed else due)
+            partitions = [partition for name in suspects for partition in self._partitions(name)]
             if self._start_over_if_truncated(partitions):
                 return
             for name, numbers in due.items():

@@ -417,6 +417,14 @@ def test_an_unsent_row_is_not_missing_once_the_older_record_of_its_id_has_expire
     assert not life.settle().unresolved
 
 
+def test_a_truncation_is_noticed_although_the_rows_that_refilled_the_partition_are_deleted() -> None:
+    life = Life(serial_ids=False)
+    for action in ("write", "send", "step", "truncate", "write", "send", "step"):
+        life.act(action, ALL_RECORDS if action == "step" else 0)
+    del life.servers.rows[2]
+    assert list(life.settle().positions(Outcome.MISSING)) == [1]
+
+
 @pytest.mark.parametrize(("expiry", "lost"), [("", 1), ("age:0 age:0 step", 0)], ids=["kept", "expired"])
 def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expiry: str, lost: int) -> None:
     history = f"write:0 send step {'confirm ' * 10} prune {expiry} delete_topic"
