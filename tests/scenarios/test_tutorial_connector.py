@@ -69,11 +69,16 @@ def kafka_down(tutorial: TutorialConnector) -> Iterator[None]:
     def task_survived() -> bool:
         return b"Failed to close source task" in server.log("connect").read_bytes()[earlier:]
 
+    def advises_restart() -> bool:
+        status = tutorial.run("status")
+        print(status["verdict"], status["cause"], status["next_step"], flush=True)
+        return "restart the worker" in str(status["next_step"])
+
     with server.frozen("kafka"):
         yield
     until(lambda: task_survived() or tutorial.run("status")["verdict"] in NO_FAULT, pause_seconds=1.0)
     if task_survived():
-        until(lambda: "restart the worker" in str(tutorial.run("status")["next_step"]), pause_seconds=1.0)
+        until(advises_restart, "a restart of the worker is advised", pause_seconds=1.0)
         assert "error" not in tutorial.run("connectors", "restart", "--dry-run")
         server.stop("connect")
         server.start("connect")

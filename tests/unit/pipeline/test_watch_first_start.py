@@ -11,7 +11,7 @@ from outbox_pipeline.connect.source_server import on_same_slot
 from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers.postgres.captured_tables import CapturedTables, ConnectorPrivileges, SourceTable
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
-from outbox_pipeline.watch.sources.sample import DiskSample, TaskSample
+from outbox_pipeline.watch.sources.sample import DiskSample, TaskSample, WatchedNames
 from support import watch_samples as samples
 from support.watch_samples import MIB, later, verdict, with_connect, with_postgres, with_slot
 
@@ -149,3 +149,10 @@ def test_a_topic_that_nobody_creates_is_named(heartbeat: str, topic: str) -> Non
     answer = verdict(blocked, later(blocked, 2))
     assert answer.key == "kafka_not_acking"
     assert topic in answer.cause
+
+
+@pytest.mark.parametrize("names", [samples.NAMES, NAMES], ids=["outbox", "tables"])
+def test_a_standstill_beside_working_brokers_may_need_a_restart_of_the_worker(names: WatchedNames) -> None:
+    answer = verdict(*(replace(sample, names=names) for sample in samples.growing(200)))
+    assert answer.key == "kafka_not_acking"
+    assert "restart the worker after the check" in str(answer.next_step)

@@ -25,9 +25,9 @@ from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.rules.server import still_delivers
 from outbox_pipeline.watch.rules.slot_and_offset import offset_unknown
 
+_RESTART_WORKER = "restart the worker after the check in this verdict's runbook"
 _CHECK_KAFKA = NextStep(
-    "check topics, rights and brokers; if nothing moves with those in order, restart the worker after the "
-    "check in this verdict's runbook",
+    f"check topics, rights and brokers; if nothing moves with those in order, {_RESTART_WORKER}",
     ("outboxctl doctor",),
 )
 
@@ -179,7 +179,10 @@ def _without_outbox(facts: Facts) -> tuple[str, NextStep]:
         )
     return (
         "the brokers answer and the task has not failed, so only the worker knows what it is waiting for",
-        NextStep(f"{in_the_log}: its producer names the topic and Kafka's error"),
+        NextStep(
+            f"{in_the_log}: its producer names the topic and Kafka's error. If the log says "
+            f'"Failed to close source task", a stopped task still holds the slot: {_RESTART_WORKER}'
+        ),
     )
 
 
