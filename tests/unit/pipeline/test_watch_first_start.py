@@ -152,7 +152,9 @@ def test_a_topic_that_nobody_creates_is_named(heartbeat: str, topic: str) -> Non
 
 
 @pytest.mark.parametrize("names", [samples.NAMES, NAMES], ids=["outbox", "tables"])
-def test_a_standstill_beside_working_brokers_may_need_a_restart_of_the_worker(names: WatchedNames) -> None:
-    answer = verdict(*(replace(sample, names=names) for sample in samples.growing(200)))
+@pytest.mark.parametrize("kafka_seen", [True, False])
+def test_a_standstill_may_need_a_restart_of_the_worker(names: WatchedNames, kafka_seen: bool) -> None:
+    history = [replace(sample, names=names) for sample in samples.growing(200)]
+    answer = verdict(*(sample if kafka_seen else replace(sample, kafka=None) for sample in history))
     assert answer.key == "kafka_not_acking"
     assert "restart the worker after the check" in str(answer.next_step)

@@ -171,7 +171,11 @@ def _why_not_taken(facts: Facts) -> str:
 
 def _without_outbox(facts: Facts) -> tuple[str, NextStep]:
     """Say what has been ruled out for a connector of ordinary tables, and where the cause can be found."""
-    in_the_log = "search the worker's log for the WARN and ERROR lines of this connector"
+    in_the_log = (
+        "search the worker's log for the WARN and ERROR lines of this connector: its producer names the "
+        "topic and Kafka's error. If the log says "
+        f'"Failed to close source task", a stopped task still holds the slot: {_RESTART_WORKER}'
+    )
     if facts.kafka is None:
         return (
             "Kafka was not seen, so a missing topic or a broker that is down cannot be ruled out",
@@ -179,10 +183,7 @@ def _without_outbox(facts: Facts) -> tuple[str, NextStep]:
         )
     return (
         "the brokers answer and the task has not failed, so only the worker knows what it is waiting for",
-        NextStep(
-            f"{in_the_log}: its producer names the topic and Kafka's error. If the log says "
-            f'"Failed to close source task", a stopped task still holds the slot: {_RESTART_WORKER}'
-        ),
+        NextStep(in_the_log),
     )
 
 
