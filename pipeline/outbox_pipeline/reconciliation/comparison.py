@@ -264,7 +264,7 @@ class ComparisonRun:
         checkpoint, state = self._checkpoint, self._rows.state
         if not state.always:  # a writer may just have filled such a position
             return
-        # This one outcome is given without waiting for the slot, so its rows may still be on their way.
+        # Only OLDER_RECORD is given without waiting for the slot, so its rows may still be on their way.
         reason = ReasonCode.OLDER_RECORD
         maybe_unsent = checkpoint.in_flight & self._stored.positions(Outcome.UNKNOWN, reason=reason)
         for name, numbers in self._by_topic.items():
