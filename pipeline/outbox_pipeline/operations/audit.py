@@ -44,6 +44,7 @@ _LIMITS = (
     "the audit does not read {title}'s {holder}s: an event counts as delivered once {title} has confirmed "
     "and routed it, and duplicates are not detected; rows that the relay has deleted are not counted"
 )
+_SOME_UNKEPT = "some rows are deleted early (keep=False), and lost events without a row cannot be found"
 _ARCHIVE = "run outboxctl relay --init --archive, then the relay with --mode archive"
 
 
@@ -135,6 +136,7 @@ def audit(
     if since is not None:
         shape.require("outboxctl audit --since", "occurred_at")
     checked = gap_table.checkable(conn, definition, settle_seconds)
+    complete = since is None and after is None
     holder, send_heartbeat = conn.info.backend_pid, delivery.heartbeat_sender(conn, definition)
     with ExitStack() as opened:
         rowless_ids, pruned_ids, *spools = (opened.enter_context(temporary_spool()) for _ in range(5))
@@ -154,8 +156,10 @@ def audit(
             lock_holder=holder,
         ) as comparison:
             report, unavailable = _report(comparison), comparison.status.unavailable
+            if checked and complete and not unavailable and records.show_unkept_rows(comparison):
+                unavailable = _SOME_UNKEPT
         with suppress(*_MAY_NOT_WRITE):
-            _remember(pipeline, comparison, report, complete=since is None and after is None)
+            _remember(pipeline, comparison, report, complete=complete)
         records.count(report)
         if inbox and expected:
             if shape.id_kind is IdKind.NUMBER and comparison.earliest is not None:
@@ -163,7 +167,7 @@ def audit(
             _await_applied(conn, shape, report, inbox, expected, settle_seconds)
     if report.missing:  # unknown events are named, and have a warning of their own
         report.why_open = "not every event was found"
-    elif since is not None or after is not None:
+    elif not complete:
         report.why_open = "only a part of the rows was compared"
     elif unavailable:
         report.why_open = f"{unavailable}; to accept the loss, run outboxctl write-off"
@@ -232,6 +236,7 @@ class _Records:
         self.kept_since_text = time_text(kept_since).encode()
         self.lookups = [shape.statement("ids_find", table=names.qualified(table)) for table in tables]
         self.rows_kept = live.history or not live.settings  # False: a relay deletes what it has published
+        self.last_without_row: float | None = None  # the time of the newest such record that is not old
         self.topics = frozenset[str]()  # to be read although no row is routed to them
         if not (self.rows_kept or definition.kafka.only_aggregates):
             existing = preflight.existing_topics(administrator(definition.kafka), definition)
@@ -254,7 +259,11 @@ class _Records:
             others = [at for at in others if packed(at) not in known]
         old = {at for at in others if self.rows_kept and self._is_old(records, at)}
         self.pruned.add(map(packed, old))
-        self.rowless.add(packed(at) for at in others if at not in old)
+        young = [at for at in others if at not in old]
+        self.rowless.add(map(packed, young))
+        if young:
+            newest = max(records.times[at] for at in young) / 1000
+            self.last_without_row = max(newest, self.last_without_row or newest)
         if self.expected:
             self.expected.add([(records.messages[at], packed(at)) for at in (*others, *with_row)])
 
@@ -265,6 +274,9 @@ class _Records:
         return date is not None and outbox_shape.occurred_before(
             [date], self.header_names, self.kept_since_text
         )
+
+    def show_unkept_rows(self, comparison: Comparison) -> bool:
+        return comparison.shows_unkept_rows(self.kept_since_ms / 1000, self.last_without_row)
 
     def count(self, report: AuditReport) -> None:
         distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())

@@ -56,6 +56,7 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 SETTLE_SECONDS = 150.0
 PREVIEW_SECONDS = 10.0
 _UNFINISHED = Gap(RECOVERY_UNFINISHED, "a recovery was unfinished")
+_NOT_RESUMED = "not_resumed"  # the code of a gap
 _PUBLISH_STEP = "publish the rows that are missing"
 _AUDIT_STEP = "compare the ids in the outbox and the topics to verify that no event is missing"
 
@@ -392,8 +393,7 @@ def recover(
         relayed = _is_relayed(pipeline)
         if not relayed:
             publisher.store_connector(conn, definition, publisher.Why.RECOVERED)
-        for shard in map(pipeline.of, recovery.lost_shards):  # the slot may have held events that have no row
-            _record_gap(shard, Gap(recovery.code, f"slot {shard.slot} was lost or missing"))
+        _record_unread_slots(pipeline, recovery)
 
         missing = _MissingRowPublisher(since, delivered_until, include_unknown, rate, relayed)
         if recovery.broken_shards and not definition.connect.has_api:
@@ -525,6 +525,15 @@ def _start_connectors(pipeline: Pipeline) -> None:
         if config is not None and identity.is_readdressed(shard.definition, config):
             debezium_connector.register(shard)  # its slot has survived a failover
     cutover.start_connectors(pipeline, outdated=_is_unfinished)
+
+
+def _record_unread_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
+    """Record a gap for each slot whose changes nobody can look through for events that have no row."""
+    for shard in map(pipeline.of, recovery.broken_shards):
+        if shard.definition in recovery.lost_shards:
+            _record_gap(shard, Gap(recovery.code, f"slot {shard.slot} was lost or missing"))
+        elif shard.definition not in recovery.readable_shards and pipeline.definition.connect.has_api:
+            _record_gap(shard, Gap(_NOT_RESUMED, f"the connector could not resume from slot {shard.slot}"))
 
 
 def _record_gap(shard: Pipeline, gap: Gap) -> None:

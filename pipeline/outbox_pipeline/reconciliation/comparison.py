@@ -21,7 +21,7 @@ from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import Failed
 from outbox_connectors.record import time_text
 from outbox_pipeline import sql as statements
-from outbox_pipeline.reconciliation import expiry
+from outbox_pipeline.reconciliation import deletions, expiry
 from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint, Mark, TopicProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Reconciler
@@ -89,6 +89,29 @@ class Comparison:
             self.checkpoint.set_outcome(
                 Outcome.WRITTEN_OFF, group.topic, ReasonCode.OPERATOR, of_group, self._rows.state.at, why
             )
+
+    def shows_unkept_rows(self, kept_since: float, last_without_row: float | None) -> bool:
+        """Return whether some rows were deleted while older ones were kept, as with `keep=False`.
+
+        Unlike a step, this notices a few such rows among many that are kept, and those that were never
+        delivered. Both arguments are epoch seconds: pruning deletes no row from `kept_since` on, and
+        `last_without_row` is the time of the newest record since then that has no row. All rows must have
+        been compared, and they are read once more.
+        """
+        rows, state = self._rows, self._rows.state
+        if self.checkpoint.relayed or not state.deleted:
+            return False
+        oldest = self.earliest if self._all else -inf
+        if last_without_row is not None and oldest is not None and last_without_row > oldest + MARGIN_SECONDS:
+            return True
+        if state.sequence is None or state.last is None:
+            return False
+        old = rows.groups(-MAX_BIGINT, MAX_BIGINT, before=kept_since)
+        young = self._all - PositionSet.union(group.numbers for group in old)
+        if "history" in state.present:  # the relay has deleted these rows from the outbox
+            groups = rows.groups(-MAX_BIGINT, MAX_BIGINT, archived_before=state.at)
+            young -= PositionSet.union(group.numbers for group in groups if group.archived)
+        return deletions.exceeds_pruning(state.deleted, young, rows.dead_letters(), state.last)
 
     def update_checkpoint(self, reconciler: Reconciler) -> bool:
         """Bring the stored checkpoint into line with this result. Returns whether that is possible."""

@@ -8,8 +8,23 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from outbox_pipeline.reconciliation.position_set import PositionSet
+
 WINDOW_SECONDS: Final = 60.0
 UNKEPT_SECONDS: Final = 600.0  # how long the finding lasts while rows are kept again
+
+
+def exceeds_pruning(deleted: int, young: PositionSet, dead_letters: PositionSet, last: int) -> bool:
+    """Return whether PostgreSQL has counted more `deleted` rows than pruning explains.
+
+    Pruning deletes only rows before the `young` ones, which have not reached the retention. The count also
+    includes deletions that were rolled back, so a position up to the `last` one must really lack its row.
+    """
+    if not young:
+        return False
+    set_aside = dead_letters - dead_letters.up_to(young.first)
+    without_row = last - young.first + 1 - len(young | set_aside)
+    return without_row > 0 and deleted > young.first - 1 + len(set_aside)
 
 
 @dataclass(slots=True)

@@ -214,3 +214,49 @@ def test_a_lost_slot_with_events_that_have_no_row_stays_until_it_is_written_off(
     [(closed_by,)] = pipeline.sql("SELECT closed_by FROM outbox_gap")
     assert closed_by.endswith("written off: sent again by hand")
     assert pipeline.run("audit").code == ExitCode.OK
+
+
+def await_deletions(pipeline: Pipeline, count: int) -> None:
+    deleted: LiteralString = "SELECT n_tup_del FROM pg_stat_user_tables WHERE relname = 'outbox'"
+    until(lambda: pipeline.sql(deleted) == [(count,)], "the statistics show the deletions")
+
+
+@pytest.mark.parametrize("made_anew", [False, True])
+def test_one_lost_event_without_a_row_among_kept_ones_is_a_gap(pipeline: Pipeline, made_anew: bool) -> None:
+    with psycopg.connect(pipeline.site.database.conninfo) as conn:
+        add(conn, 1)
+        until(lambda: status(pipeline)["verdict"] in ("healthy", "idle"), "the event arrives")
+        assert pipeline.run("connectors", "stop").code == ExitCode.OK
+        add(conn, 2)
+        add(conn, 3, keep=False)
+    await_deletions(pipeline, 1)
+    until(lambda: dropped(pipeline), "the slot is dropped")
+    if made_anew:
+        slot = pipeline.site.definition.postgres.slot
+        with pipeline.site.admin() as conn:
+            conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (slot,))
+    done = pipeline.run("recover")
+    assert (done.code, "keep=False" in done.err) == (ExitCode.WARNING, True), done.err
+    assert pipeline.run("audit").code == ExitCode.WARNING
+    assert status(pipeline)["verdict"] == "events_missing"
+    assert pipeline.run("write-off", "--reason", "sent again by hand", "--yes").code == ExitCode.OK
+    assert pipeline.run("audit").code == ExitCode.OK
+
+
+@pytest.mark.parametrize("keep", [True, False])
+def test_on_an_aged_outbox_only_unkept_rows_hold_a_gap_open(pipeline: Pipeline, keep: bool) -> None:
+    """Rollbacks have left so many positions empty that the count of deleted rows tells nothing."""
+    with psycopg.connect(pipeline.site.database.conninfo) as conn:
+        conn.execute("SELECT setval('outbox_position_seq', 1000)")
+        for number in range(3):
+            add(conn, number)
+        conn.execute("SELECT nextval('outbox_position_seq')")
+        add(conn, 3, keep=keep)
+        until(lambda: (found := books(pipeline)).delivered + found.unexpected == 4, "the events arrive")
+        conn.execute("DELETE FROM outbox WHERE position = 1001")  # the application's own clean-up
+        if not keep:
+            conn.execute("UPDATE outbox SET occurred_at = now() - interval '1 hour' WHERE position = 1002")
+    await_deletions(pipeline, 1 if keep else 2)
+    with pipeline.site.admin() as conn:
+        gap_table.record(conn, pipeline.site.definition, Gap("slot_lost", "the slot was lost"))
+    assert len(books(pipeline).gaps) == (0 if keep else 1)

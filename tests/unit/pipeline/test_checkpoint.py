@@ -21,7 +21,7 @@ from outbox_pipeline.reconciliation.checkpoint import (
     RowDigest,
     TopicProgress,
 )
-from outbox_pipeline.reconciliation.deletions import DeletionCounts
+from outbox_pipeline.reconciliation.deletions import DeletionCounts, exceeds_pruning
 from outbox_pipeline.reconciliation.expiry import PartitionProgress, RecordDigest
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import confirmed
@@ -189,3 +189,21 @@ def test_the_first_step_of_a_relay_keeps_what_an_audit_has_found_missing() -> No
     stored.follow_publisher(relayed=True)
     stored.add_rows({"orders": PositionSet.of([1])}, 3)  # the missing rows have been deleted
     assert stored.status(2.0).missing == 2
+
+
+@pytest.mark.parametrize(
+    ("deleted", "young", "dead_letters", "unkept"),
+    [
+        (10, [11, 12, 14], [], False),  # ten rows were pruned, and one was rolled back
+        (11, [11, 12, 14], [], True),
+        (11, [11, 12, 13], [], True),  # the last position has no row
+        (11, [11, 12, 14], [13], False),
+        (12, [11, 14], [13], True),
+        (50, [11, 12, 13, 14], [], False),  # deletions were rolled back
+        (14, [], [], False),
+    ],
+)
+def test_deletions_that_pruning_does_not_explain(
+    deleted: int, young: list[int], dead_letters: list[int], unkept: bool
+) -> None:
+    assert exceeds_pruning(deleted, PositionSet.of(young), PositionSet.of(dead_letters), 14) == unkept
