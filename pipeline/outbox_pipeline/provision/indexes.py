@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, LiteralString
 
 from psycopg import sql
@@ -38,6 +38,7 @@ class IndexPart:
     index: str  # the name that its index has, or is to get
     valid: bool | None  # None if the index does not exist
     attached: bool
+    taken_by: str | None = None  # another table whose index has that name
 
 
 def read(conn: Connection, table: TableName, name: str) -> list[IndexPart]:
@@ -50,7 +51,13 @@ def read(conn: Connection, table: TableName, name: str) -> list[IndexPart]:
         "index": sql.Identifier(table.schema, name).as_string(None),
         "suffix": name.removeprefix(table.name),
     }
-    return read_rows(conn, IndexPart, "read_index_parts", **values) or [of_new_table(table, name)]
+    root, *partitions = read_rows(conn, IndexPart, "read_index_parts", **values) or [
+        of_new_table(table, name)
+    ]
+    if root.valid is None:  # a table that is renamed keeps the names of its indexes
+        owner = conn.execute(statements.get("read_table_of_index"), {"index": values["index"]}).fetchone()
+        root = replace(root, taken_by=owner[0] if owner else None)
+    return [root, *partitions]
 
 
 def of_new_table(table: TableName, name: str) -> IndexPart:
@@ -66,6 +73,12 @@ def plan(parts: Sequence[IndexPart], columns: sql.Composable, *, brin: bool = Fa
     name = f"{root.schema}.{root.index}"
     if root.valid:
         return ObjectPlan(KIND, name, State.PRESENT)
+    if root.taken_by:
+        new_name = sql.Identifier(f"{root.taken_by}_{root.index}")
+        rename = sql.SQL("ALTER INDEX {} RENAME TO {}").format(_qualified(root), new_name)
+        remedy = f"run the command again after this statement: {rename.as_string(None)}"
+        why = f"an index of table {root.taken_by} has this name"
+        return ObjectPlan(KIND, name, State.BLOCKED, why=why, remedy=remedy)
     if all(part.empty and part.valid is None for part in parts):
         # There is nothing to build, and CONCURRENTLY would wait for every older snapshot in the database.
         found: tuple[sql.Composed, ...] = (_statement("create_index", root, key),)

@@ -317,6 +317,13 @@ WHERE attname = 'aggregate_id' AND attrelid IN (
 ORDER BY 1
 LIMIT 1
 
+-- name: read_table_of_index
+-- Read the name of the table to which an index belongs; no row if there is no such index.
+SELECT c.relname::text
+FROM pg_index AS i
+JOIN pg_class AS c ON c.oid = i.indrelid
+WHERE i.indexrelid = to_regclass(%(index)s)
+
 -- name: set_column_default
 -- Set the default of a column. Takes an ACCESS EXCLUSIVE lock for a moment; existing rows are not read.
 ALTER TABLE {table} ALTER COLUMN {column} SET DEFAULT {default}

@@ -17,7 +17,7 @@ from fixtures.provision import NewSite, Site, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from fixtures.stack import Stack
 from outbox_connectors.definition import TableName
-from outbox_connectors.errors import ExitCode, Failed
+from outbox_connectors.errors import ExitCode, Failed, OutboxError
 from outbox_connectors.shared.clients import table_locks
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox, provision
@@ -90,6 +90,18 @@ def test_an_outbox_from_before_the_reconciliation_is_upgraded_beside_its_writers
     with Reconciler(relayed.definition) as reconciler:
         until(lambda: reconciler.step().in_flight == 12, "the rows from before and during the upgrade")
         assert reconciler.status().stored
+
+
+@pytest.mark.slow
+def test_an_index_that_a_renamed_outbox_has_kept_is_named_with_the_cure(relayed: Relayed) -> None:
+    with relayed.site.admin() as conn:
+        conn.execute("ALTER TABLE outbox RENAME TO old; CREATE TABLE outbox (LIKE old INCLUDING ALL)")
+        handle = Pipeline(conn, relayed.definition)
+        with pytest.raises(OutboxError, match="an index of table old has this name") as refusal:
+            provision.apply_postgres(handle)
+        conn.execute(str(refusal.value).rpartition(": ")[2].encode())
+        provision.apply_postgres(handle)
+        assert indexes.read(conn, relayed.definition.outbox.table, "outbox_position")[0].valid
 
 
 def test_writers_pass_while_partitions_are_created(new_relayed: NewRelayed) -> None:
