@@ -30,13 +30,13 @@ SELECT jsonb_build_object(
 
 -- name: watch_oldest_event
 -- Read the age of the oldest row of the outbox, in seconds. Needs SELECT on it; takes an ACCESS SHARE lock.
--- Ids are UUIDv7, so the primary key finds the oldest row.
-SELECT extract(epoch FROM clock_timestamp() - occurred_at) AS seconds FROM {table} ORDER BY id LIMIT 1
+-- Ids are UUIDv7, so the primary key finds the oldest row. Before version 17, an infinite timestamp cannot be subtracted.
+SELECT extract(epoch FROM clock_timestamp()) - extract(epoch FROM occurred_at) AS seconds FROM {table} ORDER BY id LIMIT 1
 
 -- name: watch_oldest_event_adopted
 -- Read the age of the row with the lowest id, in seconds, or NULL if ids are not ordered by time.
 -- Needs SELECT on the table; takes an ACCESS SHARE lock; uses the primary key.
-SELECT CASE WHEN {ordered} THEN extract(epoch FROM clock_timestamp() - {occurred_at}) END AS seconds
+SELECT CASE WHEN {ordered} THEN extract(epoch FROM clock_timestamp()) - extract(epoch FROM {occurred_at}::timestamptz) END AS seconds
 FROM {table} ORDER BY {id} LIMIT 1
 
 -- name: watch_publisher
@@ -85,8 +85,8 @@ SELECT jsonb_build_object(
 -- name: watch_relay_oldest
 -- Read the age in seconds of the oldest row, and of the oldest row that no dead letter blocks. Uses the relay's index to find each stripe's first row.
 SELECT jsonb_build_object(
-    'oldest', extract(epoch FROM clock_timestamp() - min(a.occurred_at)),
-    'oldest_free', extract(epoch FROM clock_timestamp() - min(b.occurred_at))
+    'oldest', extract(epoch FROM clock_timestamp()) - extract(epoch FROM min(a.occurred_at)::timestamptz),
+    'oldest_free', extract(epoch FROM clock_timestamp()) - extract(epoch FROM min(b.occurred_at)::timestamptz)
 ) AS ages
 FROM generate_series(0, %(stripes)s - 1) AS s (stripe)
 LEFT JOIN LATERAL (

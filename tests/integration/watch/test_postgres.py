@@ -112,6 +112,15 @@ def counted(source: PostgresSource, rows: int) -> PostgresSample:
     return found
 
 
+def test_the_age_of_a_row_is_finite(place: Place) -> None:
+    place.write("INSERT INTO outbox (payload, occurred_at) VALUES ('{}', '-infinity')")
+    source = place.source()
+    sample = counted(source, 1)
+    source.close()
+    assert sample.outbox is not None
+    assert 1e9 < (sample.outbox.oldest_seconds or 0) < 1e12
+
+
 def test_a_sample_is_complete(place: Place) -> None:
     place.write("INSERT INTO outbox (payload) VALUES ('{}')")
     source = place.source()

@@ -20,6 +20,7 @@ from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, RelaySamp
 
 _OLDEST = "watch_relay_oldest"
 _HISTORY = "watch_relay_oldest_published"
+_GREATEST_AGE_SECONDS = 10_000 * 365 * 86_400.0
 
 
 class RelaySource:
@@ -136,8 +137,11 @@ class RelaySource:
 
 
 def age(seconds: float | None) -> float | None:
-    """Return an age that a statement has measured; a time in the future has the age 0."""
-    return None if seconds is None else max(0.0, float(seconds))
+    """Return an age that a statement has measured; a time in the future has the age 0.
+
+    The age is finite even for a row that occurred at `-infinity`.
+    """
+    return None if seconds is None else min(max(0.0, float(seconds)), _GREATEST_AGE_SECONDS)
 
 
 def first(cursor: psycopg.Cursor[Any] | None) -> Any:
