@@ -85,7 +85,8 @@ def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -
         why = "the server is a standby, which does not know the open transactions"
         return Blocker(why, "connect to the primary")
     if hidden := unreadable(state, definition):
-        return Blocker(f"role {state.role} may not read table {hidden}", f"grant it SELECT on {hidden}")
+        remedy = f"grant it SELECT on {hidden}, and BYPASSRLS if that table has row-level security"
+        return Blocker(f"role {state.role} may not read table {hidden}", remedy)
     if "id" not in shape.columns:
         return Blocker(f"the rows of {table} have no id", "set outbox.columns.id")
     if state.cached_sequence:

@@ -207,7 +207,12 @@ SELECT
             AND (classid::bigint << 32) | objid::bigint = hashtextextended(%(key)s, 0)
     ) AS changed_by,
     ARRAY(SELECT suffix FROM tables) AS present,
-    ARRAY(SELECT suffix FROM tables WHERE reachable AND has_table_privilege(oid, 'SELECT')) AS readable,
+    ARRAY(
+        SELECT suffix
+        FROM tables
+        WHERE reachable AND has_table_privilege(oid, 'SELECT')
+            AND NOT (suffix IN ('', 'history') AND row_security_active(oid))
+    ) AS readable,
     ARRAY(
         SELECT suffix
         FROM tables

@@ -278,6 +278,9 @@ def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> Non
         with pytest.raises(Refused, match="cannot store"):
             reader.write_off("no", reader.losses(Outcome.MISSING))
     assert by_hand.run("SELECT * FROM outbox_checkpoint") == []
+    by_hand.run("ALTER TABLE outbox ENABLE ROW LEVEL SECURITY")
+    with as_role("pg_read_all_data") as reader:
+        assert "BYPASSRLS" in reader.step().remedy
 
 
 @pytest.mark.slow
