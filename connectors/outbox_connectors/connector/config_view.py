@@ -17,6 +17,8 @@ from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
 
+# How the name of the heartbeat table begins that `doctor` advises for a connector of ordinary tables.
+ADVISED_HEARTBEAT: Final = "public.debezium_heartbeat"
 FILTER_LISTS: Final = (
     "schema.include.list",
     "schema.exclude.list",

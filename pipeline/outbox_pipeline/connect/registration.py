@@ -20,7 +20,7 @@ from typing import Any, Final
 from outbox_connectors import checks
 from outbox_connectors.checks import CapturedTable
 from outbox_connectors.connector import strimzi
-from outbox_connectors.connector.config_view import View, passes_filters
+from outbox_connectors.connector.config_view import ADVISED_HEARTBEAT, View, passes_filters
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.connector.versions import Version
@@ -247,13 +247,17 @@ def foreign(
     adopted_table = (
         str(definition.outbox.table) if definition and not definition.ownership.our_connector else ""
     )
-    same_tables = View(live).tables == View(wanted).tables
+    same_tables = _tables_with_data(live) == _tables_with_data(wanted)
     # `adopt` narrows a list that would match our own tables; adding the heartbeat table changes no event.
     if (adopted_table and passes_filters(live, adopted_table)) or (
         same_tables and live.get("table.include.list")
     ):
         source.remove("table.include.list")
     return tuple(dict.fromkeys(key for key in (*source, *form) if live.get(key) != wanted.get(key)))
+
+
+def _tables_with_data(config: Mapping[str, str]) -> list[str]:
+    return [name for name in View(config).tables if not name.startswith(ADVISED_HEARTBEAT)]
 
 
 def reasons_to_keep(

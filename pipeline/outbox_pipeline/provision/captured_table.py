@@ -13,6 +13,7 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.connector.config_view import (
+    ADVISED_HEARTBEAT,
     CapturedTable,
     TableColumn,
     View,
@@ -38,7 +39,6 @@ from outbox_pipeline.servers.postgres.captured_tables import (
 from outbox_pipeline.servers.postgres.positions import publication_of
 from outbox_pipeline.servers.postgres.shell_commands import psql
 
-HEARTBEAT: Final = "public.debezium_heartbeat"
 _HEARTBEAT_QUERY: Final = "INSERT INTO {} VALUES (1, now()) ON CONFLICT (id) DO UPDATE SET at = now()"
 _INSERTING_HEARTBEAT_QUERY: Final = "DELETE FROM {0} WHERE id = 1; INSERT INTO {0} VALUES (1, now())"
 _SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE
@@ -269,7 +269,9 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
         )
     published = [one for one in live.tables if one.published and one.root == one.name and one.holds_rows]
     signal_table = view.get("signal.data.collection")
-    with_data = [one for one in published if one.name != signal_table and not one.name.startswith(HEARTBEAT)]
+    with_data = [
+        one for one in published if one.name != signal_table and not one.name.startswith(ADVISED_HEARTBEAT)
+    ]
     if unwanted := [one for one in with_data if not live.is_wanted(one)]:
         cause = f"publication {live.publication} has {_names(unwanted)}, whose changes the connector discards"
         step = NextStep(
@@ -374,7 +376,7 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
     for another connector. The statements are one transaction, and write no row.
     """
     slot = re.sub(r"[^a-z0-9_]", "_", view.get("slot.name") or "debezium")
-    name = f"{HEARTBEAT}_{slot}"[: len("public.") + _LONGEST_NAME]
+    name = f"{ADVISED_HEARTBEAT}_{slot}"[: len("public.") + _LONGEST_NAME]
     bypass = heartbeat_bypass(live.config, name)
     if bypass is None:
         return NextStep(

@@ -96,6 +96,13 @@ def test_what_speaks_against_a_new_configuration(
     assert reasons_to_keep(SOURCE, wanted, findings, None, blocked) == reasons
 
 
+@pytest.mark.parametrize(("added", "refused"), [("debezium_heartbeat_s", False), ("customers", True)])
+def test_the_advised_heartbeat_table_may_be_added_to_the_list(added: str, refused: bool) -> None:
+    live = {**SOURCE, "table.include.list": "public.orders"}
+    wanted = {**SOURCE, "table.include.list": f"public.orders,public.{added}"}
+    assert bool(reasons_to_keep(live, wanted, [], None, [])) == refused
+
+
 def test_a_configuration_is_kept_for_its_owner_alone_and_never_overwrites(tmp_path: Path) -> None:
     moment = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
     kept = save_copy(tmp_path, "a/../b", {**SOURCE, "name": "a/../b"}, moment)
