@@ -165,12 +165,7 @@ def audit(
             if shape.id_kind is IdKind.NUMBER and comparison.earliest is not None:
                 inbox = replace(inbox, since=comparison.earliest - INBOX_SKEW_SECONDS)
             _await_applied(conn, shape, report, inbox, expected, settle_seconds)
-    if report.missing:  # unknown events are named, and have a warning of their own
-        report.why_open = "not every event was found"
-    elif not complete:
-        report.why_open = "only a part of the rows was compared"
-    elif unavailable:
-        report.why_open = f"{unavailable}; to accept the loss, run outboxctl write-off"
+    report.why_open = _why_gaps_stay_open(report, unavailable, complete=complete)
     with suppress(*_MAY_NOT_WRITE):
         if not report.why_open:
             gap_table.close(conn, definition, (gap for gap in checked if not gap.needs_repair), by)
@@ -178,6 +173,14 @@ def audit(
         report.dead_letters = dead_letters.count(conn, definition)
     report.gaps = gap_table.open_gaps(conn, definition)
     return report
+
+
+def _why_gaps_stay_open(report: AuditReport, unavailable: str, *, complete: bool) -> str:
+    if report.missing:  # unknown events are named, and have a warning of their own
+        return "not every event was found"
+    if not complete:
+        return "only a part of the rows was compared"
+    return f"{unavailable}; to accept the loss, run outboxctl write-off" if unavailable else ""
 
 
 def _report(found: Comparison) -> AuditReport:

@@ -106,12 +106,15 @@ class Comparison:
             return True
         if state.sequence is None or state.last is None:
             return False
-        old = rows.groups(-MAX_BIGINT, MAX_BIGINT, before=kept_since)
-        young = self._all - PositionSet.union(group.numbers for group in old)
-        if "history" in state.present:  # the relay has deleted these rows from the outbox
+        in_outbox = self._all
+        if "history" in state.present:
             groups = rows.groups(-MAX_BIGINT, MAX_BIGINT, archived_before=state.at)
-            young -= PositionSet.union(group.numbers for group in groups if group.archived)
-        return deletions.exceeds_pruning(state.deleted, young, rows.dead_letters(), state.last)
+            in_outbox -= PositionSet.union(group.numbers for group in groups if group.archived)
+        groups = rows.groups(-MAX_BIGINT, MAX_BIGINT, before=kept_since)
+        old = PositionSet.union(group.numbers for group in groups)
+        return deletions.exceeds_pruning(
+            state.deleted, rows=in_outbox, old=old, dead_letters=rows.dead_letters(), last=state.last
+        )
 
     def update_checkpoint(self, reconciler: Reconciler) -> bool:
         """Bring the stored checkpoint into line with this result. Returns whether that is possible."""

@@ -14,17 +14,23 @@ WINDOW_SECONDS: Final = 60.0
 UNKEPT_SECONDS: Final = 600.0  # how long the finding lasts while rows are kept again
 
 
-def exceeds_pruning(deleted: int, young: PositionSet, dead_letters: PositionSet, last: int) -> bool:
+def exceeds_pruning(
+    deleted: int, *, rows: PositionSet, old: PositionSet, dead_letters: PositionSet, last: int
+) -> bool:
     """Return whether PostgreSQL has counted more `deleted` rows than pruning explains.
 
-    Pruning deletes only rows before the `young` ones, which have not reached the retention. The count also
-    includes deletions that were rolled back, so a position up to the `last` one must really lack its row.
+    `rows` are those in the outbox, and the `old` ones have reached the retention. Pruning explains the empty
+    positions before the first young row. The count also includes deletions that were rolled back, so a later
+    position, up to the sequence's `last` one, must really be empty.
     """
-    if not young:
+    if not rows:
         return False
-    set_aside = dead_letters - dead_letters.up_to(young.first)
-    without_row = last - young.first + 1 - len(young | set_aside)
-    return without_row > 0 and deleted > young.first - 1 + len(set_aside)
+    young = rows - old
+    pruned_until = young.first - 1 if young else rows.last
+    later_rows = rows - rows.up_to(pruned_until)
+    set_aside = dead_letters - dead_letters.up_to(pruned_until)
+    explained = pruned_until - len(rows.up_to(pruned_until)) + len(set_aside)
+    return deleted > explained and last - pruned_until > len(later_rows | set_aside)
 
 
 @dataclass(slots=True)

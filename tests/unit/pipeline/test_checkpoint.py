@@ -192,18 +192,24 @@ def test_the_first_step_of_a_relay_keeps_what_an_audit_has_found_missing() -> No
 
 
 @pytest.mark.parametrize(
-    ("deleted", "young", "dead_letters", "unkept"),
+    ("deleted", "old", "young", "dead_letters", "unkept"),
     [
-        (10, [11, 12, 14], [], False),  # ten rows were pruned, and one was rolled back
-        (11, [11, 12, 14], [], True),
-        (11, [11, 12, 13], [], True),  # the last position has no row
-        (11, [11, 12, 14], [13], False),
-        (12, [11, 14], [13], True),
-        (50, [11, 12, 13, 14], [], False),  # deletions were rolled back
-        (14, [], [], False),
+        (10, [], [11, 12, 14], [], False),  # ten rows were pruned, and one was rolled back
+        (11, [], [11, 12, 14], [], True),
+        (11, [], [11, 12, 13], [], True),  # the last position has no row
+        (11, [], [11, 12, 14], [13], False),
+        (12, [], [11, 14], [13], True),
+        (50, [], [11, 12, 13, 14], [], False),  # deletions were rolled back
+        (9, [1], [11, 12, 14], [], False),  # an old row was not found, and is kept
+        (10, [1], [11, 12, 14], [], True),
+        (10, [11, 12], [], [], False),
+        (12, [11, 12], [], [], True),  # the outage has lasted longer than the retention
+        (14, [], [], [], False),
     ],
 )
 def test_deletions_that_pruning_does_not_explain(
-    deleted: int, young: list[int], dead_letters: list[int], unkept: bool
+    deleted: int, old: list[int], young: list[int], dead_letters: list[int], unkept: bool
 ) -> None:
-    assert exceeds_pruning(deleted, PositionSet.of(young), PositionSet.of(dead_letters), 14) == unkept
+    rows, set_aside = PositionSet.of(old + young), PositionSet.of(dead_letters)
+    found = exceeds_pruning(deleted, rows=rows, old=PositionSet.of(old), dead_letters=set_aside, last=14)
+    assert found == unkept
