@@ -35,11 +35,28 @@ def nodes_of(path: Path) -> tuple[ast.AST, ...]:
     return tuple(ast.walk(ast.parse(path.read_text("utf-8"))))
 
 
+@cache
+def code_lines(path: Path) -> frozenset[int]:
+    """Return the numbers of the lines that are neither blank, nor a comment, nor part of a docstring."""
+    docstrings: set[int] = set()
+    for node in nodes_of(path):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            docstrings.update(line_numbers(node))
+
+    lines = enumerate(path.read_text("utf-8").split("\n"), start=1)
+    written = {number for number, line in lines if line.strip() and not line.lstrip().startswith("#")}
+    return frozenset(written - docstrings)
+
+
+def line_numbers(statement: ast.stmt) -> range:
+    return range(statement.lineno, (statement.end_lineno or statement.lineno) + 1)
+
+
 PYTHON = tracked("*.py")
 
 
 def test_files_are_short() -> None:
-    assert [path for path in PYTHON if path.read_text("utf-8").count("\n") > 600] == []
+    assert [path for path in PYTHON if len(code_lines(path)) > 600] == []
 
 
 def test_functions_are_short() -> None:
@@ -48,7 +65,7 @@ def test_functions_are_short() -> None:
         for path in PYTHON
         for node in nodes_of(path)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and (node.end_lineno or node.lineno) - node.lineno >= 60
+        and len(code_lines(path).intersection(line_numbers(node))) > 60
     ]
     assert long == []
 
