@@ -15,8 +15,7 @@ def inbox_script(table: str = DEFAULT_TABLE, *, webhooks: bool = False) -> str:
     nothing to do, it needs no privilege and no lock that writers would wait for. Tables of another role are
     left as they are.
 
-    It contains no date. Daily partitions are left to the inbox's maintenance; until then ids go to the
-    default partition.
+    A new inbox is a plain table. An existing one keeps its daily partitions, if it has them.
     """
     parts = (_guarded(table, step) for step in inbox_steps(table, webhooks=webhooks))
     return script(sql.table(table), parts)
@@ -24,7 +23,7 @@ def inbox_script(table: str = DEFAULT_TABLE, *, webhooks: bool = False) -> str:
 
 def inbox_steps(table: str, *, webhooks: bool) -> tuple[schema.Step, ...]:
     """Return the steps of `inbox_script`."""
-    steps = schema.without_days(schema.steps(table)) + job_tables.steps(table)
+    steps = schema.steps(table) + job_tables.steps(table)
     if not webhooks:
         return steps
     from outbox_consumers.webhooks import webhook_tables  # other applications never load that package

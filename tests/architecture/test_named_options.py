@@ -19,7 +19,9 @@ FILES = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")
 FOREIGN = {
     "event_topics.py": "--add-config --alter --bootstrap-server",
     "preflight.py": "--bootstrap-server --create --partitions --replication-factor",
-    "groups.py": "--bootstrap-server --max-messages --offset --partition --property",
+    "groups.py": "--bootstrap-server --max-messages --offset --property",
+    "inbox.py": "--clean",
+    "schema.py": "--clean",
     "task_failures.py": "--add --allow-principal --bootstrap-server --operation --transactional-id",
 }
 

@@ -445,7 +445,7 @@ def test_json_of_audit() -> None:
 
 
 def test_tables_of_the_inbox() -> None:
-    steps = (*schema.steps("inbox", today=date(2026, 1, 2)), *job_tables.steps("inbox"))
+    steps = (*schema.steps("inbox", daily_from=date(2026, 1, 2)), *job_tables.steps("inbox"))
     tables = {step.name for step in steps if step.kind in ("table", "partition")}
     of_other_days = {name for name in tables if re.fullmatch(r"inbox_p\d{8}", name)} - {"inbox_p20260102"}
     assert tables - of_other_days == INBOX_TABLES

@@ -1,11 +1,11 @@
-"""Inbox retention: create daily partitions in advance, and drop them when their ids have expired.
+"""Inbox retention: remove the ids that have expired.
 
-The inbox is partitioned by ranges of the event id. A UUIDv7 starts with a timestamp, so each day is one
-range. An expired day can therefore be removed with DROP instead of DELETE.
+A row expires by the time at which it was received, and only through the maintenance of its own consumer. From
+a plain inbox, expired rows are deleted in batches.
 
-Other ids, such as random UUIDs, normally land in the default partition. Wherever a row is, it expires by the
-time at which it was received, and only through the maintenance of its own consumer. The rows of a dropped day
-that have not expired move to the default partition.
+An inbox with daily partitions is partitioned by ranges of the event id. A UUIDv7 starts with a timestamp, so
+each day is one range, and an expired day can be removed with DROP instead of DELETE. Other ids, such as
+random UUIDs, normally land in the default partition, as do the rows of a dropped day that have not expired.
 """
 
 from __future__ import annotations
@@ -113,9 +113,9 @@ def window_of(retentions: Mapping[str, timedelta | None], requested: timedelta |
 def plan(
     partitions: Sequence[Partition], now: datetime, window: timedelta | None, consumers: Sequence[str]
 ) -> RetentionPlan:
-    """Decide which partitions to create, and which have expired for `consumers`."""
+    """Decide which partitions to create, and which have expired for `consumers`. A plain inbox gets none."""
     there = {p.day for p in partitions}
-    wanted = [now.date() + timedelta(days=n) for n in range(AHEAD.days + 1)]
+    wanted = [now.date() + timedelta(days=n) for n in range(AHEAD.days + 1)] if partitions else []
     before = now - window if window is not None else datetime.min.replace(tzinfo=UTC)
     # A daily partition expires when its last id is older than the window.
     drop = tuple(p for p in partitions if p.day is not None and p.day + timedelta(days=1) <= before.date())
@@ -129,7 +129,7 @@ def sparing_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPla
 
 
 def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ...]:
-    """Read the partitions of an inbox."""
+    """Read the partitions of an inbox. A plain table has none."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     rows = cursor.execute(sql.get("list_inbox_partitions"), {"inbox": sql.table(table).as_string(None)})
     there = (r for r in rows if None not in (r["bounds"], r["bytes"]))  # or it was dropped while we read
@@ -174,7 +174,7 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
 
     Creating and dropping a partition take a short lock on the inbox, for which consumers have to wait. Raises
     TableBusy if the lock is not granted (see `table_locks`). It is then safe to run the maintenance again.
-    The role must own the inbox, and `conn` must be in autocommit mode.
+    The role must own an inbox that has partitions, and `conn` must be in autocommit mode.
     """
     locked = [sql.table(table)]
     for day in todo.create:
@@ -243,7 +243,7 @@ def prune(conn: psycopg.Connection[Any], table: str, consumer: str, before: date
     """Delete some of a consumer's ids that were received earlier than `before`, and return their number.
 
     Runs in the caller's transaction, and needs no more rights than a consumer has. Repeat it until it returns
-    0. UUIDv7 ids from the day of `before` on stay, so that the partitions of those days are not read.
+    0. UUIDv7 ids from the day of `before` on stay, so that the rows of those days need not be read.
     """
     first = _ids_of(before.date())[0]
     behind = _ids_of(datetime.now(UTC).date())[1]

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, timedelta
 from typing import Any, Final
 
 import psycopg
@@ -43,22 +43,16 @@ class Step:
 
 
 def steps(
-    table: str = DEFAULT_TABLE, roles: Sequence[str] = (), today: date | None = None
+    table: str = DEFAULT_TABLE, roles: Sequence[str] = (), *, daily_from: date | None = None
 ) -> tuple[Step, ...]:
     """Return the idempotent steps that create the inbox, in order.
 
-    `roles` are granted the rights that a consumer needs.
+    `roles` are granted the rights that a consumer needs. The inbox is a plain table, because `pg_restore
+    --clean` fails on the primary key of a partition. With `daily_from`, it has daily partitions, which begin
+    around that day.
     """
-    today = today or datetime.now(UTC).date()
-    days = [today + timedelta(days=n) for n in range(-1, AHEAD.days + 1)]
     return (
-        Step("table", table, _filled("create_inbox", table)),
-        Step(
-            "partition",
-            f"{table}_default",
-            _filled("create_inbox_default", table, partition=sql.table(f"{table}_default")),
-        ),
-        *(Step("partition", f"{table}_p{day:%Y%m%d}", create_day(table, day).decode()) for day in days),
+        *_inbox_steps(table, daily_from),
         Step("table", f"{table}_dead_letter", _filled("create_dead_letter", table)),
         *_job_steps(table),
         Step("table", f"{table}_journal", _filled("create_journal", table)),
@@ -76,6 +70,22 @@ def steps(
 def without_days(todo: Iterable[Step]) -> tuple[Step, ...]:
     """Leave out the daily partitions, so that the statements are the same on any day."""
     return tuple(step for step in todo if step.kind != "partition" or step.name.endswith("_default"))
+
+
+def _inbox_steps(table: str, daily_from: date | None) -> Iterator[Step]:
+    create = _filled("create_inbox", table)
+    if daily_from is None:
+        yield Step("table", table, create)
+        return
+
+    yield Step("table", table, f"{create.rstrip()} PARTITION BY RANGE (event_id)")
+
+    default = f"{table}_default"
+    yield Step("partition", default, _filled("create_inbox_default", table, partition=sql.table(default)))
+
+    for days_ahead in range(-1, AHEAD.days + 1):
+        day = daily_from + timedelta(days=days_ahead)
+        yield Step("partition", f"{table}_p{day:%Y%m%d}", create_day(table, day).decode())
 
 
 def _job_steps(table: str) -> Iterator[Step]:
@@ -159,7 +169,7 @@ def build_indexes(
 def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
     """Run the steps in one transaction and commit it.
 
-    Raises InboxUnusable if an unpartitioned table has the inbox's name.
+    Raises InboxUnusable if the steps add partitions to an inbox that is a plain table.
     """
     try:
         with conn.transaction():
@@ -168,5 +178,6 @@ def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
     except (errors.WrongObjectType, errors.InvalidObjectDefinition) as error:
         raise InboxUnusable(
             str(error).splitlines()[0],
-            remedy="rename that table, run this again and copy the rows over with INSERT INTO ... SELECT",
+            remedy="stop its consumers, rename that table, run this again and copy the rows over with "
+            "INSERT INTO ... SELECT",
         ) from error

@@ -3,8 +3,8 @@
 Each process does it on a thread and a connection of its own, soon after its start and then about hourly. Each
 step is a transaction with an advisory lock, so one process works at a time, also behind a pooler.
 
-Partitions are created and dropped only if the role owns the inbox and gets its lock at once. Otherwise the
-ids go to the default partition and are deleted in small batches, for which no handler waits.
+Ids are deleted in small batches, for which no handler waits. If the inbox has daily partitions, these are
+created and dropped instead, provided that the role owns the inbox and gets its lock at once.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from uuid import UUID
 import click
 import psycopg
 
+from outbox_connectors.definition import Partitioning
 from outbox_connectors.errors import AccessDenied, Failed, UsageError
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text import quantities
@@ -56,6 +57,14 @@ def inbox() -> None:
 )
 @click.option("--durable", "with_jobs", is_flag=True, help="Also create the table of DurableInbox workers.")
 @click.option("--webhooks", is_flag=True, help="Also create the tables of webhooks. Implies --durable.")
+@click.option(
+    "--partition",
+    type=click.Choice([partitioning.value for partitioning in Partitioning]),
+    default=Partitioning.NONE.value,
+    show_default=True,
+    help="Partitioning of a new inbox. With daily, old ids are removed with DROP TABLE instead of DELETE, "
+    "but pg_restore --clean fails on the database.",
+)
 @dry_run_option()
 @click.option("--sql", "as_sql", is_flag=True, help="Print the SQL instead, without the daily partitions.")
 def init(
@@ -65,6 +74,7 @@ def init(
     consumers: tuple[str, ...],
     with_jobs: bool,
     webhooks: bool,
+    partition: str,
     dry_run: bool,
     as_sql: bool,
 ) -> CommandResult:
@@ -72,7 +82,10 @@ def init(
     if consumers and not roles:
         raise UsageError("--consumer restricts a role, but no role is given", remedy="add --grant ROLE")
     with_jobs = with_jobs or webhooks
-    todo = schema.steps(table, roles) + (durable.steps(table, roles) if with_jobs else ())
+    daily_from = datetime.now(UTC).date() if partition == Partitioning.DAILY else None
+    todo = schema.steps(table, roles, daily_from=daily_from)
+    if with_jobs:
+        todo += durable.steps(table, roles)
     if webhooks:
         todo += webhook_tables.steps(table, roles)
         consumers += (webhook_tables.CONSUMER,) if consumers else ()
@@ -138,8 +151,9 @@ def _status_lines(status: dict[str, Any]) -> Lines:
         [p["name"], str(p["day"] or "other ids"), f"{p['rows']:,}", f"{p['bytes'] / 1e6:.1f} MB"]
         for p in status["partitions"]
     ]
-    yield from output.table(rows, ["PARTITION", "DAY", "ROWS", "SIZE"])
-    yield ""
+    if rows:
+        yield from output.table(rows, ["PARTITION", "DAY", "ROWS", "SIZE"])
+        yield ""
     since = status["forgotten_before"]
     expired = f"the inbox no longer keeps the ids of events created before {since}"
     yield f"expired: {expired}" if since else "expired: nothing yet"
@@ -200,31 +214,32 @@ def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]
 )
 @dry_run_option()
 def maintain(reference: str, duration: str | None, also: tuple[str, ...], dry_run: bool) -> CommandResult:
-    """Create upcoming inbox partitions and drop expired ones.
+    """Remove expired ids from an inbox.
 
-    A partition expires when its events are too old for Kafka to deliver them again. By default, event ids are
-    kept one day longer than retention.ms plus segment.ms of the topics that APP reads. The ids of other
-    consumers are kept. Running consumers do this by themselves, as far as their role may. Run this command as
-    the owner of the inbox.
+    An id expires when its event is too old for Kafka to deliver it again. By default, ids are kept one day
+    longer than retention.ms plus segment.ms of the topics that APP reads. The ids of other consumers are
+    kept. Running consumers do this by themselves. If the inbox has daily partitions, run this command as its
+    owner: it also creates the upcoming partitions and drops expired ones.
     """
     app = consumer_database.load_application(reference)
     window = app._id_window(_duration(duration) if duration else None)
     pruned = 0
     with consumer_database.inbox_session(app.dsn.value, "inbox maintain", app.table) as conn:
-        todo = retention.plan(
-            retention.partitions(conn, app.table), datetime.now(UTC), window, (app.name, *also)
-        )
+        partitions = retention.partitions(conn, app.table)
+        todo = retention.plan(partitions, datetime.now(UTC), window, (app.name, *also))
         todo = retention.sparing_others(conn, app.table, todo)
         if not dry_run:
             pruned = retention.maintain(conn, app.table, todo)
     made, dropped = [day.isoformat() for day in todo.create], [p.name for p in todo.drop]
     seconds, would = window.total_seconds() if window else None, "would be " if dry_run else ""
-    lines = [
-        f"window: {seconds / 86400:g} days" if seconds else "window: unlimited",
-        f"daily partitions {would}created: {', '.join(made) or 'none'}",
-        f"partitions {would}dropped: {', '.join(dropped) or 'none'}",
-        *([] if dry_run else [f"old rows deleted from other partitions: {pruned}"]),
-    ]
+
+    lines = [f"window: {seconds / 86400:g} days" if seconds else "window: unlimited"]
+    if partitions:
+        lines.append(f"daily partitions {would}created: {', '.join(made) or 'none'}")
+        lines.append(f"partitions {would}dropped: {', '.join(dropped) or 'none'}")
+    if not dry_run:
+        lines.append(f"old rows deleted: {pruned}")
+
     document = {"window_seconds": seconds, "created": made, "dropped": dropped, "pruned": pruned}
     return CommandResult({**document, "applied": not dry_run}, lines)
 

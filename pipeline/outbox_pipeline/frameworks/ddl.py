@@ -59,7 +59,7 @@ def outbox_names(table: str) -> re.Pattern[str]:
 def inbox_names(table: str) -> re.Pattern[str]:
     """Return a pattern for the name of an inbox and of every table that we ever create beside it."""
     names = (re.escape(step.name) for step in inbox_steps(table, webhooks=True))
-    return re.compile("|".join((*names, rf"{re.escape(table)}_p\d{{8}}")))
+    return re.compile("|".join((*names, rf"{re.escape(table)}_(default|p\d{{8}})")))
 
 
 def _header_column_upgrades(outbox: Outbox) -> Iterator[str]:

@@ -7,6 +7,7 @@ import random
 import re
 import threading
 from collections.abc import Callable
+from datetime import date
 from typing import Any, TypeAlias
 from uuid import UUID, uuid4
 
@@ -223,7 +224,7 @@ def test_the_inbox_works_on_every_server(new_database: NewDatabase, server: Stac
 @pytest.mark.matrix
 def test_every_statement_is_understood_by_every_server(new_database: NewDatabase, server: Stack) -> None:
     with new_database(server).connect() as conn:
-        schema.apply(conn, schema.steps())
+        schema.apply(conn, schema.steps(daily_from=date(2026, 1, 1)))
         refused = {name: reason for name in NAMES if (reason := refusal(conn, name))}
     assert refused == {}
 

@@ -15,7 +15,7 @@ from confluent_kafka.admin import NewTopic
 from psycopg.conninfo import make_conninfo
 from uuid_utils.compat import uuid7
 
-from fixtures.consumer import Bench, running
+from fixtures.consumer import Bench, partition_inbox, running
 from outbox_consumers import DurableInbox, Timeouts, claim
 from outbox_consumers.errors import UsageError
 from outbox_consumers.inbox import job_tables, retention, row_security, schema
@@ -46,14 +46,18 @@ def id_of(moment: datetime) -> UUID:
     return UUID(int=retention.first_id(moment).int | 7 << 76 | 2 << 62)
 
 
-def age_inbox(bench: Bench, *consumers: str) -> None:
-    """Give the inbox a past: for each age a day with a UUIDv7 and a random id, and no coming days."""
-    with bench.database.connect() as conn:
+def age_inbox(bench: Bench, *consumers: str, daily: bool = False) -> None:
+    """Give the inbox a UUIDv7 and a random id of each age; if `daily`, their days but not the coming ones."""
+    if daily:
+        partition_inbox(bench)
         for days in range(2, 8):
-            conn.execute(f"DROP TABLE inbox_p{NOW + days * DAY:%Y%m%d}".encode())
+            bench.run(f"DROP TABLE inbox_p{NOW + days * DAY:%Y%m%d}")
+
+    with bench.database.connect() as conn:
         for age in AGES:
             then = NOW - age * DAY
-            conn.execute(retention.create_day("inbox", then.date()))
+            if daily:
+                conn.execute(retention.create_day("inbox", then.date()))
             for consumer in consumers or ["billing"]:
                 rows = [(id_of(then), consumer, then), (uuid4(), consumer, then)]
                 conn.cursor().executemany("INSERT INTO inbox VALUES (%s, %s, %s)", rows)
@@ -73,7 +77,7 @@ def days(bench: Bench) -> set[int]:
 def test_several_processes_drop_the_expired_days_and_create_the_coming_ones(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
-    age_inbox(bench, "billing", "ledger")
+    age_inbox(bench, "billing", "ledger", daily=True)
     with ExitStack() as stack:
         for _ in range(3):
             stack.enter_context(running(bench.applying()))
@@ -82,14 +86,14 @@ def test_several_processes_drop_the_expired_days_and_create_the_coming_ones(
     assert "old ids stay" not in caplog.text
 
 
-@pytest.mark.parametrize("restricted", [False, True])
+@pytest.mark.parametrize(("restricted", "daily"), [(False, True), (True, False)])
 def test_a_role_that_does_not_own_the_inbox_deletes_its_rows(
-    bench: Bench, role: str, restricted: bool
+    bench: Bench, role: str, restricted: bool, daily: bool
 ) -> None:
-    age_inbox(bench, "billing", "ledger")
+    age_inbox(bench, "billing", "ledger", daily=daily)
     with bench.database.connect() as conn:
         policies = row_security.steps("inbox", [role], ["billing"] if restricted else [], jobs=False)
-        schema.apply(conn, schema.without_days(schema.steps(roles=[role])) + policies)
+        schema.apply(conn, schema.steps(roles=[role]) + policies)
     bench.run(f"GRANT INSERT ON effect TO {role}")
     before = days(bench)
     forgotten = id_of(NOW - 20 * DAY)
@@ -104,7 +108,7 @@ def test_a_role_that_does_not_own_the_inbox_deletes_its_rows(
 def test_an_open_transaction_on_the_inbox_holds_up_neither_the_deletion_nor_the_handlers(
     bench: Bench,
 ) -> None:
-    age_inbox(bench)
+    age_inbox(bench, daily=True)
     before = days(bench)
     with ExitStack() as stack:
         busy = stack.enter_context(psycopg.connect(bench.dsn))

@@ -14,10 +14,10 @@ import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 from uuid_utils.compat import uuid7
 
-from fixtures.consumer import Bench, running
+from fixtures.consumer import Bench, partition_inbox, running
 from fixtures.stack import Database
 from outbox_connectors.shared.clients import table_locks
-from outbox_consumers import Policies, claim
+from outbox_consumers import Policies, claim, inbox_script
 from outbox_consumers.errors import Stopped
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.inbox import retention, schema
@@ -75,7 +75,16 @@ def expire(conn: psycopg.Connection[Any], window: timedelta = 10 * DAY, consumer
     return retention.maintain(conn, "inbox", retention.sparing_others(conn, "inbox", todo))
 
 
+def forget_an_old_id(bench: Bench) -> None:
+    """Make the ids from more than 20 days ago stale."""
+    then = NOW - 20 * DAY
+    with bench.database.connect() as conn:
+        conn.execute("INSERT INTO inbox VALUES (%s, 'billing', %s)", (id_of(then), then))
+        assert expire(conn) == 1
+
+
 def test_ids_fall_into_the_partition_of_their_day_and_stay_unique(bench: Bench) -> None:
+    partition_inbox(bench)
     today, random = uuid7(), uuid4()
     with psycopg.connect(bench.dsn) as conn:
         claim(conn, "billing", [today, random])
@@ -88,6 +97,7 @@ def test_ids_fall_into_the_partition_of_their_day_and_stay_unique(bench: Bench) 
 def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliver(
     bench: Bench, app_module: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    partition_inbox(bench)
     set_retention(bench, 5 * 86_400_000)
     with bench.database.connect() as conn:
         for days in (9, 4):
@@ -120,15 +130,15 @@ def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(
     """The ids of days without a partition are in the default partition, where they block its creation."""
     handled = [id_of(NOW), id_of(NOW - 3 * DAY), random_id_near(NOW + DAY)]
     with database.connect() as conn:
-        schema.apply(conn, schema.steps(today=(NOW - 20 * DAY).date()))
+        schema.apply(conn, schema.steps(daily_from=(NOW - 20 * DAY).date()))
         with conn.transaction():
             claim(conn, "billing", handled)
         if printed:
-            conn.execute(outboxctl(capsys, "inbox", "init", "--sql").encode())
+            conn.execute(outboxctl(capsys, "inbox", "init", "--partition", "daily", "--sql").encode())
             days = retention.plan(retention.partitions(conn, "inbox"), NOW, None, [])
             retention.maintain(conn, "inbox", days)  # the printed SQL names no day
         else:
-            schema.apply(conn, schema.steps())
+            schema.apply(conn, schema.steps(daily_from=NOW.date()))
         assert retention.window_start(conn, "inbox") == b""
         with conn.transaction():
             assert claim(conn, "billing", handled) == set()
@@ -137,6 +147,7 @@ def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(
 
 def test_events_are_stale_once_their_ids_are_pruned_from_the_default_partition(bench: Bench) -> None:
     """That is where the ids of days without a partition go. An id from the future makes nothing stale."""
+    partition_inbox(bench)
     old, later, future = id_of(NOW - 20 * DAY), id_of(NOW - 19 * DAY), id_of(NOW + 400 * DAY)
     with bench.database.connect() as conn:
         conn.execute(retention.create_day("inbox", (NOW - 30 * DAY).date()))
@@ -153,7 +164,7 @@ def test_events_are_stale_once_their_ids_are_pruned_from_the_default_partition(b
 def test_maintenance_forgets_only_the_ids_of_its_own_consumer(database: Database, rows: int) -> None:
     ids = [uuid4(), *(id_of(NOW - 20 * DAY) for _ in range(rows))]
     with database.connect() as conn:
-        schema.apply(conn, schema.steps(today=(NOW - 20 * DAY).date()))
+        schema.apply(conn, schema.steps(daily_from=(NOW - 20 * DAY).date()))
         with conn.transaction():
             claim(conn, "billing", ids)
             claim(conn, "ledger", ids)
@@ -172,7 +183,7 @@ def test_maintenance_forgets_only_the_ids_of_its_own_consumer(database: Database
 def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(database: Database) -> None:
     ids = [random_id_near(NOW - 20 * DAY), id_of(NOW - 20 * DAY)]
     with database.connect() as conn, psycopg.connect(database.conninfo) as busy, ThreadPoolExecutor() as pool:
-        schema.apply(conn, schema.steps())
+        schema.apply(conn, schema.steps(daily_from=NOW.date()))
         conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
         claim(busy, "billing", ids)
         done = pool.submit(expire, conn)
@@ -216,7 +227,7 @@ def test_the_id_of_a_dead_letter_does_not_expire(bench: Bench) -> None:
 def test_claim_has_the_consumer_s_policies_for_a_stale_id(database: Database) -> None:
     old, new = id_of(NOW - 30 * DAY), uuid7()
     with database.connect() as conn:
-        schema.apply(conn, schema.steps(today=(NOW - 20 * DAY).date()))
+        schema.apply(conn, schema.steps(daily_from=(NOW - 20 * DAY).date()))
         expire(conn)
         with conn.transaction():
             with pytest.raises(Stopped, match=f"event {old} is older than the inbox's retention window"):
@@ -244,9 +255,7 @@ def test_a_window_shorter_than_the_topic_s_retention_is_refused(
 def test_events_from_before_the_window_go_where_the_consumer_wants_them(
     bench: Bench, stale: Any, concurrency: int
 ) -> None:
-    with bench.database.connect() as conn:
-        conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
-        expire(conn)
+    forget_an_old_id(bench)
     old = bench.send({"n": 1}, id=id_of(NOW - 30 * DAY))
     bench.send({"n": 2}, id=uuid4())
     bench.send({"n": 3})
@@ -261,9 +270,7 @@ def test_events_from_before_the_window_go_where_the_consumer_wants_them(
 
 def send_stale_events(bench: Bench) -> None:
     """Send a stale event twice, then a current one."""
-    with bench.database.connect() as conn:
-        conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
-        expire(conn)
+    forget_an_old_id(bench)
     old = bench.send({"n": 1}, id=id_of(NOW - 30 * DAY))
     bench.send({"n": 1}, id=old)
     bench.send({"n": 2})
@@ -316,6 +323,9 @@ def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason
 def test_status_shows_consumers_partitions_and_window(
     bench: Bench, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    assert "PARTITION" not in outboxctl(capsys, "inbox", "status", "--dsn", from_file(bench.dsn))
+
+    partition_inbox(bench)
     with psycopg.connect(bench.dsn) as conn:
         claim(conn, "billing", [uuid7(), uuid7()])
     found = json.loads(outboxctl(capsys, "inbox", "status", "--dsn", from_file(bench.dsn), "--json"))
@@ -345,21 +355,31 @@ def test_commands_name_the_database_that_they_read(
     assert f"dead letters of inbox in {named}" in outboxctl(capsys, "dead-letters", "list", *dsn)
 
 
-def test_an_inbox_of_the_earlier_layout_is_recognised(
-    bench: Bench, capsys: pytest.CaptureFixture[str]
+def test_a_plain_inbox_gets_partitions_as_the_refusal_says(
+    database: Database, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    bench.run(
-        'DROP TABLE inbox; CREATE TABLE inbox (event_id uuid, consumer text COLLATE "C",'
-        " received_at timestamptz DEFAULT now(), PRIMARY KEY (event_id, consumer))"
-    )
-    bench.send_many(5)
-    with running(bench.applying()) as app:  # it still works, it only cannot forget
-        until(lambda: app.counters.processed == 5)
-    refused = outboxctl(capsys, "inbox", "init", "--dsn", from_file(bench.dsn), code=1)
-    assert '"inbox" is not partitioned; rename that table' in refused
+    init = ("inbox", "init", "--dsn", from_file(database.conninfo))
+    outboxctl(capsys, *init)
+    refused = outboxctl(capsys, *init, "--partition", "daily", code=1)
+    assert '"inbox" is not partitioned; stop its consumers, rename that table' in refused
+
+    with database.connect() as conn:
+        with conn.transaction():
+            handled = claim(conn, "billing", [uuid7(), uuid4()])
+        conn.execute("ALTER TABLE inbox RENAME TO plain_inbox")
+        outboxctl(capsys, *init, "--partition", "daily")
+        conn.execute("INSERT INTO inbox SELECT * FROM plain_inbox")
+
+        # Neither a migration nor the command without the option takes the partitions away.
+        conn.execute(inbox_script().encode())
+        assert "created" not in outboxctl(capsys, *init)
+        assert len(retention.partitions(conn, "inbox")) == 10
+        with conn.transaction():
+            assert claim(conn, "billing", handled) == set()
 
 
 def test_maintenance_gives_way_to_a_busy_inbox(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    partition_inbox(bench)
     monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0)
     todo = retention.RetentionPlan(((NOW + 30 * DAY).date(),), (), NOW, ())
     with psycopg.connect(bench.dsn) as busy, bench.database.connect() as conn:

@@ -54,6 +54,7 @@ def outboxctl(command: str, dsn: str, role: str = "") -> int:
 
 def test_a_restricted_role_reaches_no_row_of_another_consumer(role: str, database: Database) -> None:
     assert OWN_ROWS in GUIDE
+    assert outboxctl("inbox init --partition daily", database.conninfo) == 0
     for _ in range(2):
         assert outboxctl(OWN_ROWS, database.conninfo, role) == 0
     with database.connect() as owner, psycopg.connect(login(database, role), autocommit=True) as conn:

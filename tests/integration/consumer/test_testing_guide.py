@@ -141,7 +141,7 @@ def migrate(database: Database, payload: Payload = Payload.JSONB) -> None:
     with database.connect() as conn:
         for statement in tables.ddl(replace(DEFINITION.outbox, payload=payload), date(2026, 11, 29)):
             conn.execute(statement)
-        schema.apply(conn, schema.steps(today=date(2026, 1, 1)))
+        schema.apply(conn, schema.steps())
         conn.execute("CREATE TABLE invoice (total int PRIMARY KEY)")
 
 

@@ -83,6 +83,4 @@ def test_outboxctl_creates_the_tables(database: Database) -> None:
         assert job_tables.missing(conn) == ()
         assert ran("--grant", "postgres")["inbox_worker"] == "present"
     printed = subprocess.run([*init, "--sql"], capture_output=True, text=True, check=True).stdout
-    assert len(json.loads(printed)["statements"]) == len(
-        schema.without_days(schema.steps() + job_tables.steps())
-    )
+    assert len(json.loads(printed)["statements"]) == len(schema.steps() + job_tables.steps())

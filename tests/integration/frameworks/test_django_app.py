@@ -164,3 +164,12 @@ def test_outboxctl_behind_manage_py_uses_the_project_s_database_definition_and_i
     assert "run outboxctl itself" in project.manage("outboxctl", "status", "-f", ".", code=2)
     project.configure({"DEFINITION": "pipeline.yaml"}, NAME="postgres")
     assert "the project's database is postgres" in project.manage("outboxctl", "relay", code=2)
+
+
+def test_dumpdata_and_makemigrations_find_nothing_of_ours(project: Project) -> None:
+    commands = (
+        "from django.core.management import call_command;"
+        "call_command('dumpdata', 'outbox_pipeline', '--all');"
+        "call_command('makemigrations', '--check', '--dry-run', '-v0')"
+    )
+    assert project.manage("shell", "-v0", "-c", commands).strip() == "[]"

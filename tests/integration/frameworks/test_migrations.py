@@ -44,7 +44,7 @@ STRUCTURE = r"""
     WITH ours AS (
         SELECT oid, relkind, reloptions, regexp_replace(oid::regclass::text, '\d{8}', '') AS name
         FROM pg_class
-        WHERE relnamespace::regnamespace::text IN ('public', 'events') AND relname !~ '^inbox_p\d{8}'
+        WHERE relnamespace::regnamespace::text IN ('public', 'events')
     )
     SELECT concat_ws(' ', name, relkind, reloptions) FROM ours
     UNION SELECT concat_ws(' ', name, attname, atttypid, attnotnull)
@@ -169,6 +169,14 @@ def test_the_printed_sql_needs_no_server_and_names_no_day(
         assert conn.execute("SELECT count(*) FROM events.outbox_default").fetchone() == (0,)
 
 
+def test_the_default_tables_have_no_partitions(new_site: NewSite, postgres: Stack) -> None:
+    """`pg_restore --clean` cannot drop a partition's primary key. tests/upgrades has the restore itself."""
+    site = new_site(postgres)
+    with site.database.connect() as conn:
+        conn.execute(scripts(site))
+        assert conn.execute("SELECT inhrelid::regclass::text FROM pg_inherits").fetchall() == []
+
+
 def url(database: Database, driver: str) -> sqlalchemy.URL:
     given = {key: str(value) for key, value in conninfo_to_dict(database.conninfo).items()}
     login = given["user"], given["password"], given["host"], int(given["port"]), given["dbname"]
@@ -221,7 +229,8 @@ def test_autogenerate_proposes_only_the_applications_own_changes(
     site = new_site(postgres, **SHAPES[shape])
     set_up_by_commands(site)
     with connected(site.database) as conn:
-        for name in ("inbox_message", "outbox_relay_batch", "outbox_history_20260101", "outbox_legacy"):
+        partitions = ("inbox_default", "inbox_p20260101", "outbox_history_20260101")
+        for name in ("inbox_message", "outbox_relay_batch", "outbox_legacy", *partitions):
             conn.exec_driver_sql(f"CREATE TABLE {name} (id int)")
         include = alembic.name_filter("events.outbox") if shape == "daily" else alembic.include_name
         options = {"include_name": include, "include_schemas": True}

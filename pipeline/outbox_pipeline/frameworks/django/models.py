@@ -27,6 +27,7 @@ class FailedEvent(models.Model):
     class Meta:
         abstract = True
         managed = False
+        base_manager_name = "objects"  # which `dumpdata --all` uses
         default_permissions = ("view", "retry", "discard")
 
 

@@ -11,7 +11,11 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name,
             [("position", models.BigIntegerField(primary_key=True, serialize=False))],
-            options={"managed": False, "default_permissions": ("view", "retry", "discard")},
+            options={
+                "managed": False,
+                "base_manager_name": "objects",
+                "default_permissions": ("view", "retry", "discard"),
+            },
         )
         for name in ("DeadLetter", "ParkedEvent", "DeadJob")
     )
