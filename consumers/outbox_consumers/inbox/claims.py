@@ -37,6 +37,7 @@ from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, Stopped, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.identity import IdentityRules, is_placeholder, packed_uuid, scoped_id, unscoped_id
+from outbox_consumers.inbox.missing_await import refuses_truth_test
 from outbox_consumers.inbox.retention import MARGIN, first_id, is_stale
 from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
@@ -141,6 +142,7 @@ async def claim_async(
     table: str = ...,
 ) -> list[Event]: ...
 @must_be_awaited
+@refuses_truth_test
 async def claim_async(
     conn: AsyncConnectionOrSession,
     consumer: str,
@@ -151,7 +153,10 @@ async def claim_async(
     stale: OnStale = "stop",
     table: str = DEFAULT_TABLE,
 ) -> set[Any] | list[Event]:
-    """Do as `claim` on an asynchronous connection or session: of psycopg 3, asyncpg or SQLAlchemy."""
+    """Do as `claim` on an asynchronous connection or session: of psycopg 3, asyncpg or SQLAlchemy.
+
+    `if claim_async(...)` without `await` raises UsageError. It would take every duplicate for a new event.
+    """
     transaction = await async_transaction_of(conn, "claim_async()")
     return await run_async(transaction, claiming(consumer, ids, table, stale, record, scope))
 

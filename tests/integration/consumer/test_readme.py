@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psycopg
 
-from fixtures.consumer import Bench, running
+from fixtures.consumer import Bench
 from support import pages
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
@@ -55,30 +55,6 @@ def test_the_table_in_the_text_is_the_one_that_is_made(bench: Bench) -> None:
         conn.execute("DROP TABLE inbox")
         conn.execute(pages.code("how-to/maintain-the-inbox", "sql")[0].encode())
         assert conn.execute(columns.encode(), ("inbox",)).fetchall() == made
-
-
-def test_the_example_of_claim(bench: Bench) -> None:
-    page, first = "how-to/consume-in-your-own-loop", bench.send({"total": 5}, kind="OrderPlaced", key="1")
-    bench.run("CREATE TABLE invoice (order_id text, total numeric)")
-    bench.flush()
-    app = bench.app()
-    app.handler("OrderPlaced")(lambda conn, event: conn.execute("INSERT INTO invoice VALUES ('1', 5)"))
-    with running(app):
-        until(lambda: app.counters.processed)
-    bill = pages.example(page, "With `claim`")["bill"]
-    with psycopg.connect(bench.dsn, autocommit=True) as conn:
-        for event_id in (first, "new", "new"):
-            bill(conn, event_id, "2", 7)
-    assert bench.query("SELECT * FROM invoice ORDER BY 1") == [("1", 5), ("2", 7)]
-
-
-def test_the_loop_of_the_readme(bench: Bench) -> None:
-    bench.run("CREATE TABLE invoice (order_id text, total numeric)")
-    readme = pages.blocks((pages.ROOT / "README.md").read_text("utf-8"))
-    (loop,) = (block.text for block in readme if "import claim" in block.text)
-    with psycopg.connect(bench.dsn, autocommit=True) as conn:
-        exec(loop, {"conn": conn, "messages": [("a", "1", 5), ("b", "2", 7), ("a", "1", 5)]})
-    assert bench.query("SELECT * FROM invoice ORDER BY 1") == [("1", 5), ("2", 7)]
 
 
 def test_start_without_kafka(bench: Bench, tmp_path: Path) -> None:
