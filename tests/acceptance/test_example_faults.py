@@ -117,7 +117,7 @@ def test_a_storm(shop: Shop, tmp_path: Path) -> None:
 
         def _process(self, kafka: dict[str, Any], log: Any) -> subprocess.Popen[bytes]:
             proxy = {"PGHOST": "127.0.0.1", "PGPORT": str(self.cutter.port), "PGSSLMODE": "disable"}
-            environ = shop.environ | proxy | {"STORM_KAFKA": json.dumps(kafka)}
+            environ = shop.environ | proxy | {"STORM_KAFKA": json.dumps(kafka), "RUN_CONSUMER": "1"}
             command = [sys.executable, *shop.example.serve.split()]
             return subprocess.Popen(command, cwd=shop.folder, env=environ, stdout=log, stderr=log)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import re
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -52,6 +54,21 @@ def test_the_guide_shows_the_code_of_the_example(example: str) -> None:
         line.strip() for block in pages.code(f"how-to/{example}", "python") for line in block.splitlines()
     }
     assert shown - {line for path in service_files(example) for line in code_lines(path)} == {""}
+
+
+def test_a_test_client_starts_no_consumer_unless_it_is_asked_to() -> None:
+    program = """
+import os
+from unittest import mock
+from fastapi.testclient import TestClient
+from store.api import api, billing
+
+for expected in (False, True):
+    with mock.patch.object(type(billing), "running") as running, TestClient(api):
+        assert running.called == expected
+    os.environ["RUN_CONSUMER"] = "1"
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT / "examples" / "fastapi", check=True)
 
 
 def answers(client: httpx.Client) -> bool:

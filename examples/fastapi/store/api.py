@@ -1,7 +1,8 @@
-"""The HTTP API. Billing runs in the same process and event loop."""
+"""The HTTP API. Billing runs in a process of its own, or with RUN_CONSUMER=1 in this event loop."""
 
+import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from decimal import Decimal
 from typing import Annotated
 
@@ -16,7 +17,9 @@ from store.models import Invoice, Order, engine, sessions
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    async with billing.running():
+    async with AsyncExitStack() as stack:
+        if os.environ.get("RUN_CONSUMER") == "1":  # never in tests, which would take real events
+            await stack.enter_async_context(billing.running())
         yield
     await engine.dispose()
 
