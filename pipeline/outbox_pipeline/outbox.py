@@ -57,6 +57,7 @@ from outbox_connectors.shared.clients.drivers import (
     transaction_of,
 )
 from outbox_connectors.shared.clients.table_schemas import with_schema
+from outbox_pipeline import memory_outbox
 from outbox_pipeline import sql as statements
 from outbox_pipeline.outbox_table import (
     OutboxTable,
@@ -242,8 +243,8 @@ def add(
     the row, and the driver raises its own error.
     """
     new_event = event(payload, event_id=event_id, occurred_at=occurred_at, **fields)
-    steps = _steps_for_one(new_event, dedup_key, keep, table)
-    transaction = transaction_of(conn, "outbox.add()", allow_autocommit=allow_autocommit, expect_commit=True)
+    steps = _steps_for_one(conn, new_event, dedup_key, keep, table)
+    transaction = transaction_of(conn, "outbox.add()", **_transaction_rules(allow_autocommit))
     return run(transaction, steps)
 
 
@@ -289,9 +290,9 @@ async def add_async(
 ) -> UUID | None:
     """Write one event in the transaction of an asynchronous connection or session; see `add`."""
     new_event = event(payload, event_id=event_id, occurred_at=occurred_at, **fields)
-    steps = _steps_for_one(new_event, dedup_key, keep, table)
+    steps = _steps_for_one(conn, new_event, dedup_key, keep, table)
     transaction = await async_transaction_of(
-        conn, "outbox.add_async()", allow_autocommit=allow_autocommit, expect_commit=True
+        conn, "outbox.add_async()", **_transaction_rules(allow_autocommit)
     )
     return await run_async(transaction, steps)
 
@@ -311,10 +312,8 @@ def add_many(
 
     Raises EventError for the first invalid event. Raises UsageError in the same cases as `add`.
     """
-    steps = _steps_for_many(events, keep, table)
-    transaction = transaction_of(
-        conn, "outbox.add_many()", allow_autocommit=allow_autocommit, expect_commit=True
-    )
+    steps = _steps_for_many(conn, events, keep, table)
+    transaction = transaction_of(conn, "outbox.add_many()", **_transaction_rules(allow_autocommit))
     return run(transaction, steps)
 
 
@@ -328,9 +327,9 @@ async def add_many_async(
     allow_autocommit: bool = False,
 ) -> list[UUID]:
     """Write events in the transaction of an asynchronous connection or session; see `add_many`."""
-    steps = _steps_for_many(events, keep, table)
+    steps = _steps_for_many(conn, events, keep, table)
     transaction = await async_transaction_of(
-        conn, "outbox.add_many_async()", allow_autocommit=allow_autocommit, expect_commit=True
+        conn, "outbox.add_many_async()", **_transaction_rules(allow_autocommit)
     )
     return await run_async(transaction, steps)
 
@@ -388,6 +387,15 @@ def statement(
     return text, tuple(values[name] for name in names)
 
 
+def _transaction_rules(allow_autocommit: bool) -> dict[str, bool]:
+    """Return the options of `transaction_of` for a transaction that writes events."""
+    return {
+        "allow_autocommit": allow_autocommit,
+        "allow_sqlite": memory_outbox.is_started(),
+        "expect_commit": True,
+    }
+
+
 def _in_context(event: OutboxEvent, table: Table) -> OutboxEvent:
     """Fill in what the event leaves open from the current span, and from the event that is being handled."""
     inherited: dict[str, Any] = {}
@@ -440,10 +448,13 @@ def _removal(ids: list[UUID], table: Table) -> _Statement:
     return _composed(statements.get("remove_events"), table), {"ids": ids, "relay_settings": settings}
 
 
-def _steps_for_one(event: OutboxEvent, dedup_key: object, keep: bool, table: Table) -> Steps[UUID | None]:
+def _steps_for_one(
+    conn: object, event: OutboxEvent, dedup_key: object, keep: bool, table: Table
+) -> Steps[UUID | None]:
     """Validate an event at once, and return the steps that write it."""
     table = _located(table)
-    text, values = _insert(_in_context(event, table), table, once=dedup_key is not None)
+    event = _in_context(event, table)
+    text, values = _insert(event, table, once=dedup_key is not None)
     if dedup_key is not None:
         values["key_hash"] = _key_hash(event, dedup_key)
     removal = None if keep else _removal([event.id], table)
@@ -456,6 +467,8 @@ def _steps_for_one(event: OutboxEvent, dedup_key: object, keep: bool, table: Tab
             yield removal
         return event.id
 
+    if memory_outbox.is_started():
+        return memory_outbox.collect_one(conn, event, values.get("key_hash"), steps())
     return steps()
 
 
@@ -471,7 +484,9 @@ def _key_hash(event: OutboxEvent, key: object) -> bytes:
     return hashlib.sha256(scoped.encode(errors="surrogatepass")).digest()
 
 
-def _steps_for_many(events: Iterable[OutboxEvent], keep: bool, table: Table) -> Steps[list[UUID]]:
+def _steps_for_many(
+    conn: object, events: Iterable[OutboxEvent], keep: bool, table: Table
+) -> Steps[list[UUID]]:
     """Validate all events at once, and return the steps that write them."""
     table = _located(table)
     events = [_in_context(event, table) for event in events]
@@ -490,6 +505,8 @@ def _steps_for_many(events: Iterable[OutboxEvent], keep: bool, table: Table) -> 
             yield removal
         return ids
 
+    if memory_outbox.is_started():
+        return memory_outbox.collect_many(conn, events, steps())
     return steps()
 
 

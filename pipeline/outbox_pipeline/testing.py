@@ -4,6 +4,8 @@ place_order(session, total=5)
 (event,) = written(session)
 assert (event.event_type, event.payload) == ("OrderPlaced", {"total": 5})
 assert app.test([event], session).processed == 1
+
+Tests that run on SQLite collect the events in a `MemoryOutbox` instead.
 """
 
 from __future__ import annotations
@@ -29,10 +31,11 @@ from outbox_connectors.shared.clients.drivers import (
     transaction_of,
 )
 from outbox_pipeline import sql as statements
+from outbox_pipeline.memory_outbox import MemoryOutbox
 from outbox_pipeline.outbox import DEFAULT_TABLE
 from outbox_pipeline.outbox_table import name_parts
 
-__all__ = ["written", "written_async"]
+__all__ = ["MemoryOutbox", "written", "written_async"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -2,6 +2,8 @@
 
 The operations work with every PostgreSQL driver and offline (`alembic upgrade --sql`). They have no
 counterpart for `downgrade`: the tables hold events that may be undelivered, and the ids of handled ones.
+
+On SQLite they do nothing, so that tests can run the application's migrations there.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ NameFilter = Callable[[str | None, str, Mapping[Any, str | None]], bool]
 def create_outbox(definition: str | os.PathLike[str] = "outbox.yaml") -> None:
     """Create what is missing of the outbox that the definition file describes, and of the tables beside it.
 
-    Raises DefinitionError if the file cannot be read, and UsageError on another database than PostgreSQL.
+    Raises DefinitionError if the file cannot be read, and UsageError on a database such as MySQL.
     """
     _execute(ddl.outbox_script(loading.load(Path(definition), os.environ)))
 
@@ -34,7 +36,7 @@ def create_outbox(definition: str | os.PathLike[str] = "outbox.yaml") -> None:
 def create_inbox(table: str = DEFAULT_TABLE, *, webhooks: bool = False) -> None:
     """Create what is missing of the tables of Consumer and DurableInbox, and optionally of Webhooks.
 
-    Raises UsageError on another database than PostgreSQL.
+    Raises UsageError on a database such as MySQL.
     """
     _execute(inbox_script(table, webhooks=webhooks))
 
@@ -63,6 +65,8 @@ include_name: NameFilter = name_filter()
 
 def _execute(script: str) -> None:
     dialect = op.get_context().dialect.name
+    if dialect == "sqlite":
+        return
     if dialect != "postgresql":
         raise UsageError(
             f"outbox and inbox need PostgreSQL, not {dialect}", remedy="migrate a PostgreSQL database"

@@ -22,8 +22,9 @@ from outbox_connectors.errors import UsageError
 from outbox_consumers import claim
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox
+from outbox_pipeline.frameworks import ddl
 from outbox_pipeline.provision import tables
-from outbox_pipeline.testing import written
+from outbox_pipeline.testing import MemoryOutbox, written
 from support import pages
 from support.waiting import PATIENCE_SECONDS
 
@@ -197,3 +198,16 @@ def test_written_events_are_those_that_were_added(database: Database, kind: Payl
     with psycopg.connect(database.conninfo, options="-c TimeZone=Asia/Tokyo") as conn:
         outbox.add_many(conn, added)
         assert written(conn) == added
+
+
+def test_on_postgresql_a_memory_outbox_has_just_what_the_table_has(database: Database) -> None:
+    order: dict[str, Any] = {"aggregate_type": "order", "aggregate_id": 42, "event_type": "OrderPlaced"}
+    with psycopg.connect(database.conninfo) as conn, MemoryOutbox() as memory:
+        conn.execute(ddl.outbox_script(DEFINITION).encode())
+        for _ in range(2):
+            outbox.add(conn, {"customer": uuid7()}, **order, headers={"tenant": 1}, dedup_key="request")
+        outbox.add(conn, outbox.JsonText("[1]"), **order, headers={}, correlation_id="")
+        outbox.add_many(conn, [outbox.event(None, **order, causation_id="cause")])
+
+        assert len(memory.events) == 3
+        assert memory.events == written(conn)

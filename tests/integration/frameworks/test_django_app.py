@@ -54,6 +54,7 @@ class Project:
         databases = {
             "default": default,
             "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+            "dummy": {"ENGINE": "django.db.backends.dummy"},
         }
         apps = ["django.contrib.contenttypes", "outbox_pipeline.frameworks.django"]
         text = f"INSTALLED_APPS = {apps}\nDATABASES = {databases}\nOUTBOX = {setting}\n"
@@ -125,7 +126,7 @@ def test_system_checks_name_each_mistake(project: Project) -> None:
         ({"CONSUMER": []}, "E001 settings.OUTBOX: unknown key 'CONSUMER'; did you mean"),
         ({"CONSUMERS": "billing:app"}, "E001 settings.OUTBOX: CONSUMERS cannot be 'billing:app'"),
         ({"DATABASE": "main"}, "E001 settings.OUTBOX: DATABASES has no alias 'main'"),
-        ({"DATABASE": "other"}, "E002 DATABASES['other']: outbox and inbox need PostgreSQL, not SQLite"),
+        ({"DATABASE": "dummy"}, "E002 DATABASES['dummy']: outbox and inbox need PostgreSQL, not unknown"),
         ({"DEFINITION": "absent.yaml"}, "E003 absent.yaml: no such file"),
         (
             {"CONSUMERS": ["billing:ap"]},

@@ -239,6 +239,13 @@ def test_autogenerate_proposes_only_the_applications_own_changes(
 
 
 def test_alembic_refuses_another_kind_of_database() -> None:
-    context = MigrationContext.configure(dialect_name="sqlite", opts={"as_sql": True})
-    with Operations.context(context), pytest.raises(UsageError, match="need PostgreSQL, not sqlite"):
+    context = MigrationContext.configure(dialect_name="mysql", opts={"as_sql": True})
+    with Operations.context(context), pytest.raises(UsageError, match="need PostgreSQL, not mysql"):
         alembic.create_inbox()
+
+
+def test_alembic_creates_nothing_on_sqlite() -> None:
+    options = {"as_sql": True, "output_buffer": (printed := StringIO())}
+    with Operations.context(MigrationContext.configure(dialect_name="sqlite", opts=options)):
+        alembic.create_inbox()
+    assert printed.getvalue() == ""

@@ -37,9 +37,9 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[c
     try:
         setting = settings.read()
         code = "E002"
-        tables.require_postgresql(connections[setting.database])
+        takes_tables = tables.takes_tables(connections[setting.database])
         code = "E003"
-        if databases:
+        if databases and takes_tables:
             setting.load_definition()
         code = "E004"
         for reference in setting.consumers:

@@ -62,15 +62,22 @@ def require_postgresql(connection: BaseDatabaseWrapper) -> None:
         raise UsageError(
             f"outbox and inbox need PostgreSQL, not {connection.display_name}",
             where=f"DATABASES[{connection.alias!r}]",
-            remedy='use PostgreSQL, in tests too, or name another alias in OUTBOX["DATABASE"]',
+            remedy='use PostgreSQL, or name another alias in OUTBOX["DATABASE"]',
         )
+
+
+def takes_tables(connection: BaseDatabaseWrapper) -> bool:
+    """Return True on PostgreSQL, and False on SQLite, where tests may run. Raises UsageError elsewhere."""
+    if connection.vendor == "sqlite":
+        return False
+    require_postgresql(connection)
+    return True
 
 
 def _scripts(connection: BaseDatabaseWrapper) -> Iterator[str]:
     setting = settings.read()
-    if connection.alias != setting.database:
+    if connection.alias != setting.database or not takes_tables(connection):
         return
-    require_postgresql(connection)
     if definition := setting.load_definition():
         yield ddl.outbox_script(definition)
     if setting.inbox is not None:

@@ -1,7 +1,7 @@
 """Run our statements in the application's own transaction, whatever driver or ORM holds it.
 
 Each driver has one adapter module, which is imported when its connection is first seen. An adapter has
-`join(held)`, `join_async(held)` or both.
+`join(held)`, `join_async(held)` or both. That of an ORM also has `vendor_of(held)`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from outbox_connectors.shared.clients.drivers.protocol import (
     Rows,
     Steps,
     UserTransaction,
+    not_postgresql,
     run,
     run_async,
     sqlstate_of,
@@ -43,6 +44,7 @@ __all__ = [
     "run_async",
     "sqlstate_of",
     "transaction_of",
+    "vendor_of",
 ]
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -76,17 +78,24 @@ _KINDS: Final = {
 
 
 def transaction_of(
-    held: object, caller: str, *, allow_autocommit: bool = False, expect_commit: bool = False
+    held: object,
+    caller: str,
+    *,
+    allow_autocommit: bool = False,
+    allow_sqlite: bool = False,
+    expect_commit: bool = False,
 ) -> UserTransaction:
     """Return the transaction of a connection or session, after flushing the ORM's pending changes.
 
     The result is valid until that transaction ends. `caller`, such as "claim()", is named in errors. Raises
     UsageError if `held` is of another kind, asynchronous, closed, not on PostgreSQL or, unless
     `allow_autocommit` is set, in autocommit mode outside a transaction. With `expect_commit`, a SQLAlchemy
-    session logs a warning if it is closed with neither a commit nor a rollback.
+    session logs a warning if it is closed with neither a commit nor a rollback. With `allow_sqlite`, an ORM
+    on SQLite is accepted too, but none of our statements can be executed there.
     """
     kind = _kind_of(held, caller, asynchronous=False)
     try:
+        _check_vendor(held, allow_sqlite)
         transaction: UserTransaction = _adapter(kind.adapter).join(held)
     except UsageError as error:
         error.where = caller
@@ -99,11 +108,17 @@ def transaction_of(
 
 
 async def async_transaction_of(
-    held: object, caller: str, *, allow_autocommit: bool = False, expect_commit: bool = False
+    held: object,
+    caller: str,
+    *,
+    allow_autocommit: bool = False,
+    allow_sqlite: bool = False,
+    expect_commit: bool = False,
 ) -> AsyncUserTransaction:
     """Return the transaction of an asynchronous connection or session; see `transaction_of`."""
     kind = _kind_of(held, caller, asynchronous=True)
     try:
+        _check_vendor(held, allow_sqlite)
         transaction: AsyncUserTransaction = await _adapter(kind.adapter).join_async(held)
     except UsageError as error:
         error.where = caller
@@ -113,6 +128,21 @@ async def async_transaction_of(
     if expect_commit and kind.adapter == "sqlalchemy" and not transaction.autocommit:
         _adapter(kind.adapter).expect_commit(held, caller)
     return transaction
+
+
+def vendor_of(held: object) -> str:
+    """Return the kind of database behind a connection or session, such as "postgresql" or "sqlite"."""
+    cls: type = held.__class__
+    kind = _known(cls)
+    if kind is not None and kind.adapter in ("django", "sqlalchemy"):
+        return str(_adapter(kind.adapter).vendor_of(held))
+    return "postgresql"
+
+
+def _check_vendor(held: object, allow_sqlite: bool) -> None:
+    vendor = vendor_of(held)
+    if vendor != "postgresql" and not (allow_sqlite and vendor == "sqlite"):
+        raise not_postgresql(vendor)
 
 
 def must_be_awaited(function: F) -> F:

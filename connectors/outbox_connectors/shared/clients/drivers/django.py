@@ -9,7 +9,6 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from outbox_connectors.shared.clients.drivers.protocol import (
     Rows,
     Values,
-    not_postgresql,
     plain_rows,
     pyformat,
 )
@@ -36,8 +35,11 @@ class DjangoAdapter:
             return plain_rows(cursor.fetchall()) if cursor.description else []
 
 
+def vendor_of(held: BaseDatabaseWrapper) -> str:
+    """Return the kind of database, without connecting to it."""
+    return held.vendor
+
+
 def join(held: BaseDatabaseWrapper) -> DjangoAdapter:
     """Adapt a connection. Django has no pending changes to flush."""
-    if held.vendor != "postgresql":
-        raise not_postgresql(held.vendor)
     return DjangoAdapter(held)

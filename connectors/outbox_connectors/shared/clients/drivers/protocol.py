@@ -129,7 +129,10 @@ def closed() -> UsageError:
 
 def not_postgresql(database: str) -> UsageError:
     """Return the error for an ORM that is connected to another kind of database."""
-    return UsageError(f"the database is {database}, not PostgreSQL", remedy="use PostgreSQL, in tests too")
+    remedy = "use PostgreSQL"
+    if database == "sqlite":
+        remedy += "; a test that only writes events can collect them in outbox_pipeline.testing.MemoryOutbox"
+    return UsageError(f"the database is {database}, not PostgreSQL", remedy=remedy)
 
 
 _UUID_OID: Final = 2950

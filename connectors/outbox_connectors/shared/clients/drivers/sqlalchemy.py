@@ -24,7 +24,6 @@ from outbox_connectors.shared.clients.drivers.protocol import (
     Rows,
     Values,
     closed,
-    not_postgresql,
     numbered,
     plain_rows,
     pyformat,
@@ -50,6 +49,10 @@ class _Blocking:
     @property
     def autocommit(self) -> bool:
         pooled: Any = self.connection.connection
+        if self.connection.dialect.name == "sqlite":
+            sqlite = pooled.driver_connection
+            return sqlite.isolation_level is None and not sqlite.in_transaction
+
         if not pooled.dbapi_connection.autocommit:
             return False
         raw = pooled.driver_connection  # it may have executed a BEGIN of its own
@@ -193,16 +196,22 @@ def _warn_if_undecided(session: Session, transaction: SessionTransaction) -> Non
         )
 
 
-def _connection_of(session: Session) -> Connection:
+def vendor_of(held: Any) -> str:
+    """Return the kind of database of any connection or session."""
+    held = held() if callable(held) else held
     try:
-        bind = session.get_bind()
+        # An AsyncSession is asked itself: in a handler, its synchronous session would connect.
+        bind = held.get_bind() if hasattr(held, "get_bind") else held
     except UnboundExecutionError:
         raise UsageError(
             "the session has no engine, or one for each model",
             remedy='flush it, and pass session.connection(bind_arguments={"mapper": YourModel})',
         ) from None
-    if bind.dialect.name != "postgresql":
-        raise not_postgresql(bind.dialect.name)
+    return str(bind.engine.dialect.name)
+
+
+def _connection_of(session: Session) -> Connection:
+    bind = session.get_bind()
     # A closed session looks like a new one. It would begin a transaction here that nobody commits.
     if not session.in_transaction() and not (isinstance(bind, Connection) and bind.in_transaction()):
         raise UsageError(
@@ -214,9 +223,7 @@ def _connection_of(session: Session) -> Connection:
 
 def _checked(connection: Connection) -> _Blocking:
     dialect = connection.dialect
-    if dialect.name != "postgresql":
-        raise not_postgresql(dialect.name)
-    if dialect.driver not in ("psycopg", "psycopg2", "asyncpg"):
+    if dialect.name == "postgresql" and dialect.driver not in ("psycopg", "psycopg2", "asyncpg"):
         raise UsageError(
             f"the driver {dialect.driver} is not supported", remedy="use psycopg, psycopg2 or asyncpg"
         )
