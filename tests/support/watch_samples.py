@@ -22,6 +22,7 @@ from outbox_pipeline.watch.sources.sample import (
     ServerSample,
     ServerSettings,
     StoredPublisher,
+    TableStatistics,
     TaskSample,
     WatchedNames,
 )
@@ -130,6 +131,7 @@ POSTGRES = PostgresSample(
     outbox=OUTBOX,
     publication=PUBLICATION,
     heartbeat_senders=0,
+    counts={1: TableStatistics(5000, since_analyze=5000)},
 )
 RELAY = RelaySample(
     stored=StoredPublisher("relay", Why.SWITCH_TO_RELAY, NOW - 3600),
@@ -203,11 +205,13 @@ def with_sender(sample: Sample, **changes: Any) -> Sample:
     return with_slot(sample, sender=replace(postgres_of(sample).slots[0].sender or SENDER, **changes))
 
 
-def with_outbox(sample: Sample, **changes: Any) -> Sample:
-    """Change the outbox table's statistics."""
+def with_outbox(sample: Sample, *, rolled_back: int = 0, **changes: Any) -> Sample:
+    """Change the outbox table's statistics. Of the rows that were `inserted`, some were `rolled_back`."""
     outbox = postgres_of(sample).outbox
     assert outbox is not None
-    return with_postgres(sample, outbox=replace(outbox, **changes))
+    outbox = replace(outbox, **changes)
+    counts = {1: TableStatistics(outbox.inserted, since_analyze=outbox.inserted - rolled_back)}
+    return with_postgres(sample, outbox=outbox, counts=counts)
 
 
 def with_connect(sample: Sample, **changes: Any) -> Sample:

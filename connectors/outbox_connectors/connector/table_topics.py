@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from outbox_connectors.connector.config_view import View, matches, replaced, understands_filters
+from outbox_connectors.connector.record_format import ROUTER
 
 INSERT, UPDATE, DELETE = "c", "u", "d"  # as in skipped.operations
 
@@ -61,6 +62,7 @@ class TableTopics:
     tombstones: bool  # a delete is known to become two records
     unknown: str  # why records may be dropped or go elsewhere; empty if they cannot
     heartbeat_topic: str  # of Debezium's own heartbeats; empty if it sends none, or if the name is not known
+    may_drop: bool  # even one of `operations` may rightly become no record
 
     def topic_of(self, table: str) -> str | None:
         """Return the topic for changes that are sent as `schema.table`; None if a route is not understood."""
@@ -82,6 +84,8 @@ def table_topics(config: Mapping[str, str]) -> TableTopics:
         operations.discard(UPDATE)
     if _UNWRAP in kinds.values():
         operations.discard(DELETE)
+    if view.routers:
+        operations &= {INSERT}
     delimiter = view.get("topic.delimiter") or "."
     routers = ((alias, _ROUTERS[kind]) for alias, kind in kinds.items() if kind in _ROUTERS)
     routes = tuple((view.option(alias, old), view.option(alias, new)) for alias, (old, new) in routers)
@@ -94,7 +98,16 @@ def table_topics(config: Mapping[str, str]) -> TableTopics:
         tombstones=not kinds and view.true("tombstones.on.delete", default=True),
         unknown=unknown,
         heartbeat_topic="" if unknown else _heartbeat_topic(view, routes),
+        may_drop=_may_drop(view, kinds),
     )
+
+
+def _may_drop(view: View, kinds: Mapping[str, str]) -> bool:
+    if not understands_filters(view.config):
+        return True
+    if any(key.startswith(("transforms", "skip", "publication.")) for key in view.references):
+        return True
+    return not set(kinds.values()) <= {*_RESHAPING, *_ROUTERS, ROUTER}
 
 
 def _heartbeat_topic(view: View, routes: tuple[tuple[str, str], ...]) -> str:

@@ -255,7 +255,7 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
         step = NextStep("create it for the captured tables; changes made without it need a new snapshot")
         yield Finding("publication_missing", Severity.CRITICAL, cause, step, _SOURCE, kind=FindingKind.STOPS)
         return
-    if absent := _unpublished(live, view):
+    if absent := _unpublished(live):
         # Publishing a table without a replica identity would make its UPDATEs fail.
         lacking = [leaf for one in absent for leaf in _leaves(live, one) if not leaf.has_identity]
         add = f"{_alter(live)} ADD TABLE {', '.join(one.quoted for one in absent)}"
@@ -280,13 +280,11 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
         yield Finding("not_included", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.SLOW)
 
 
-def _unpublished(live: CapturedTables, view: View) -> list[SourceTable]:
-    """List some tables that the connector asks for in vain. Without a list, the publication is the filter."""
-    listed = view.get("table.include.list") not in ("", ".*") or view.get("schema.include.list")
-    if not listed and view.get("publication.autocreate.mode") != "filtered":
-        return []
+def _unpublished(live: CapturedTables) -> list[SourceTable]:
+    """List some tables that the connector asks for in vain."""
+    lacking = [table for table in live.tables if table.holds_rows and not table.published]
     incomplete = {
-        name for one in live.tables if one.holds_rows and not one.published for name in (one.name, one.root)
+        name for table in lacking if not live.is_left_out(table) for name in (table.name, table.root)
     }
     absent = [one for one in live.tables if one.name in incomplete and not one.name.endswith(OF_POSTGIS)]
     absent = [one for one in absent if passes_filters(live.config, one.name)]
@@ -299,6 +297,7 @@ def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
     """Report unlogged tables that a list includes. One that it does not name may be unlogged on purpose."""
     entries = view.names("table.include.list")
     wanted = [one for one in live.unlogged if one.holds_rows and live.is_wanted(one)]
+    wanted = [table for table in wanted if not live.is_left_out(table)]
     if not wanted or not (entries or view.get("schema.include.list")):
         return
     cause = f"the connector asks for {_names(wanted)}, but an unlogged table sends no change"
@@ -306,10 +305,7 @@ def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
         "run ALTER TABLE ... SET LOGGED, which rewrites it, and take a snapshot; or let the connector's "
         "lists leave it out"
     )
-    by_name = ",".join(entry for entry in entries if "*" not in entry and "+" not in entry)
-    if named := [
-        one for one in wanted if by_name and passes_filters({"table.include.list": by_name}, one.name)
-    ]:
+    if named := [table for table in wanted if live.is_named(table)]:
         yield _losing("unlogged_table", cause, step, named)
     else:
         kind = FindingKind.LOSES_EVENTS

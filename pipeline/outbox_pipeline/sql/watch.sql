@@ -154,7 +154,6 @@ totals AS (
     SELECT
         sum(pg_stat_get_tuples_inserted(oid)) AS inserted, sum(pg_stat_get_tuples_deleted(oid)) AS deleted,
         sum(pg_stat_get_live_tuples(oid)) AS live, sum(pg_stat_get_dead_tuples(oid)) AS dead,
-        sum(pg_stat_get_mod_since_analyze(oid)) AS since_analyze,
         max(pg_stat_get_last_autovacuum_time(oid)) AS autovacuum_at,
         sum(relpages) AS pages, sum(greatest(reltuples, 0)) AS tuples
     FROM tree
@@ -202,7 +201,6 @@ SELECT jsonb_build_object(
         SELECT jsonb_build_object(
             'inserted', coalesce(t.inserted, 0),
             'deleted', coalesce(t.deleted, 0),
-            'since_analyze', coalesce(t.since_analyze, 0),
             'live', coalesce(t.live, 0),
             'dead', coalesce(t.dead, 0),
             'autovacuum_seconds', extract(epoch FROM clock_timestamp() - t.autovacuum_at),

@@ -168,7 +168,7 @@ def _in_order(facts: Facts) -> Finding:
     flow.append(waiting)
     if facts.sample.canary_seconds is not None:
         flow.append(f"heartbeat arrives in {facts.sample.canary_seconds * 1000:.0f} ms")
-    quiet = facts.confirmed_still >= facts.thresholds.idle and not facts.waiting.count
+    quiet = facts.confirmed_still >= facts.thresholds.idle and not facts.waiting.written
     idle = f"nothing was written to the outbox for {duration(facts.confirmed_still)}; {waiting}"
     return delivery.in_order(facts, ", ".join(flow), idle if quiet else None)
 
@@ -185,6 +185,11 @@ def _notes(facts: Facts) -> Iterator[str]:
         yield (
             f"it was not checked whether another connector reads slot {facts.names.slot}: "
             "Kafka Connect does not show its other connectors to this user"
+        )
+    if facts.kafka is not None and facts.kafka.foreign_topics is None and not sample.unreachable:
+        yield (
+            "the growth of the topics is not checked: any topic fits the route, and neither Kafka Connect "
+            "nor kafka.aggregates names those of this outbox"
         )
     if facts.connect is not None and facts.connect.too_old:
         yield facts.connect.too_old

@@ -19,7 +19,8 @@ from outbox_pipeline.provision.captured_table import missing_heartbeat
 from outbox_pipeline.servers.postgres.captured_tables import CapturedTables, SourceTable
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past import history
-from outbox_pipeline.watch.past.arrivals import committed_rows, compared, scope_of, written_off
+from outbox_pipeline.watch.past.arrivals import compared, scope_of, written_off
+from outbox_pipeline.watch.past.expected_changes import committed_rows
 from outbox_pipeline.watch.past.gap_files import GapFiles
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.sources.asked_tables import listing_of

@@ -53,7 +53,12 @@ ONE_SCHEMA = {"schema.include.list": "shop"}
 @pytest.mark.parametrize(
     ("live", "expected"),
     [
-        (captured(ONE_SCHEMA, ORDERS, UNPUBLISHED), {"not_published": ("shop.items",)}),
+        (captured(ONE_SCHEMA, ORDERS, UNPUBLISHED), {}),
+        (captured({"table.include.list": "shop.*"}, ORDERS, UNPUBLISHED), {}),
+        (
+            captured({"table.include.list": "shop.(orders|items)"}, ORDERS, UNPUBLISHED),
+            {"not_published": ("shop.items",)},
+        ),
         (
             captured({"publication.autocreate.mode": "filtered"}, UNPUBLISHED),
             {"not_published": ("shop.items",)},
@@ -65,7 +70,8 @@ ONE_SCHEMA = {"schema.include.list": "shop"}
             captured({"table.include.list": "shop.items"}, unlogged=(UNPUBLISHED,)),
             {"unlogged_table": ("shop.items",)},
         ),
-        (captured(ONE_SCHEMA, ORDERS, unlogged=(UNPUBLISHED,)), {"unlogged_table": ()}),
+        (captured(ONE_SCHEMA, ORDERS, unlogged=(UNPUBLISHED,)), {}),
+        (captured(ONE_SCHEMA, ORDERS, unlogged=(UNPUBLISHED,), all_tables=True), {"unlogged_table": ()}),
         (captured({}, ORDERS, unlogged=(UNPUBLISHED,)), {}),
         (captured({}, UNPUBLISHED), {"nothing_captured": ()}),
         (captured({}, ORDERS, UNPUBLISHED), {}),  # the publication is the filter

@@ -249,7 +249,7 @@ def test_rows_that_an_idle_session_reports_ten_seconds_late_are_not_waiting() ->
 
 def test_a_row_that_was_rolled_back_is_not_waiting() -> None:
     def statistics(second: int) -> dict[str, int]:
-        return {"inserted": 5000 + (second >= 40) + (second >= 200), "since_analyze": second >= 200}
+        return {"inserted": 5000 + (second >= 40) + (second >= 200), "rolled_back": second >= 40}
 
     assert verdicts_of(quiet_but_for(statistics)).index("kafka_not_acking") * 2 == 200 + Thresholds().stuck
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Final
 
 import psycopg
 
-from outbox_connectors.connector.config_view import passes_filters
+from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.findings import Finding
 from outbox_pipeline.servers.postgres import catalog, read_rows
 from outbox_pipeline.servers.postgres.positions import publication_of
@@ -61,10 +62,32 @@ class CapturedTables:
         """Return whether the connector's filters accept the name under which the table's changes are sent."""
         return passes_filters(self.config, table.root if self.via_root else table.name)
 
+    def is_named(self, table: SourceTable) -> bool:
+        """Return whether table.include.list has the name of the table or its root, and not just a pattern."""
+        names = _without_patterns(self.config.get("table.include.list", ""))
+        by_name = {"table.include.list": names}
+        return bool(names) and (passes_filters(by_name, table.name) or passes_filters(by_name, table.root))
+
+    def is_left_out(self, table: SourceTable) -> bool:
+        """Return whether a hand-made publication leaves out a table that the connector does not name.
+
+        That is a usual way to choose the tables of a schema, and no fault.
+        """
+        if self.is_sent(table) or self.all_tables or not self.publication_exists:
+            return False
+        is_hand_made = self.config.get("publication.autocreate.mode", "").strip() != "filtered"
+        return is_hand_made and not self.is_named(table)
+
     @property
     def captured(self) -> list[SourceTable]:
         """The tables, partitions in place of their root, whose changes become records."""
         return [one for one in self.tables if one.holds_rows and self.is_sent(one) and self.is_wanted(one)]
+
+
+@lru_cache(maxsize=16)  # a list may have thousands of entries, and is needed for each table
+def _without_patterns(include_list: str) -> str:
+    entries = View({"table.include.list": include_list}).names("table.include.list")
+    return ",".join(entry for entry in entries if "*" not in entry and "+" not in entry)
 
 
 @dataclass(frozen=True, slots=True)

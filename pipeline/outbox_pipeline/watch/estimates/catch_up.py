@@ -38,8 +38,8 @@ def by_rows(
     """Estimate how many seconds the connector needs to catch up, based on row counts.
 
     The estimate is the number of outbox rows not yet in Kafka, divided by `produced_rate` (records per
-    second). It may be too high, because rolled-back inserts are counted as rows. If all rows are
-    already in Kafka, the result is 0 if the slot advanced recently (`fresh`), and None otherwise.
+    second). If all rows are already in Kafka, the result is 0 if the slot advanced recently (`fresh`), and
+    None otherwise.
 
     `unconfirmed` is the number of WAL bytes written since the slot's confirmed position. `rows` is the number
     of outbox inserts since that position. If the inserts cannot account for that much WAL, the backlog
@@ -47,9 +47,9 @@ def by_rows(
     """
     if not unconfirmed or not rows or unconfirmed > rows * ROW_BYTES:
         return None
-    missing = [p.inserted - p.produced for p in points if p.inserted is not None and p.produced is not None]
+    missing = [p.expected - p.produced for p in points if p.expected is not None and p.produced is not None]
     present = points[-1]
-    if len(missing) < 2 or present.inserted is None or present.produced is None:
+    if len(missing) < 2 or present.expected is None or present.produced is None:
         return None
     waiting = missing[-1] - min(missing)
     if waiting <= 0:

@@ -15,7 +15,7 @@ from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.estimates.pins import left_of, other_slot, pin_of, stalled_seconds
 from outbox_pipeline.watch.estimates.waiting_rows import WaitingRows, waiting_rows
 from outbox_pipeline.watch.past.arrivals import Arrivals
-from outbox_pipeline.watch.past.history import History, comparable
+from outbox_pipeline.watch.past.history import History, comparable, since_replacement
 from outbox_pipeline.watch.past.points import GroupPoint, Point, lags
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
@@ -68,7 +68,8 @@ class Facts:
     sample: Sample
     thresholds: Thresholds
     points: tuple[Point, ...]  # since the last discontinuity (such as a failover), current point last
-    sample_past: tuple[Point, ...]  # every earlier point, including those before a discontinuity
+    sample_past: tuple[Point, ...]  # every earlier point of this server, also from before a discontinuity
+    whole_past: tuple[Point, ...]  # including those of a server that this one has replaced
     notes: tuple[str, ...]
     slot: Slot | None
     sender: Sender | None
@@ -118,6 +119,16 @@ class Facts:
     def past(self) -> tuple[Point, ...]:
         """The history of the pipeline's measurements, oldest first, without the current one."""
         return self.points[:-1]
+
+    @property
+    def records_arrive(self) -> bool:
+        """Whether the connector's own topics have grown so recently that the slot need not show it yet."""
+        if self.names.shard is not None:  # the records may be those of another shard
+            return False
+
+        known = [(point.at, point.produced) for point in self.points if point.produced is not None]
+        recently = self.sample.at - self.thresholds.stuck
+        return any(at >= recently and after > before for (at, before), (_, after) in pairwise(known))
 
     @property
     def is_copy(self) -> bool:
@@ -174,9 +185,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     still_from = unchanged_since(points, lambda p: p.confirmed)
     flush_lag = _flush_lag(points, still_from, sender)
     offset_moved_at = _offset_moved_at(points, still_from)
-    waiting = WaitingRows()
-    if still_from is not None:
-        waiting = waiting_rows(points, offset_moved_at or still_from.at, flush_lag, thresholds)
+    waiting = _waiting(sample, points, still_from, flush_lag, thresholds)
     confirmed_still = sample.at - still_from.at if still_from else 0.0
     reserve = forecasts(history.buckets, points, sample, slot) if slot and postgres else ()
     wal_rate, drain_rate = rate(points, lambda p: p.wal), rate(points, lambda p: p.confirmed)
@@ -190,13 +199,14 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     produced, fresh = rate(points, lambda p: p.produced), confirmed_still < thresholds.stuck
     eta = catch_up.catch_up_seconds(
         catch_up.by_positions(undelivered, drain_rate, wal_rate),
-        catch_up.by_rows(points, unconfirmed, waiting.count, produced, fresh=fresh),
+        catch_up.by_rows(points, unconfirmed, waiting.written, produced, fresh=fresh),
     )
     return Facts(
         sample=sample,
         thresholds=thresholds,
         points=points,
-        sample_past=tuple(past),
+        sample_past=since_replacement(history.points)[:-1],
+        whole_past=tuple(past),
         notes=notes,
         slot=slot,
         sender=sender,
@@ -222,6 +232,21 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         reserve=reserve,
         arrivals=history.arrivals,
     )
+
+
+def _waiting(
+    sample: Sample,
+    points: Sequence[Point],
+    still_from: Point | None,
+    flush_lag: float | None,
+    thresholds: Thresholds,
+) -> WaitingRows:
+    if still_from is None:
+        return WaitingRows()
+
+    progress_at = _offset_moved_at(points, still_from) or still_from.at
+    in_flight = sample.reconciliation is not None and sample.reconciliation.in_flight > 0
+    return waiting_rows(points, progress_at, flush_lag, thresholds, in_flight=in_flight)
 
 
 def _has_heartbeat_sender(point: Point) -> bool | None:

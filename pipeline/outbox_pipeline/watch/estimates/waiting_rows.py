@@ -1,14 +1,14 @@
 """Estimate from the tables' statistics whether rows wait for the connector, and for how long. No I/O.
 
-The statistics mislead in two ways. They also count rows that were rolled back. And they come late: up to a
-second, or ten if the session has gone idle (pgstat.c), so a row may be counted after it was delivered.
+The statistics come late: by up to a second, or ten if the session has gone idle (pgstat.c). So a row may be
+counted after it was delivered.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import takewhile
 
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.thresholds import Thresholds
@@ -19,41 +19,55 @@ LONGEST_DELAY_SECONDS = 12.0
 
 @dataclass(frozen=True, slots=True)
 class WaitingRows:
-    """The rows that were committed since the connector last made progress."""
+    """The changes since the connector's last progress that should have a record, and have none yet."""
 
     count: int | None = None  # None: not known yet
     seconds: float = 0.0  # since the first of them was seen
     flush_lag: float = 0.0  # the server's, if it tells how long rows have waited before the first sample
+    written: int = 0  # all such changes, including those whose records have arrived
 
 
 def waiting_rows(
-    points: Sequence[Point], progress_at: float, flush_lag: float | None, thresholds: Thresholds
+    points: Sequence[Point],
+    progress_at: float,
+    flush_lag: float | None,
+    thresholds: Thresholds,
+    *,
+    in_flight: bool,
 ) -> WaitingRows:
     """Count the rows since `progress_at`, the time of the sample in which slot or stored offset last moved.
 
-    `flush_lag` is None if the slot was seen to move.
+    `flush_lag` is None if the slot was seen to move. Records that have arrived since then are subtracted,
+    unless a comparison by ids has found events `in_flight`.
     """
     present = points[-1]
     delay = min(LONGEST_DELAY_SECONDS, thresholds.stuck / 4)
-    counted = [point for point in points if point.at >= progress_at and point.inserted is not None]
+    counted = [point for point in points if point.at >= progress_at and point.expected is not None]
+    produced = None
+    if not in_flight and present.produced is not None:
+        produced = next((point.produced for point in counted if point.produced is not None), None)
+
     if flush_lag is None or flush_lag - (present.at - progress_at) < max(delay, USUAL_DELAY_SECONDS):
         counted = [point for point in counted if point.at >= progress_at + USUAL_DELAY_SECONDS]
         unsettled = sum(point.at <= progress_at + delay for point in counted)
         counted = counted[max(0, unsettled - 1) :]
-    if not counted or present.inserted is None:
+    if not counted or present.expected is None:
         return WaitingRows()
-    rises = [(after.at, rows) for before, after in pairwise(counted) if (rows := _committed(before, after))]
-    if not rises:
-        return WaitingRows(0)
-    first_at = rises[0][0]
+
+    def without_record(point: Point) -> int:
+        rows = (point.expected or 0) - (counted[0].expected or 0)
+        if produced is None or point.produced is None:
+            return rows
+        return rows - max(0, point.produced - produced)
+
+    written = present.expected - (counted[0].expected or 0)
+    behind = list(takewhile(lambda point: without_record(point) > 0, reversed(counted)))
+    if not behind:
+        return WaitingRows(0, written=written)
+
+    first_at = behind[-1].at
     # The lag also grows while the tables are quiet, since Debezium confirms a commit only with the next one.
     was_quiet = first_at - counted[0].at > LONGEST_DELAY_SECONDS
     kafka_accepts = len({point.produced for point in counted} - {None}) > 1
     lag = 0.0 if was_quiet or kafka_accepts else flush_lag or 0.0
-    return WaitingRows(sum(rows for _, rows in rises), present.at - first_at, lag)
-
-
-def _committed(before: Point, after: Point) -> int:
-    if before.since_analyze is not None and before.since_analyze == after.since_analyze:
-        return 0
-    return max(0, (after.inserted or 0) - (before.inserted or 0))
+    return WaitingRows(without_record(present), present.at - first_at, lag, written)

@@ -16,8 +16,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from outbox_connectors.connector.table_topics import DELETE, INSERT, UPDATE
+from outbox_connectors.connector.table_topics import INSERT
 from outbox_pipeline.servers.state.scope import LossKind, ScopePart
+from outbox_pipeline.watch.past.expected_changes import committed_rows
 from outbox_pipeline.watch.past.tally import Tally, lost_rows, with_due_rows
 from outbox_pipeline.watch.sources.sample import (
     AskedTable,
@@ -82,33 +83,6 @@ class _Topics:
     ends: Mapping[str, int]
     recent: Mapping[str, int]  # those whose rows may not have been counted yet
     unknown: Mapping[str, str]  # why the growth of a topic cannot be seen
-
-
-def committed_rows(before: TableStatistics, after: TableStatistics, operations: str) -> int | None:
-    """Return a lower bound on the committed changes of these kinds; None if it cannot be told from none.
-
-    Only `since_analyze` and `live` leave out what was rolled back. ANALYZE sets the first to zero and
-    estimates the second anew, so `live` is believed only if it has grown just as the other counters have.
-    """
-    tried = {
-        INSERT: after.inserted - before.inserted,
-        UPDATE: after.updated - before.updated,
-        DELETE: after.deleted - before.deleted,
-    }
-    if min(tried.values()) < 0:  # the statistics were reset
-        return None
-    wanted = sum(tried[operation] for operation in operations)
-    was_analyzed = after.since_analyze < before.since_analyze or after.analyzed != before.analyzed
-    committed = after.since_analyze - before.since_analyze
-    if committed < 0:
-        committed = after.since_analyze
-    rows = committed - (sum(tried.values()) - wanted)
-    added = tried[INSERT] - tried[DELETE]
-    if INSERT in operations and abs(after.live - before.live - added) <= added / 10:
-        rows = max(rows, added)
-    if rows <= 0 and wanted and was_analyzed:
-        return None
-    return max(0, min(rows, wanted))
 
 
 def compared(before: Arrivals, sample: Sample) -> Arrivals:
@@ -208,7 +182,7 @@ def _topics(
     ends = kafka.totals()
     recent = ends if kafka.recent is None or postgres.server.major < 15 else kafka.recent
     if postgres.outbox is not None:
-        return _Topics({_ALL_TOPICS: sum(ends.values())}, {_ALL_TOPICS: sum(recent.values())}, {})
+        return _topics_of_outbox(kafka, recent)
     if not isinstance(connect, ConnectSample):
         return None
     # Kafka hides the topics that a user may not describe. One that was seen before has been deleted.
@@ -219,6 +193,16 @@ def _topics(
         hidden = set() if ends else absent
     deleted = dict.fromkeys((wanted & before.ends.keys()) - ends.keys(), 0)
     return _Topics(ends | deleted, recent, dict.fromkeys(hidden, _NOT_VISIBLE))
+
+
+def _topics_of_outbox(kafka: KafkaSample, recent: Mapping[str, int]) -> _Topics | None:
+    """Return the outbox's own topics as one; None if it is not known which they are."""
+    ends = kafka.own_totals()
+    if ends is None:
+        return None
+
+    recent_records = sum(recent.get(topic, 0) for topic in ends)
+    return _Topics({_ALL_TOPICS: sum(ends.values())}, {_ALL_TOPICS: recent_records}, {})
 
 
 def _counted(

@@ -13,9 +13,10 @@ from outbox_connectors.definition import CaptureShard
 from outbox_pipeline.servers.state import local_state
 from outbox_pipeline.watch.past import arrivals
 from outbox_pipeline.watch.past.arrivals import Arrivals, TableArrivals
+from outbox_pipeline.watch.past.expected_changes import ExpectedChanges, add_changes
 from outbox_pipeline.watch.past.points import GroupPoint, Point, point_of
 from outbox_pipeline.watch.past.trend import TrendPoint, restored
-from outbox_pipeline.watch.sources.sample import AskedTable, Sample
+from outbox_pipeline.watch.sources.sample import AskedTable, PostgresSample, Sample, TableStatistics
 
 BUCKET_SECONDS = 300
 DAY_SECONDS = 86_400
@@ -55,14 +56,37 @@ class History:
     buckets: tuple[Bucket, ...] = ()
     trend: tuple[TrendPoint, ...] = ()  # extended only by the long-running watch
     arrivals: Arrivals = field(default_factory=Arrivals)
+    expected: ExpectedChanges = field(default_factory=ExpectedChanges)
 
 
 def remember(history: History, sample: Sample) -> History:
     """Return the history with the sample added and expired entries removed."""
     point = point_of(sample)
+    if isinstance(sample.postgres, PostgresSample):
+        if _latest_server(history.points) not in (None, point.system_identifier):
+            # The points stay, because they show whether a stored offset has outlived its server.
+            history = History(history.points)
+        history = replace(history, expected=add_changes(history.expected, sample.postgres))
+        point = replace(point, expected=history.expected.total)
+
     points = _thinned([*(p for p in history.points if p.at < point.at), point])
     evidence = arrivals.compared(history.arrivals, sample)
     return replace(history, points=points, buckets=_buckets_with(history, point), arrivals=evidence)
+
+
+def _latest_server(points: Sequence[Point]) -> str | None:
+    return next((point.system_identifier for point in reversed(points) if point.cluster), None)
+
+
+def since_replacement(points: Sequence[Point]) -> tuple[Point, ...]:
+    """Return the points from the first look at the present server on; all, if no other server was seen."""
+    server, first = _latest_server(points), 0
+    for index in reversed(range(len(points))):
+        if points[index].system_identifier == server:
+            first = index
+        elif points[index].system_identifier is not None:
+            return tuple(points[first:])
+    return tuple(points)
 
 
 def shifted(history: History, seconds: float) -> History:
@@ -146,8 +170,7 @@ def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...]
 
 def _discontinuity(before: Point, after: Point) -> str:
     if before.cluster != after.cluster:
-        same = (before.cluster or "").split("/")[0] == (after.cluster or "").split("/")[0]
-        if same:
+        if before.system_identifier == after.system_identifier:
             return "the server moved to another timeline (failover or restore)"
         return "the server was replaced by another server"
     if before.wal is not None and after.wal is not None and after.wal < before.wal:
@@ -192,9 +215,15 @@ def load(path: Path) -> History:
             buckets=tuple(Bucket(*raw) for raw in document["buckets"]),
             trend=tuple(map(restored, document.get("trend", ()))),
             arrivals=arrivals.restored(document.get("arrivals", {})),
+            expected=_expected(document.get("expected", {})),
         )
     except (OSError, ValueError, TypeError, KeyError, AttributeError, OverflowError):
         return History()
+
+
+def _expected(raw: Mapping[str, Any]) -> ExpectedChanges:
+    counts = {int(oid): TableStatistics(*values) for oid, values in raw.get("counts", {}).items()}
+    return ExpectedChanges(int(raw.get("total", 0)), counts)
 
 
 def _point(raw: Mapping[str, Any]) -> Point:
@@ -221,10 +250,13 @@ def save(path: Path, history: History) -> None:
         "buckets": [[b.number, round(b.seconds, 1), round(b.bytes)] for b in history.buckets],
         "trend": [[p.at, p.retained, p.inserted, p.produced, p.lags] for p in history.trend],
         "arrivals": history.arrivals,
+        "expected": history.expected,
     }
     local_state.write(path, json.dumps(document, separators=(",", ":"), default=_nonempty_fields))
 
 
-def _nonempty_fields(point: Point | GroupPoint | Arrivals | TableArrivals | AskedTable) -> dict[str, Any]:
+def _nonempty_fields(
+    point: Point | GroupPoint | Arrivals | TableArrivals | AskedTable | ExpectedChanges,
+) -> dict[str, Any]:
     # dataclasses.asdict would copy every value, which takes ten times as long.
     return {name: value for name in point.__slots__ if (value := getattr(point, name)) not in _EMPTY}

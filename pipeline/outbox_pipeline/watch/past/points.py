@@ -45,10 +45,11 @@ class Point:
     counted_since: float | None = None  # the last reset of the statistics that `total_txns` is part of
     reply_at: float | None = None  # by the clock of the slot's reader, see `estimates.replies`
     inserted: int | None = None
-    since_analyze: int | None = None  # changes only with committed rows, and with ANALYZE
+    expected: int | None = None  # the running total of `past.expected_changes`
     offset: int | None = None
+    offset_at: float | None = None  # the time in the offset, which tells equal positions apart
     heartbeat_senders: int | None = None  # sessions of the heartbeat sender
-    produced: int | None = None  # sum of the topics' end offsets
+    produced: int | None = None  # sum of the end offsets of the publisher's own topics
     relayed: bool | None = None  # whether the relay publishes the outbox
     relay_workers: int | None = None
     unowned_stripes: int | None = None
@@ -56,6 +57,11 @@ class Point:
     groups: Mapping[str, GroupPoint] = field(default_factory=dict)
     topics: tuple[str, ...] = ()  # the definition's topics that existed
     unreachable: tuple[str, ...] = ()
+
+    @property
+    def system_identifier(self) -> str | None:
+        """What a server shares with its standbys and physical backups, but not with one that is made anew."""
+        return self.cluster.partition("/")[0] if self.cluster else None
 
 
 def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
@@ -82,9 +88,11 @@ def point_of(sample: Sample) -> Point:
         point = _with_postgres(point, sample.postgres, sample.names.slot)
         point = replace(point, data_bytes=sample.disk.data_bytes)
     if isinstance(sample.connect, ConnectSample):
-        point = replace(point, offset=sample.connect.offset_lsn)
+        point = replace(point, offset=sample.connect.offset_lsn, offset_at=sample.connect.offset_at)
     if isinstance(sample.kafka, KafkaSample):
-        point = replace(point, produced=sum(sample.kafka.ends.values()), groups=lags(sample.kafka))
+        totals = sample.kafka.own_totals()
+        produced = None if totals is None else sum(totals.values())
+        point = replace(point, produced=produced, groups=lags(sample.kafka))
         there = {topic for topic, _ in sample.kafka.ends}
         point = replace(point, topics=tuple(name for name in sample.names.topics if name in there))
     return point
@@ -100,7 +108,6 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         redo=server.redo_position,
         heartbeat_senders=postgres.heartbeat_senders,
         inserted=outbox.inserted if outbox else postgres.changed_rows,
-        since_analyze=outbox.since_analyze if outbox else postgres.since_analyze,
         other_restart=_other_restart(postgres, slot_name),
         relayed=postgres.by_relay(slot_name),
         relay_workers=relay.workers if relay else None,

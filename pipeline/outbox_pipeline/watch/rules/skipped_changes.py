@@ -106,7 +106,18 @@ def _router_is_bypassed(facts: Facts) -> Finding | None:
     status, config = facts.sample.reconciliation, facts.connect.config if facts.connect else None
     if facts.sample.drift or status is None or not status.unavailable or not config:
         return None
-    return _predicate_mistake(tuple(config.items())) if "topic.prefix" in config else None
+    if "topic.prefix" not in config or _rows_are_routed(facts, config["topic.prefix"]):
+        return None
+    return _predicate_mistake(tuple(config.items()))
+
+
+def _rows_are_routed(facts: Facts, topic_prefix: str) -> bool:
+    """Return whether the connector has written to the event topics, and never to that of the table itself."""
+    used = (facts.connect.used_topics if facts.connect else None) or ()
+    own = (facts.kafka.own_totals() if facts.kafka else None) or {}
+    if f"{topic_prefix}.{facts.names.table}" in used or overdue(facts):
+        return False
+    return any(own.get(topic) for topic in used)
 
 
 @lru_cache(maxsize=1024)  # a watch asks again at every sample, for each of its connectors

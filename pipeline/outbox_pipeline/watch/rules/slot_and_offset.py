@@ -73,7 +73,7 @@ def _may_have_offset(facts: Facts, postgres: PostgresSample) -> bool:
 
 
 def seen_before(facts: Facts) -> bool:
-    """Return whether the slot existed in any earlier sample."""
+    """Return whether the slot existed in any earlier sample of this server."""
     return any(point.confirmed is not None for point in facts.sample_past)
 
 
@@ -170,7 +170,7 @@ def _log_end(facts: Facts, postgres: PostgresSample) -> int:
     offset was read before PostgreSQL was sampled, so timing cannot explain the difference.
     """
     end = postgres.server.wal_position
-    stored = [point.offset for point in facts.sample_past if point.offset is not None]
+    stored = [point.offset for point in facts.whole_past if point.offset is not None]
     offset = facts.connect.offset_lsn if facts.connect else None
     proven = bool(stored) and stored[-1] > end and offset is not None and offset >= stored[-1]
     return end if proven else end + facts.thresholds.quiet_bytes
@@ -180,18 +180,23 @@ def diverged(facts: Facts) -> bool:
     """Return whether the connector's offset points into WAL that a restore or failover discarded.
 
     Once the new WAL has grown past such an offset, it looks valid again, so the evidence comes from earlier
-    samples and from the open gaps.
+    samples and from the open gaps. Servers that are made anew repeat the positions of the old ones, so an
+    offset is the same only if its time is too.
     """
     offset = facts.present.offset
     if offset is None:
         return False
     if offset in (gap.position for gap in remembered(facts)):
         return True
-    seen = [point for point in facts.sample_past if point.offset == offset]
+    seen = [
+        point
+        for point in facts.whole_past
+        if (point.offset, point.offset_at) == (offset, facts.present.offset_at)
+    ]
     if not seen:
         return False
     since = seen[0].at
-    later = [point for point in facts.sample_past if point.at >= since]
+    later = [point for point in facts.whole_past if point.at >= since]
     if contradicts(offset, since, _marks(later), SAMPLE_SECONDS):
         return True
     # The WAL position went backwards after the offset was seen, and the slot is now before that offset.

@@ -9,7 +9,8 @@ from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text.formatting import count, duration, size
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers.postgres.positions import SET_UP
-from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts, unchanged_seconds
+from outbox_pipeline.watch.estimates.waiting_rows import LONGEST_DELAY_SECONDS
 from outbox_pipeline.watch.rules import (
     NO_KAFKA,
     Diagnosis,
@@ -134,6 +135,9 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
     creates = any(key.startswith("topic.creation.default.") for key in view.config)
     if creates or not facts.past or len({(point.confirmed, point.offset) for point in facts.points}) > 1:
         return None
+    if facts.records_arrive:  # so the producer is not waiting
+        return None
+
     topics = table_topics(view.config)
     missing = [topics.heartbeat_topic] if topics.heartbeat_topic and kafka.heartbeat_topic is False else []
     # A table's topic is needed by the initial snapshot, and after that only by a change.
@@ -231,7 +235,7 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
         return None
     if facts.unconfirmed < facts.thresholds.quiet_bytes:
         return None
-    if _rows_waiting(facts) != 0 or sending_heartbeats(facts):
+    if _rows_waiting(facts) != 0 or sending_heartbeats(facts) or facts.records_arrive:
         return None
     lag, limit = facts.flush_lag, facts.thresholds.stuck
     long_enough = facts.confirmed_still >= limit or (lag or 0.0) >= limit
@@ -248,6 +252,9 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
     quiet = "the outbox is" if facts.names.capture is Capture.OUTBOX else "the captured tables are"
     why = f"{quiet} quiet and {who}; other tables or databases keep writing WAL"
     outlook = "the next event will advance the slot"
+    if _has_changes_without_progress(facts):
+        why = f"the connector has confirmed none of the latest changes, and {who}"
+        outlook = "it may have been told to leave them out; if not, read the worker's log"
     if facts.on_standby:
         outlook = "or else Kafka accepts nothing: a standby counts no rows, so it cannot tell the two apart"
     return Diagnosis(
@@ -259,16 +266,27 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
     )
 
 
+def _has_changes_without_progress(facts: Facts) -> bool:
+    """Return whether rows have changed lately, of whatever kind, while the slot stood still."""
+    return unchanged_seconds(facts.points, lambda point: point.inserted) < min(
+        facts.thresholds.stuck, facts.confirmed_still - LONGEST_DELAY_SECONDS
+    )
+
+
 def _offset_shows_standstill(facts: Facts) -> bool:
     """Return whether a first look shows the standstill: all WAL was read, and the stored offset is old."""
-    postgres, connect, sender, limits = facts.postgres, facts.connect, facts.sender, facts.thresholds
+    postgres, connect = facts.postgres, facts.connect
     if postgres is None or postgres.no_heartbeat is None or connect is None or connect.offset_at is None:
         return False
-    if not facts.past or len({(point.confirmed, point.inserted) for point in facts.points}) > 1:
+    if not facts.past or len({(point.confirmed, point.expected) for point in facts.points}) > 1:
         return False
-    sent = sender.sent_lsn if sender else None
-    has_read_all = sent is None or postgres.server.wal_position - sent < limits.quiet_bytes
-    return has_read_all and postgres.server.clock - connect.offset_at >= limits.stuck
+    return _has_read_all(facts) and postgres.server.clock - connect.offset_at >= facts.thresholds.stuck
+
+
+def _has_read_all(facts: Facts) -> bool:
+    """Return False if the server is known to have much WAL left to send to the connector."""
+    sent = facts.sender.sent_lsn if facts.sender else None
+    return sent is None or (facts.present.wal or 0) - sent < facts.thresholds.quiet_bytes
 
 
 def _bring_heartbeats_back(facts: Facts) -> NextStep:
@@ -296,7 +314,7 @@ def catching_up(facts: Facts) -> Diagnosis | None:
         return None
     came_back = any(p.pid is None or p.unreachable for p in facts.past if facts.sample.at - p.at < 120)
     enough = facts.thresholds.quiet_bytes if not came_back else 64 * 1024
-    if facts.undelivered < enough:
+    if facts.undelivered < enough or (not came_back and _keeps_up(facts)):
         return None
     when = f", done in {duration(facts.eta)}" if facts.eta is not None else ""
     cause = f"the connector is working through a backlog of {size(facts.undelivered)} of WAL{when}"
@@ -306,3 +324,14 @@ def catching_up(facts: Facts) -> Diagnosis | None:
             f"for {duration(facts.confirmed_still)}; up to {duration(facts.thresholds.stuck)} is normal"
         )
     return Diagnosis(cause, evidence={"drain_rate": facts.drain_rate, "wal_rate": facts.wal_rate})
+
+
+def _keeps_up(facts: Facts) -> bool:
+    """Return whether the unconfirmed WAL only waits for Connect's next offset flush, and is no backlog."""
+    if not _has_read_all(facts):
+        return False
+    if delivery.comparison_age(facts) is not None:
+        return delivery.is_current(facts)
+
+    tables = facts.arrivals.tables
+    return bool(tables) and not any(entry.awaited_at or entry.tally.due for entry in tables)

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from outbox_connectors.connector.config_view import FILTER_LISTS, View, passes_filters, unevaluated_filter
 from outbox_connectors.connector.table_topics import DELETE, INSERT, UPDATE, TableTopics, table_topics
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers.postgres.captured_tables import OF_POSTGIS, CapturedTables, SourceTable
 from outbox_pipeline.watch.sources.sample import AskedTable, TableListing
 
@@ -39,11 +40,32 @@ def listing_of(live: CapturedTables) -> TableListing:
         others=others,
         lists="\n".join(view.get(key) for key in FILTER_LISTS),
         unknown=f"only the connector can evaluate {unevaluated}" if unevaluated else "",
-        left_out=_left_out(live, view),
+        left_out="; ".join(filter(None, (_omitted_operations(live, view), _omitted_tables(live, view)))),
     )
 
 
-def _left_out(live: CapturedTables, view: View) -> str:
+def _has_include_list(view: View) -> bool:
+    return view.get("table.include.list") not in ("", ".*") or bool(view.get("schema.include.list"))
+
+
+def _omitted_tables(live: CapturedTables, view: View) -> str:
+    """Say which tables a hand-made publication omits although the connector's include lists cover them."""
+    if not _has_include_list(view):
+        return ""
+
+    omitted = [
+        table.name
+        for table in live.tables
+        if table.holds_rows and live.is_wanted(table) and live.is_left_out(table)
+    ]
+    if not omitted:
+        return ""
+    return (
+        f"changes of {some_of(omitted)} never arrive, because publication {live.publication} leaves them out"
+    )
+
+
+def _omitted_operations(live: CapturedTables, view: View) -> str:
     """Say which operations the publication omits although skipped.operations does not name them."""
     skipped = view.names("skipped.operations")
     omitted = [
@@ -77,8 +99,9 @@ def _asked_as(
     live: CapturedTables, view: View, lineage: list[SourceTable], sent_as: SourceTable
 ) -> str | None:
     """Return the name by which a user expects the changes of `lineage[0]`; None if they are not expected."""
-    includes = view.get("table.include.list") not in ("", ".*") or view.get("schema.include.list")
-    if not includes:
+    if all(live.is_left_out(table) for table in lineage):
+        return None
+    if not _has_include_list(view):
         # The publication is the filter then, unless Debezium makes it from the lists.
         is_made = view.get("publication.autocreate.mode") == "filtered"
         is_published = is_made or any(live.is_sent(one) for one in lineage)
@@ -111,8 +134,11 @@ def _part(
         unknown = unknown or "only Kafka Connect can evaluate the pattern that routes the records"
     if not sent_as.name.isascii():  # Debezium 2.7 may write an underscore for each byte or each character
         unknown = unknown or "the topic for a name that is not ASCII depends on the worker's character set"
-    if any(one.name in live.row_filters for one in lineage):
+    has_row_filter = any(ancestor.name in live.row_filters for ancestor in lineage)
+    if has_row_filter:
         unknown = unknown or "the publication has a row filter"
+
+    is_captured = table.logged and live.sends_inserts and live.is_sent(table) and live.is_wanted(table)
     return AskedTable(
         name=name,
         oids=(table.oid,),
@@ -120,6 +146,7 @@ def _part(
         operations="".join(sorted(operations)),
         tombstones=topics.tombstones,
         unknown=unknown,
+        is_filtered=topics.may_drop or has_row_filter or not is_captured,
     )
 
 
@@ -132,4 +159,5 @@ def _joined(parts: list[AskedTable]) -> AskedTable:
         topics=tuple(dict.fromkeys(topic for part in parts for topic in part.topics)),
         operations=min((part.operations for part in parts), key=len),
         unknown=max(part.unknown for part in parts),
+        is_filtered=any(part.is_filtered for part in parts),
     )

@@ -379,6 +379,7 @@ class TablesSource(_ConnectedSource):
             if self._conn is None or self._conn.closed:
                 self._conn = self._connect()
                 self._conn.execute(sql.get("watch_session"), TIMEOUTS)
+                self._next_listing_at = -inf  # this may be a new server, with other oids
             sample = self._look(self._conn)
             return replace(sample, no_heartbeat=self._no_heartbeat, written_tables=self._written)
         except psycopg.Error as error:
@@ -405,7 +406,6 @@ class TablesSource(_ConnectedSource):
         return replace(
             sample,
             changed_rows=sum(one.inserted + one.updated + one.deleted for one in captured),
-            since_analyze=sum(one.since_analyze for one in captured),
             skipped=self._skipped,
             listing=self._listing,
             counts=counts,

@@ -177,7 +177,6 @@ class OutboxSample:
     autovacuum_seconds: float | None  # since the last autovacuum; None: never
     stats_reset_at: float | None
     readable: bool  # we may SELECT from it
-    since_analyze: int | None = None  # n_mod_since_analyze, which leaves out rolled-back rows
     unlogged: bool = False
     partitions: Sequence[str] = ()  # schema.name of the newest ones
     oldest_seconds: float | None = None  # age of the oldest row; None: empty, or not readable
@@ -205,6 +204,7 @@ class AskedTable:
     tombstones: bool = False  # a delete becomes two records
     unknown: str = ""  # why a change may rightly have no record in those topics
     former_name: str = ""  # if the connector's lists have only this name
+    is_filtered: bool = False  # the publication, the lists or a transformation may leave out any change
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,7 +216,7 @@ class TableListing:
     lists: str = ""  # the connector's include and exclude lists
     read_at_wal: int = 0
     unknown: str = ""  # why the connector may ask for other tables than these
-    left_out: str = ""  # says which operations the connector expects, but its publication does not send
+    left_out: str = ""  # says which operations and tables the publication does not send
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,7 +239,6 @@ class PostgresSample:
     publication: Publication | None  # None: no such publication
     heartbeat_senders: int  # sessions of the heartbeat sender
     changed_rows: int | None = None  # without an outbox: in the captured tables, by the statistics
-    since_analyze: int | None = None  # of those tables, as in `OutboxSample`
     skipped: tuple[SkippedTables, ...] = ()  # without an outbox: tables whose changes do not arrive
     listing: TableListing | None = None  # without an outbox; None also while the connector's lists are new
     # By oid, of the outbox or of the tables in `listing`.
@@ -342,6 +341,8 @@ class KafkaSample:
     missing_topics: tuple[str, ...] = ()
     heartbeat_topic: bool | None = None  # whether it exists; None: not checked
     recent: Mapping[str, int] | None = None  # each topic's records of the last minute; only at the first look
+    # The topics in `ends` whose growth says nothing about this publisher; None: they cannot be told apart.
+    foreign_topics: frozenset[str] | None = frozenset()
 
     def totals(self) -> dict[str, int]:
         """Return the sum of the end offsets of each topic."""
@@ -349,6 +350,12 @@ class KafkaSample:
         for (topic, _), end in self.ends.items():
             totals[topic] = totals.get(topic, 0) + end
         return totals
+
+    def own_totals(self) -> dict[str, int] | None:
+        """Return `totals` without other people's topics; None if it is not known which those are."""
+        if self.foreign_topics is None:
+            return None
+        return {topic: end for topic, end in self.totals().items() if topic not in self.foreign_topics}
 
     def ranges(self, group: GroupSample) -> dict[tuple[str, int], range]:
         """Return the retained offsets that the group has not committed, for each partition that it reads."""

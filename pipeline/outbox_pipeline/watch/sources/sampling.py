@@ -33,6 +33,7 @@ from outbox_pipeline.servers.postgres.trust import TrustPolicy
 from outbox_pipeline.watch.sources.disk import SizedDisk, of_path
 from outbox_pipeline.watch.sources.identity import IdentitySource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
+from outbox_pipeline.watch.sources.own_topics import mark_foreign_topics
 from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import (
@@ -141,7 +142,7 @@ class ConnectSource:
 
     def _used_topics(self) -> tuple[str, ...] | None:
         try:
-            return self._client.tracked_topics(self._name) if self._of_tables else None
+            return self._client.tracked_topics(self._name)
         except (Failed, *ANSWERED):  # a proxy may not offer them
             return None
 
@@ -303,7 +304,7 @@ class Sampler:
         source = self._sources.get("postgres")
         if isinstance(source, TablesSource) and isinstance(seen, PostgresSample):
             seen = source.follow(seen, connect.config if isinstance(connect, ConnectSample) else None)
-        kafka = self._own_topics(answer("kafka", KafkaSample))
+        kafka = answer("kafka", KafkaSample)
         if isinstance(kafka, KafkaSample) and self._lacks_routed_topics(seen):
             self._ask("kafka")
             kafka = answer("kafka", KafkaSample)
@@ -319,6 +320,7 @@ class Sampler:
             canary_seconds=canary_seconds,
             other_database=self._other_database(seen, deadline),
         )
+        sample = mark_foreign_topics(sample, self._definition)
         if self._definition is not None and isinstance(connect, ConnectSample):
             sample = _compared(sample, connect.config, self._definition)
         elif self._definition is not None and self._names.external:
@@ -398,15 +400,6 @@ class Sampler:
         ):
             return False
         return source.include(topic for table in seen.listing.asked for topic in table.topics)
-
-    def _own_topics(
-        self, kafka: KafkaSample | UnreachableSource | None
-    ) -> KafkaSample | UnreachableSource | None:
-        if not (
-            isinstance(kafka, KafkaSample) and self._definition and self._definition.kafka.only_aggregates
-        ):
-            return kafka
-        return replace(kafka, ends={at: end for at, end in kafka.ends.items() if at[0] in self._names.topics})
 
     def _is_idle(self, name: str) -> bool:
         return name not in self._running or self._running[name].done()
