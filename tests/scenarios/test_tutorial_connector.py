@@ -55,7 +55,7 @@ def tutorial(
         monkeypatch.setattr(status_command, "thresholds_of", lambda watch: SHORT)
     with ConnectClient(server_access(server.connect_url, server.kafka, None).connect) as client:
         connector = TutorialConnector(pipeline_name, new_database(server), client)
-        connector.start()
+        connector.start({"table.include.list": "inventory.customers,inventory.orders"})
         yield connector
         client.delete(pipeline_name)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -76,7 +77,11 @@ class FaultyConnector:
 
     def paste(self, status: Status) -> None:
         """Run the commands of the step. A restart does not watch the task, since the test does that."""
+        consent = re.search(r"CONNECTOR_ROLE=\S+", status["next_step"]["advice"])
         for command in status["next_step"]["commands"]:
+            if consent and command.startswith("psql"):
+                self.connector.paste(_expand_in_shell(consent[0], command))
+                continue
             self.connector.paste(f"{command} --wait 0" if "restart" in shlex.split(command) else command)
 
     def set_as_advised(self, status: Status) -> None:
@@ -107,6 +112,11 @@ class FaultyConnector:
         resource = ConfigResource("topic", f"{self.name}.shop.orders", incremental_configs=[entry])
         admin = administrator({"bootstrap.servers": self.connector.database.server.kafka})
         admin.incremental_alter_configs([resource])[resource].result(PATIENCE_SECONDS)
+
+
+def _expand_in_shell(assignment: str, command: str) -> str:
+    script = f"{assignment}; printf '%s\\n' {command}"
+    return shlex.join(subprocess.check_output(["bash", "-c", script], text=True).splitlines())
 
 
 @contextmanager

@@ -101,8 +101,9 @@ class TutorialConnector:
             return
         assert (program, words[0]) == ("psql", "-d")
         with self.database.connect() as conn:
-            for statement in words[3::2]:
-                conn.execute(statement.encode())
+            for option, statement in zip(words[::2], words[1::2], strict=True):
+                if option == "-c":
+                    conn.execute(statement.encode())
 
     def expect(self, *verdicts: str, with_time_left: bool = False) -> Status:
         """Run `status` until it gives one of the verdicts, and a forecast if that is asked for."""

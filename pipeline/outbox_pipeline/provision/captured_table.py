@@ -402,7 +402,8 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
     why = "The predicate keeps heartbeats from transformations that may fail on them. " if bypass else ""
     advice = (
         f"once the command has succeeded, set {' and '.join(settings)}. {why}"
-        "The table's topic and __debezium-heartbeat.<topic.prefix> must exist, or be created on demand"
+        "The table's topic and __debezium-heartbeat.<topic.prefix> must exist, or be created on demand. "
+        f"The connector's author chose the role {user}, which gets privileges on this table only"
     )
     return NextStep(advice, (psql("; ".join(statements)),))
 

@@ -6,12 +6,13 @@ doing right now is judged only by the rules of `status`; `with_status` adds thei
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from outbox_connectors import checks
 from outbox_connectors.checks import Finding, Severity, value_rules
+from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.connector.profile import known_losses, protected_overrides
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import ExitCode, OutboxError
@@ -322,6 +323,23 @@ def _heartbeat_findings(
     )
 
 
+def _with_heartbeat_query(
+    shard: Pipeline, config: Mapping[str, str], findings: Sequence[Finding]
+) -> Iterator[Finding]:
+    """Advise a heartbeat query for an adopted connector that could not be given our heartbeat table."""
+    needs_query = not shard.definition.observed and not has_heartbeat_table(shard.definition)
+    for finding in findings:
+        missing = None
+        if needs_query and finding.code in ("no_heartbeat", "bare_heartbeat"):
+            missing = captured_table.missing_heartbeat(captured_tables.read(shard.conn, config))
+
+        if missing is None:
+            yield finding
+        else:
+            advice = f"{missing.next_step.advice}. Properties belong in connect.config of the definition"
+            yield replace(finding, next_step=replace(missing.next_step, advice=advice))
+
+
 def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
     conn, client, definition = shard.conn, shard.client, shard.definition
     name, major, version = definition.connect.connector, server_major(conn), client.debezium_version()
@@ -331,12 +349,13 @@ def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
     config = client.config(name)
     if config is None:
         return
-    yield from checks.check(
+    findings = checks.check(
         (client.stored_config(name) or {}) | config,  # with the secrets that connect.preserve leaves out
         debezium=version,
         postgres_major=major,
         table=captured_table.read(conn, config),
         own_format=not definition.ownership.all_ours,
     )
+    yield from _with_heartbeat_query(shard, config, findings)
     for verdict in _position_findings(shard.positions(config)):
         yield replace(verdict, cause=definition.about(verdict.cause), source="offset against slot")

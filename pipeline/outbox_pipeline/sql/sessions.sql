@@ -59,6 +59,13 @@ FROM pg_control_system()
 -- Count the sessions of this database that have a given application name.
 SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = %(name)s
 
+-- name: read_sessions_awaiting_slot
+-- List the sessions in which Debezium keeps asking for a slot. Without pg_monitor, any of its sessions may.
+SELECT pid FROM pg_stat_activity
+WHERE datname = current_database() AND application_name = 'Debezium General'
+    AND (query_start IS NULL
+        OR query LIKE '%pg_replication_slots%' AND query_start > clock_timestamp() - interval '10 seconds')
+
 -- name: release_pipeline_lock
 -- Release the session-level advisory lock of a pipeline.
 SELECT pg_advisory_unlock(hashtextextended(%(key)s, 0)) AS given

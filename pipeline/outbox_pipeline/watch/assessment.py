@@ -17,6 +17,7 @@ from outbox_pipeline.watch.past.trend import TrendPoint, extended
 from outbox_pipeline.watch.rules import (
     Effect,
     Setup,
+    arrivals,
     connector,
     declared,
     delivery,
@@ -175,7 +176,10 @@ def _in_order(facts: Facts) -> Finding:
 
 def _notes(facts: Facts) -> Iterator[str]:
     sample = facts.sample
-    yield from filter(None, (connector.unknown_holder(facts), connector.tolerated_errors(facts)))
+    yield from filter(
+        None,
+        (connector.unknown_holder(facts), connector.tolerated_errors(facts), arrivals.unknown_topics(facts)),
+    )
     if connector.may_be_frozen(facts):
         yield "the reader's last status update is old, or its clock is behind: the next samples will tell"
     if facts.connect is not None and not facts.connect.offset_known:
@@ -185,11 +189,6 @@ def _notes(facts: Facts) -> Iterator[str]:
         yield (
             f"it was not checked whether another connector reads slot {facts.names.slot}: "
             "Kafka Connect does not show its other connectors to this user"
-        )
-    if facts.kafka is not None and facts.kafka.foreign_topics is None and not sample.unreachable:
-        yield (
-            "the growth of the topics is not checked: any topic fits the route, and neither Kafka Connect "
-            "nor kafka.aggregates names those of this outbox"
         )
     if facts.connect is not None and facts.connect.too_old:
         yield facts.connect.too_old

@@ -34,7 +34,7 @@ def test_a_failed_first_start_is_not_a_lost_slot() -> None:
     [
         ("must be superuser to create FOR ALL TABLES publication", "publication.autocreate.mode"),
         ("must be owner of table orders", "publication.autocreate.mode"),
-        ("permission denied for table orders", "GRANT SELECT ON shop.orders TO cdc"),
+        ("permission denied for table orders", "GRANT SELECT ON shop.orders TO "),
         ("something new", "worker's log"),
     ],
 )
@@ -45,6 +45,17 @@ def test_the_step_for_a_missing_privilege(error: str, words: str) -> None:
     )
     failed = with_postgres(failed, privileges=ConnectorPrivileges("cdc", True, ["shop.orders"], []))
     assert words in str(verdict(failed).next_step)
+
+
+@pytest.mark.parametrize("may_replicate", [False, True])
+def test_a_grant_needs_the_administrator_to_name_the_role(may_replicate: bool) -> None:
+    privileges = ConnectorPrivileges("reporting", may_replicate, ["hr.salaries"], ["hr"])
+    down = with_connect(with_postgres(samples.down(TABLES), privileges=privileges), offset_type=None)
+
+    step = verdict(down).next_step
+    assert "the connector's author chose" in step.advice
+    assert "CONNECTOR_ROLE=reporting" in step.advice
+    assert "reporting" not in step.command_line
 
 
 def test_an_unreadable_table_stops_only_a_snapshot() -> None:

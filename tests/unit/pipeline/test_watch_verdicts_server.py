@@ -31,6 +31,7 @@ from support.watch_samples import (
     with_group,
     with_outbox,
     with_postgres,
+    with_sender,
     with_server,
     with_settings,
     with_slot,
@@ -70,7 +71,7 @@ def test_a_reader_or_a_young_writer_does_not_pin(holder: dict[str, object]) -> N
 
 
 def test_a_consumer_that_is_behind_is_not_excused_by_a_transaction() -> None:
-    behind = with_slot(pinned(), confirmed_lsn=WAL - 190 * MIB)
+    behind = with_sender(with_slot(pinned(), confirmed_lsn=WAL - 190 * MIB), sent_lsn=WAL - 180 * MIB)
     assert verdict(with_connect(behind, offset_lsn=WAL - 190 * MIB)).key == "catching_up"
 
 

@@ -6,8 +6,8 @@ changes the format of event records. `outboxctl apply` makes the actual changes.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 from outbox_connectors import checks
@@ -16,10 +16,12 @@ from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.connector.ownership import EXCLUDED, has_heartbeat_table, why_no_heartbeat
 from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, JSON_CONVERTER, TOPIC_MATCHES
+from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.connector.versions import HAS_NO_DATA_MODE, PROVISIONING
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, FindingKind
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.servers.postgres.auxiliary_tables import SUFFIXES
 
@@ -77,6 +79,7 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
     return [
         *found,
         *_own_tables(survey),
+        *_other_tables(survey, definition),
         *_heartbeat_table(survey, definition),
         *_foreign_messages(survey, definition),
     ]
@@ -131,16 +134,11 @@ def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str | None
 def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> dict[str, str]:
     """Return the properties to change so that the heartbeat table is captured and passes the router by."""
     view, table = View(config), str(definition.heartbeat_table)
-    found, router = {}, f"transforms.{view.routers[0]}"
+    found = {}
     if not passes_filters(config, table) and not view.get("table.exclude.list"):
         found["table.include.list"] = ",".join((*view.names("table.include.list"), profile.pattern(table)))
-    if not view.get(f"{router}.predicate"):
-        found |= {
-            "predicates": ",".join((*view.names("predicates"), _PREDICATE)),
-            f"predicates.{_PREDICATE}.type": TOPIC_MATCHES,
-            f"predicates.{_PREDICATE}.pattern": f"(?!{profile.pattern(definition.heartbeat_topic)}$).*",
-            f"{router}.predicate": _PREDICATE,
-        }
+    if not view.option(view.routers[0], "predicate"):
+        found |= _bypassing_router(view, [definition.heartbeat_topic])
     if found and (limit := view.number("guardrail.collections.max", 0)) > 0:
         found["guardrail.collections.max"] = str(limit + 1)
     if view.get("value.converter") in DELEGATING_CONVERTERS and not view.get(_DELEGATE):
@@ -148,8 +146,43 @@ def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> 
     return found
 
 
+def _bypassing_router(view: View, topics: Sequence[str]) -> dict[str, str]:
+    """Return the properties of a predicate that keeps the records of these topics from the router."""
+    excluded = "|".join(f"{profile.pattern(topic)}$" for topic in topics)
+    return {
+        "predicates": ",".join((*view.names("predicates"), _PREDICATE)),
+        f"predicates.{_PREDICATE}.type": TOPIC_MATCHES,
+        f"predicates.{_PREDICATE}.pattern": f"(?!{excluded}).*",
+        f"transforms.{view.routers[0]}.predicate": _PREDICATE,
+    }
+
+
+def _other_tables(survey: Survey, definition: Definition) -> Iterator[Correction]:
+    """Yield a predicate for a router that would fail on the rows of other listed tables.
+
+    A connector that tolerates errors drops those rows, and one without a list may capture them by accident.
+    Neither is made to publish them.
+    """
+    view = survey.connector.view
+    if survey.connector.option("predicate") or view.get("errors.tolerance").lower() == "all":
+        return
+    if not survey.unroutable or not view.get("table.include.list") or view.get("topic.naming.strategy"):
+        return
+
+    naming = replace(table_topics(view.config), routes=())
+    tables = [str(table) for table in survey.unroutable]
+    topics = [topic for topic in map(naming.topic_of, tables) if topic]
+    cause = (
+        f"EventRouter has no predicate, so a row of {some_of(tables)} fails the task; after this change, "
+        f"such rows go to {some_of(topics)}, which must exist or be created on demand"
+    )
+    if not why_no_heartbeat_table(survey, definition):  # a transformation takes only one predicate
+        topics.append(definition.heartbeat_topic)
+    yield Correction("no_predicate", cause, _bypassing_router(view, topics))
+
+
 def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correction]:
-    config = corrected(survey.connector.config, list(_own_tables(survey)))
+    config = corrected(survey.connector.config, [*_own_tables(survey), *_other_tables(survey, definition)])
     properties = (
         {} if why_no_heartbeat_table(survey, definition) else _capturing_heartbeats(config, definition)
     )

@@ -92,6 +92,7 @@ class Survey:
     used_topics: Sequence[str]  # every topic the connector has written to, if topic tracking is on
     topics: Sequence[TopicState] = ()  # the topics that hold events
     sample: Sequence[Arrival] = ()
+    unroutable: Sequence[TableName] = ()  # the captured tables that lack the router's columns
 
 
 def existing_connector(
@@ -152,7 +153,9 @@ def read(
     """
     config = connector.config
     captured = captured_table.captured_by(conn, config)
-    name = _outbox_among(conn, connector, captured, table)
+    needed = set(connector.columns.values())
+    outboxes = [name for name in captured if outbox_shape.read_columns(conn, name).keys() >= needed]
+    name = _outbox_among(conn, connector, outboxes, table)
     described = captured_table.describe(conn, name, config) or CapturedTable(())
     slot = catalog.read_slot(conn, config["slot.name"])
     return Survey(
@@ -166,6 +169,7 @@ def read(
         publication=catalog.read_publication(conn, config["publication.name"]),
         failover_slot=slot is not None and bool(slot.failover),
         used_topics=client.used_topics(connector.name) if client else (),
+        unroutable=[other for other in captured if other not in outboxes],
     )
 
 
@@ -176,15 +180,10 @@ def untrusted_owner(conn: Connection, table: TableName) -> str:
 
 
 def _outbox_among(
-    conn: Connection, connector: ExistingConnector, captured: Sequence[TableName], chosen: str | None
+    conn: Connection, connector: ExistingConnector, outboxes: Sequence[TableName], chosen: str | None
 ) -> TableName:
     needed, where = connector.columns.values(), f"connector {connector.name}"
-    found = [
-        table
-        for table in captured
-        if chosen in (None, str(table), table.name)
-        and outbox_shape.read_columns(conn, table).keys() >= set(needed)
-    ]
+    found = [table for table in outboxes if chosen in (None, str(table), table.name)]
     if not found:
         raise Refused(
             f"it captures no table {f'{chosen} ' if chosen else ''}with the columns {', '.join(needed)}",

@@ -42,6 +42,7 @@ _ON_ANY_SLOT: Final = (
 )
 # The commands that work without an outbox.
 POSSIBLE: Final = {Capture.TABLES: (*_ON_ANY_SLOT, "connectors"), Capture.UNKNOWN: _ON_ANY_SLOT}
+ADOPT: Final = "outboxctl adopt"
 NEW_SNAPSHOT: Final = NextStep(
     "the changes in the gap cannot be read again: the reader needs a new snapshot of its tables. Rows that "
     "were deleted in the gap are not in a snapshot, so rebuild or reconcile whatever was derived from them; "
@@ -57,7 +58,7 @@ _SERVER: Final = shell.ShellVariable(
 )
 
 
-def psql(*statements: str, stop_on_error: bool = False) -> str:
+def psql(*statements: str | shell.ShellVariable, stop_on_error: bool = False) -> str:
     """Return the psql command that runs each statement in a transaction of its own, quoted for a shell.
 
     `CommandTarget.address` adds the server and the database.
@@ -114,6 +115,8 @@ class CommandTarget:
         the command that writes such a file. Without an outbox, a step that needs one becomes advice. So
         does a step that needs the API of an external connector.
         """
+        if not self.has_file and step.commands == (ADOPT,):
+            return replace(step, commands=(self.adoption()[1],))
         if self.external and any(command.split()[1] == "connectors" for command in step.commands):
             advice = step.advice or "look at the connector's state and log"
             return NextStep(f"in the service that runs the connector: {advice}")
@@ -123,13 +126,17 @@ class CommandTarget:
             return replace(step, commands=commands)
         if self.capture is not Capture.OUTBOX:
             return _without_outbox(step, {command.split()[1] for command in step.commands})
-        file = re.sub(r"[^\w-]", "_", self.options[1]) + ".yaml"  # a connector's name may be a path
-        adopt = shell.command("outboxctl -f {} adopt {}", file, self.options)
+        file, adopt = self.adoption()
         advice = (
             f"the repair needs a definition file, which adopt writes without changing any server: review "
             f"{file}, then ask for the status with -f instead of --connector"
         )
         return NextStep(advice, (*commands, adopt))
+
+    def adoption(self) -> tuple[str, str]:
+        """Return a name for the definition file of the selected connector, and the command that writes it."""
+        file = re.sub(r"[^\w-]", "_", self.options[1]) + ".yaml"  # a connector's name may be a path
+        return file, shell.command("outboxctl -f {} adopt {}", file, self.options)
 
     def _can_run(self, command: str) -> bool:
         program, name, *_ = command.split()

@@ -178,7 +178,26 @@ def drop(conn: Connection, name: str) -> None:
 
     A connector task holds its slot for a short time after being stopped. Raises Failed if the slot is still
     in use after time_limits.SLOT_RELEASE.
+
+    A task that has found its slot lost asks for it every two seconds, even after Connect reports it as
+    stopped. Once that slot is gone, Debezium 2.7 creates or takes the next one of that name, and only then
+    ends. So such a task is given the time to end, and the slot that it leaves behind is dropped too.
     """
+    waiting = []
+    if is_lost(conn, name):
+        waiting = [pid for (pid,) in conn.execute(statements.get("read_sessions_awaiting_slot"))]
+    _drop_when_released(conn, name)
+    if not waiting:
+        return
+
+    # A session that outlasts this wait belongs to another connector.
+    for _ in backoff.attempts(time_limits.SLOT_RELEASE, POLL_SECONDS):
+        if not conn.execute("SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)", [waiting]).fetchall():
+            break
+    _drop_when_released(conn, name)
+
+
+def _drop_when_released(conn: Connection, name: str) -> None:
     deadline = time.monotonic() + time_limits.SLOT_RELEASE
     statement = statements.compose("drop_slot", slot=name)
     while (live := read_slot(conn, name)) is not None:

@@ -44,6 +44,7 @@ class Gap:
     seen_at: float | None = None  # epoch seconds on the server's clock; None: not stored yet
     position: int | None = None  # a stored offset that points into WAL which a restore has discarded
     id: int | None = None  # changes when the cause comes back while the gap is open
+    server: str | None = None  # the system identifier, for a gap that is stored outside the database
 
     @property
     def scope(self) -> ScopePart:

@@ -13,7 +13,7 @@ from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Sender, Sl
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.estimates.pins import left_of, other_slot, pin_of, stalled_seconds
-from outbox_pipeline.watch.estimates.waiting_rows import WaitingRows, waiting_rows
+from outbox_pipeline.watch.estimates.waiting_rows import WaitingRows, report_delay, waiting_rows
 from outbox_pipeline.watch.past.arrivals import Arrivals
 from outbox_pipeline.watch.past.history import History, comparable, since_replacement
 from outbox_pipeline.watch.past.points import GroupPoint, Point, lags
@@ -128,7 +128,13 @@ class Facts:
 
         known = [(point.at, point.produced) for point in self.points if point.produced is not None]
         recently = self.sample.at - self.thresholds.stuck
-        return any(at >= recently and after > before for (at, before), (_, after) in pairwise(known))
+        return any(at >= recently and after > before for (_, before), (at, after) in pairwise(known))
+
+    def has_piled_up(self, position: int) -> bool:
+        """Return whether much WAL lies beyond a position, and has for long enough to be read and counted."""
+        lately = self.sample.at - report_delay(self.thresholds)
+        ends = [point.wal for point in self.points if point.at >= lately and point.wal is not None]
+        return bool(ends) and min(ends) - position >= self.thresholds.quiet_bytes
 
     @property
     def is_copy(self) -> bool:

@@ -27,6 +27,11 @@ class WaitingRows:
     written: int = 0  # all such changes, including those whose records have arrived
 
 
+def report_delay(thresholds: Thresholds) -> float:
+    """Return the seconds that are allowed for a committed row to appear in the statistics."""
+    return min(LONGEST_DELAY_SECONDS, thresholds.stuck / 4)
+
+
 def waiting_rows(
     points: Sequence[Point],
     progress_at: float,
@@ -41,7 +46,7 @@ def waiting_rows(
     unless a comparison by ids has found events `in_flight`.
     """
     present = points[-1]
-    delay = min(LONGEST_DELAY_SECONDS, thresholds.stuck / 4)
+    delay = report_delay(thresholds)
     counted = [point for point in points if point.at >= progress_at and point.expected is not None]
     produced = None
     if not in_flight and present.produced is not None:

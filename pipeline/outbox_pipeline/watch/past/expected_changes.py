@@ -22,7 +22,7 @@ class ExpectedChanges:
 
 
 def add_changes(before: ExpectedChanges, postgres: PostgresSample) -> ExpectedChanges:
-    """Add the changes since the previous sample. Those that a table had before it was captured do not count."""
+    """Add the changes since the previous sample. A table counts from the first sample that has it."""
     total, counts = before.total, {}
     for oid, operations in _expected_operations(postgres).items():
         counts[oid] = postgres.counts[oid]

@@ -46,7 +46,13 @@ class GapFiles:
 
     def record(self, gap: Gap) -> None:
         """Store a gap in place of one with the same code. Raises OSError."""
-        document = {"cause": gap.cause, "seen_at": gap.seen_at, "position": gap.position, "id": gap.id}
+        document = {
+            "cause": gap.cause,
+            "seen_at": gap.seen_at,
+            "position": gap.position,
+            "id": gap.id,
+            "server": gap.server,
+        }
         local_state.write(self._path(gap), json.dumps(document))
 
     def remove(self, gap: Gap) -> None:
@@ -88,7 +94,8 @@ def _read(path: Path) -> Gap | None:
         document = json.loads(path.read_text("utf-8"))
         seen_at = datetime.fromtimestamp(document["seen_at"], UTC).timestamp()
         position = None if document["position"] is None else int(document["position"])
-        return Gap(path.stem, str(document["cause"]), seen_at, position, abs(int(document.get("id") or 0)))
+        gap_id = abs(int(document.get("id") or 0))
+        return Gap(path.stem, str(document["cause"]), seen_at, position, gap_id, document.get("server"))
     except FileNotFoundError:  # written off just now
         return None
     except (OSError, ValueError, TypeError, KeyError, OverflowError):

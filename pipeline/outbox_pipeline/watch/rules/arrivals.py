@@ -59,6 +59,16 @@ def awaited(facts: Facts) -> set[str]:
     return {entry.table.name for entry in facts.arrivals.tables if entry.awaited_at}
 
 
+def unknown_topics(facts: Facts) -> str | None:
+    """Return a note for the user if the outbox's topics cannot be told from the others of the cluster."""
+    if facts.kafka is None or facts.kafka.foreign_topics is not None or facts.sample.unreachable:
+        return None
+    return (
+        "the growth of the topics is not checked: any topic fits the route, and neither Kafka Connect nor "
+        "kafka.aggregates names those of this outbox"
+    )
+
+
 @rule_of("events_unknown", Setup.TABLES)
 def _changes_without_records(facts: Facts) -> Diagnosis | None:
     late = overdue(facts)

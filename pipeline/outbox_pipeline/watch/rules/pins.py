@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, size
 from outbox_pipeline.servers.postgres.catalog import Slot
-from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes
+from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unchanged_since
 from outbox_pipeline.watch.estimates.pins import oldest_writer
 from outbox_pipeline.watch.rules import (
     Diagnosis,
@@ -150,7 +150,7 @@ def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
 )
 def time_running_out(facts: Facts) -> Diagnosis | None:
     slot, left = facts.slot, facts.left
-    if slot is None or left is None or facts.will_be_gone:
+    if slot is None or left is None or facts.will_be_gone or _awaits_next_flush(facts, slot, left):
         return None
     severity = urgency(facts, Severity.OK)
     if severity is Severity.OK:
@@ -167,6 +167,24 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
         severity=severity,
         suffixes=(time_left(facts), f". {explanation}"),
     )
+
+
+def _awaits_next_flush(facts: Facts, slot: Slot, left: SecondsLeft) -> bool:
+    """Return whether the slot only stands as that of a working connector does, with time to spare.
+
+    restart_lsn follows a record by up to two offset flushes, each a minute by default. So it still stands
+    when a quiet spell has just ended, and when a busy one ends it keeps the WAL of the last minute or two.
+    """
+    is_end_near = left.earliest is not None and left.earliest < facts.thresholds.stalled_critical
+    moved = unchanged_since(facts.points, lambda point: point.restart)
+    if not slot.active or facts.pin is not None or is_end_near or moved is None:
+        return False
+
+    if moved is not facts.points[0] and not facts.has_piled_up(min(moved.wal or 0, slot.confirmed_lsn or 0)):
+        return True
+
+    quiet_until = max(point.at for point in facts.points if point.produced == moved.produced)
+    return facts.records_arrive and facts.sample.at - quiet_until < 2 * facts.thresholds.stuck
 
 
 def without_explained(findings: list[Finding]) -> list[Finding]:

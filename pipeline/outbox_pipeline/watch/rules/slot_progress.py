@@ -6,9 +6,11 @@ from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep, Severity
+from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration, size
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers.postgres.positions import SET_UP
+from outbox_pipeline.servers.postgres.shell_commands import ADOPT
 from outbox_pipeline.watch.estimates.facts import Facts, unchanged_seconds
 from outbox_pipeline.watch.estimates.waiting_rows import LONGEST_DELAY_SECONDS
 from outbox_pipeline.watch.rules import (
@@ -233,7 +235,7 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
         return Diagnosis(cause, SET_UP, stalled=0.0, suffixes=(time_left(facts),))
     if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
         return None
-    if facts.unconfirmed < facts.thresholds.quiet_bytes:
+    if not facts.has_piled_up(slot.confirmed_lsn or 0):
         return None
     if _rows_waiting(facts) != 0 or sending_heartbeats(facts) or facts.records_arrive:
         return None
@@ -296,7 +298,39 @@ def _bring_heartbeats_back(facts: Facts) -> NextStep:
         return NextStep("keep the watch running, as a service: it sends the heartbeats", ("outboxctl watch",))
     if facts.sample.why_no_heartbeat and not facts.sample.why_foreign:
         return SET_UP
-    return NextStep("find out why the connector gets no heartbeat", ("outboxctl doctor",))
+    if facts.names.heartbeat_sender:
+        advice = (
+            "the connector is not set up for heartbeats yet: review the plan, and carry it out with apply"
+        )
+        return NextStep(advice, ("outboxctl plan",))
+    return _without_heartbeat_sender(facts)
+
+
+def _without_heartbeat_sender(facts: Facts) -> NextStep:
+    """Return the step for a connector to which this definition sends no heartbeats."""
+    view, target = View((facts.connect.config if facts.connect else None) or {}), facts.names.target
+    if view.heartbeats and view.get("heartbeat.action.query"):
+        return NextStep(
+            "the connector's heartbeat.action.query has no effect: it must write to a table of publication "
+            f"{facts.names.publication}, and its errors appear only in the worker's log"
+        )
+
+    if view.names_heartbeat_table:
+        return NextStep(
+            "run outboxctl watch as a service, with this connector's definition file and with "
+            "watch.heartbeat_interval set: it sends the heartbeats"
+        )
+
+    if target.has_file or target.capture is not Capture.OUTBOX:
+        return NextStep("give the connector the heartbeat query that doctor prints", ("outboxctl doctor",))
+
+    file, _ = target.adoption()
+    apply, watch = (shell.command("outboxctl -f {} {}", file, name) for name in ("apply", "watch"))
+    advice = (
+        f"adopt writes a definition with a heartbeat table, and changes no server. Review it, run {apply}, "
+        f"and keep {watch} running as a service: it sends the heartbeats"
+    )
+    return NextStep(advice, (ADOPT,))
 
 
 @VerdictKind(

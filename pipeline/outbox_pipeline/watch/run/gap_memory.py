@@ -12,11 +12,13 @@ from contextlib import suppress
 from dataclasses import replace
 
 import psycopg
+from confluent_kafka import KafkaException
 
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 from outbox_pipeline.servers.postgres import lsn
 from outbox_pipeline.servers.state import gap_table
 from outbox_pipeline.servers.state.gap_table import ExpiredRecords, Gap
@@ -25,11 +27,13 @@ from outbox_pipeline.watch.assessment import findings_of
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.arrivals import written_off
 from outbox_pipeline.watch.past.gap_files import GapFiles
+from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.rules import declared, delivery
 from outbox_pipeline.watch.rules.arrivals import NO_RECORDS, gap_of_skipped_rows
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.slot_and_offset import reader_passed_offset, seen_before
 from outbox_pipeline.watch.run.unread_expiry import UnreadExpiry
+from outbox_pipeline.watch.sources.kafka import NO_GROUP
 
 APPLICATION_NAME = "outboxctl gaps"
 SLOT_RECREATED = "slot_recreated"
@@ -90,6 +94,7 @@ class GapMemory:
         self._files = GapFiles.of(os.environ, definition)
         self._unstored: dict[str, Gap] = {}
         self._present: set[str] = set()  # the codes of the faults at the last sample
+        self._outliving: set[tuple[str, str]] = set()  # gaps that were found to hold for a new server too
         self._expiry = UnreadExpiry(definition)
         self._compared = definition.ownership.has_outbox
 
@@ -101,7 +106,7 @@ class GapMemory:
         in_table = {gap.code: gap for gap in (seen.gap_table.open if seen and seen.gap_table else ())}
         on_machine = {gap.code: gap for gap in self._files.read()}
         for gap in [*on_machine.values(), *self._unstored.values()]:
-            if gap.code in in_table or _is_decided(facts, gap):
+            if gap.code in in_table or _is_decided(facts, gap) or self._is_of_discarded_servers(facts, gap):
                 self._unstored.pop(gap.code, None)
                 on_machine.pop(gap.code, None)
                 with suppress(OSError):
@@ -124,6 +129,30 @@ class GapMemory:
         gaps = tuple(known.values())
         return replace(facts, notes=notes, sample=replace(facts.sample, gaps=gaps))
 
+    def _is_of_discarded_servers(self, facts: Facts, gap: Gap) -> bool:
+        """Return whether both the database and the topics that a gap was about have been thrown away.
+
+        Another PostgreSQL server is not enough: after an upgrade or a move, the topics still lack the events.
+        """
+        server, kafka, connect = facts.present.system_identifier, facts.kafka, facts.connect
+        if server is None or gap.server in (None, server) or gap.seen_at is None:
+            return False
+        if kafka is None or connect is None or (gap.code, server) in self._outliving:
+            return False
+
+        written = [partition for partition, end in kafka.ends.items() if end]
+        if not written:  # unless Kafka merely hides them from this user
+            return bool(kafka.ends) or (connect.offset_lsn is None and not connect.used_topics)
+
+        try:
+            reader = OffsetReader(self._definition.kafka, NO_GROUP)
+            first_since_gap = reader.offsets(written, int(gap.seen_at * 1000))
+        except (OutboxError, KafkaException):
+            return False
+        if any(first_since_gap.values()):
+            self._outliving.add((gap.code, server))
+        return all(first_since_gap.get(partition) == 0 for partition in written)
+
     def _note_faults(self, facts: Facts, known: dict[str, Gap], accepted: list[ScopePart]) -> None:
         """Add the gaps of the present faults. One that has come back is a loss that was not shown yet."""
         gaps = present_gaps(facts, compared=self._compared)
@@ -136,7 +165,7 @@ class GapMemory:
         for gap in gaps:
             earlier = (known | self._unstored).get(gap.code)
             if earlier is None or gap.code not in self._present:
-                self._unstored[gap.code] = _seen(gap, earlier, facts.sample.at)
+                self._unstored[gap.code] = _seen(gap, earlier, facts.present)
         self._present = {gap.code for gap in gaps}
 
     def _note_expired(self, facts: Facts, known: dict[str, Gap]) -> None:
@@ -154,7 +183,7 @@ class GapMemory:
                     self._unstored.pop(earlier.code, None)
                     with suppress(OSError):
                         self._files.remove(earlier)
-            self._unstored[gap.code] = _seen(gap, None, facts.sample.at)
+            self._unstored[gap.code] = _seen(gap, None, facts.present)
 
     def _store_unstored(self, facts: Facts) -> dict[str, Gap]:
         """Store the gaps. Returns those that went into the table, with the ids that they have there."""
@@ -174,14 +203,14 @@ class GapMemory:
         return in_table
 
 
-def _seen(gap: Gap, earlier: Gap | None, at: float) -> Gap:
+def _seen(gap: Gap, earlier: Gap | None, now: Point) -> Gap:
     """Return a gap as it is stored when its cause appears. If it is still open, it keeps its first time."""
     if earlier is None:
-        return replace(gap, seen_at=at, id=int(at * 1000))
+        return replace(gap, seen_at=now.at, id=int(now.at * 1000), server=now.system_identifier)
     cause = (
         earlier.cause if gap.cause in earlier.cause or gap.needs_repair else f"{earlier.cause}; {gap.cause}"
     )
-    return replace(earlier, cause=cause, id=int(at * 1000))
+    return replace(earlier, cause=cause, id=int(now.at * 1000), server=now.system_identifier)
 
 
 def _have_one_subject(gap: Gap, other: Gap) -> bool:
