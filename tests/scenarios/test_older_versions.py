@@ -17,6 +17,9 @@ from conformance.test_former_record import upgrade
 from fixtures.pipeline_under_watch import QUICK, Scene, applied
 from fixtures.stack import Database, OlderStack, Stack
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline import sql
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import catalog, slots
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
 from support.version_matrix import selected
 from support.waiting import until
@@ -67,6 +70,16 @@ def drop_slot(scene: Scene) -> None:
         idle = "SELECT 1 FROM pg_replication_slots WHERE slot_name = %(slot)s AND NOT active"
         until(lambda: conn.execute(idle, slot).fetchone(), "the slot's release")
         conn.execute("SELECT pg_drop_replication_slot(%(slot)s)", slot)
+
+
+def invalidate_slot(scene: Scene, conn: Connection) -> None:
+    def is_lost() -> bool:
+        write_wal(scene, 1)
+        conn.execute("SELECT pg_switch_wal()")
+        conn.execute("CHECKPOINT")
+        return slots.is_lost(conn, scene.definition.postgres.slot)
+
+    until(is_lost, "the slot's invalidation")
 
 
 def recover(scene: Scene) -> None:
@@ -121,16 +134,24 @@ def test_the_causes_of_a_growing_slot(scene: Scene) -> None:
 def test_an_invalidated_slot_is_recovered(scene: Scene) -> None:
     with scene.setting(max_slot_wal_keep_size="1MB"), worker_killed(scene), scene.connect() as conn:
         scene.write()
-
-        def is_lost() -> bool:
-            write_wal(scene, 1)
-            conn.execute("SELECT pg_switch_wal()")
-            conn.execute("CHECKPOINT")
-            lost = "SELECT 1 FROM pg_replication_slots WHERE wal_status = 'lost' AND slot_name = %s"
-            return conn.execute(lost, [scene.definition.postgres.slot]).fetchone() is not None
-
-        until(is_lost, "the slot's invalidation")
+        invalidate_slot(scene, conn)
     scene.expect("slot_lost")
+    recover(scene)
+
+
+def test_a_stopped_task_that_waits_for_a_lost_slot_does_not_take_the_next_one(scene: Scene) -> None:
+    slot = scene.definition.postgres.slot
+    with scene.setting(max_slot_wal_keep_size="1MB"), scene.connect() as conn:
+        invalidate_slot(scene, conn)
+
+    with scene.connect() as conn:
+        until(lambda: conn.execute(sql.get("read_sessions_awaiting_slot")).fetchall(), "the task's retry")
+        scene.client.stop(scene.definition.connect.connector)
+        slots.drop(conn, slot)
+
+        time.sleep(4)  # a task that still lived would ask again within two seconds
+        assert catalog.read_slot(conn, slot) is None
+    scene.write()
     recover(scene)
 
 

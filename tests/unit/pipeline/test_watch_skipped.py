@@ -125,6 +125,10 @@ def test_a_predicate_that_keeps_uncompared_rows_from_the_router() -> None:
     assert (verdict(sample).key, verdict(sample).severity) == ("configuration_drift", Severity.CRITICAL)
     assert verdict(with_connect(sample, config={**config, "topic.prefix": "store"})).severity is Severity.OK
 
+    routed, bypassed = "outbox.event.order", "shop.public.outbox"
+    assert verdict(with_connect(sample, used_topics=(routed,))).severity is Severity.OK
+    assert verdict(with_connect(sample, used_topics=(routed, bypassed))).severity is Severity.CRITICAL
+
 
 def test_a_slot_that_is_read_although_the_connector_does_not_exist() -> None:
     assert (
