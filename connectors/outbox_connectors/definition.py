@@ -206,7 +206,8 @@ class Postgres:
 
     admin: Secret = key(SECRET, "",
         "libpq connection string of a role that may create the objects. If it is empty, libpq's PG* "
-        "environment variables apply.")
+        "environment variables apply. In the keyword=value form, a relative passfile starts at the folder "
+        "of this file.")
     database: str = key(TEXT, "",
         "Database that holds the outbox. Only for RabbitMQ, where it replaces the postgres.connector "
         "section.")

@@ -61,10 +61,11 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
         raise DefinitionError(
             "is not UTF-8 text", where=f"{where}:{line}", remedy="save it as UTF-8"
         ) from None
+
+    definition = loads(text, source=where, environ=environ)
+    postgres = sections.with_passfile_in(path.parent, definition.postgres, text)
     by_default = where == DEFAULT_FILE and FILE_VARIABLE not in environ
-    return replace(
-        loads(text, source=where, environ=environ), selected_by=() if by_default else ("-f", where)
-    )
+    return replace(definition, postgres=postgres, selected_by=() if by_default else ("-f", where))
 
 
 def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:

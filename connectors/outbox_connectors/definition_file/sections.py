@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
 
@@ -137,6 +138,24 @@ def _named_database(conninfo: str) -> str | None:
     if not names or not names[-1]:
         return None
     return re.sub(r"\\(.)", r"\1", names[-1])
+
+
+def with_passfile_in(folder: Path, postgres: Postgres, file_text: str) -> Postgres:
+    """Let a relative `passfile` in `postgres.admin` start at `folder`, and not at the working directory.
+
+    One that is not written in `file_text` has come from a variable, and is left as it is.
+    """
+
+    def anchored(pair: re.Match[str]) -> str:
+        passfile = pair[2] or pair[3]
+        if pair[1] != "passfile" or not passfile or passfile.startswith("/") or pair[0] not in file_text:
+            return pair[0]
+        path = folder.absolute() / re.sub(r"\\(.)", r"\1", passfile)
+        return "passfile=" + re.sub(r"([\s'\\])", r"\\\1", str(path))
+
+    if _CONNECTION_URI.fullmatch(postgres.admin.value):
+        return postgres
+    return replace(postgres, admin=Secret(_CONNECTION_PAIR.sub(anchored, postgres.admin.value)))
 
 
 def _login(postgres: Section, adopted: bool) -> ConnectorLogin:

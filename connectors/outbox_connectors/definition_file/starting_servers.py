@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import re
 import secrets
+import shlex
 from collections.abc import Mapping
 from importlib.resources import files
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+import yaml
 
 from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import UsageError
@@ -17,15 +20,13 @@ COMPOSE_FILE: Final = "compose.yaml"
 PRIVATE_FOLDER: Final = ".outbox"
 
 # Not the servers' usual ports, which a developer's own servers may have taken.
-_POSTGRES_PORT: Final = 17432
-_KAFKA_PORT: Final = 17092
-_CONNECT_PORT: Final = 17083
+_PORTS: Final = {"postgres": 17432, "kafka": 17092, "connect": 17083}
 
 ADDRESSES: Final = starting_file.Addresses(
-    admin=f"host=127.0.0.1 port={_POSTGRES_PORT} user=postgres passfile={PRIVATE_FOLDER}/pgpass",
+    admin=f"host=127.0.0.1 port={_PORTS['postgres']} user=postgres passfile={PRIVATE_FOLDER}/pgpass",
     connector_host="postgres",
-    kafka=f"127.0.0.1:{_KAFKA_PORT}",
-    connect=f"http://127.0.0.1:{_CONNECT_PORT}",
+    kafka=f"127.0.0.1:{_PORTS['kafka']}",
+    connect=f"http://127.0.0.1:{_PORTS['connect']}",
 )
 
 # Compose would read our file instead of one with any of these names.
@@ -42,38 +43,65 @@ def new_files(pipeline: str, database: str) -> dict[str, str]:
             f"--compose cannot create a database named {database!r}",
             remedy="use letters, digits, underscores and hyphens",
         )
+    return {COMPOSE_FILE: _compose_text(pipeline, database), **_private_files(database, _PORTS)}
+
+
+def find_missing_files(folder: Path) -> dict[str, str] | None:
+    """Return the files that a checkout lacks because git ignores them, as `new_files` does.
+
+    The database and the ports are those of its Compose file, which the team may have changed. The result is
+    empty if the private folder exists, and None if `folder` has no Compose file that `init` wrote.
+    """
+    try:
+        services = yaml.safe_load((folder / COMPOSE_FILE).read_bytes())["services"]
+        if f"{PRIVATE_FOLDER}/postgres.env" not in str(services["postgres"]["env_file"]):
+            return None
+        database = str(services["postgres"]["environment"]["POSTGRES_DB"])
+        ports = {name: _published_port(services.get(name, {})) or port for name, port in _PORTS.items()}
+    except (OSError, yaml.YAMLError, LookupError, TypeError):
+        return None
+
+    if os.path.lexists(folder / PRIVATE_FOLDER):
+        return {}
+    return _private_files(database, ports)
+
+
+def _published_port(service: Mapping[str, Any]) -> int | None:
+    """Return the first port of a service on this machine, if it is written as a number."""
+    if "ports" not in service:
+        return None
+    mapping = re.search(r"(\d+):\d+$", str(service["ports"][0]))
+    return int(mapping[1]) if mapping else None
+
+
+def _private_files(database: str, ports: Mapping[str, int]) -> dict[str, str]:
     superuser_password = secrets.token_hex(24)
     connector_password = secrets.token_hex(24)
     variables = {
         "PGHOST": "127.0.0.1",
-        "PGPORT": _POSTGRES_PORT,
-        "PGDATABASE": database,
+        "PGPORT": ports["postgres"],
+        "PGDATABASE": shlex.quote(database),
         "PGUSER": "postgres",
         "PGPASSWORD": superuser_password,
-        "OUTBOX_KAFKA_BOOTSTRAP": ADDRESSES.kafka,
-        "OUTBOX_CONNECT_URL": ADDRESSES.connect,
+        "OUTBOX_KAFKA_BOOTSTRAP": f"127.0.0.1:{ports['kafka']}",
+        "OUTBOX_CONNECT_URL": f"http://127.0.0.1:{ports['connect']}",
         "OUTBOX_CDC_HOST": ADDRESSES.connector_host,
     }
     private = {
         ".gitignore": "*\n",
         "env": "".join(f"export {name}={value}\n" for name, value in variables.items()),
-        "pgpass": f"127.0.0.1:{_POSTGRES_PORT}:*:postgres:{superuser_password}\n",
+        "pgpass": f"127.0.0.1:{ports['postgres']}:*:postgres:{superuser_password}\n",
         "postgres.env": f"POSTGRES_PASSWORD={superuser_password}\n",
         "connector.env": f"OUTBOX_CDC_PASSWORD={connector_password}\n",
     }
-    return {
-        COMPOSE_FILE: _compose_text(pipeline, database),
-        **{f"{PRIVATE_FOLDER}/{name}": content for name, content in private.items()},
-    }
+    return {f"{PRIVATE_FOLDER}/{name}": content for name, content in private.items()}
 
 
 def _compose_text(pipeline: str, database: str) -> str:
     values = {
         "pipeline": pipeline,
         "database": database,
-        "postgres_port": _POSTGRES_PORT,
-        "kafka_port": _KAFKA_PORT,
-        "connect_port": _CONNECT_PORT,
+        **{f"{service}_port": port for service, port in _PORTS.items()},
         "volume_suffix": secrets.token_hex(4),
     }
     template = files(__package__).joinpath("starting_servers.yaml").read_text("utf-8")
@@ -90,7 +118,7 @@ def refuse_existing(folder: Path) -> None:
 
 
 def write(folder: Path, contents: Mapping[str, str]) -> None:
-    """Create the files of `new_files`. Only this user can read the passwords. Raises UsageError."""
+    """Create files by their relative paths. Only this user can read the passwords. Raises UsageError."""
     private = folder / PRIVATE_FOLDER
     try:
         private.mkdir(mode=0o700)

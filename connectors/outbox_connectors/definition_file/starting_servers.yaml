@@ -5,6 +5,7 @@
 #   source .outbox/env               gives this shell their addresses and passwords, for psql and your application
 #   docker compose down              stops them; --volumes also deletes their data
 #
+# Git ignores the passwords in .outbox. In a new checkout, `outboxctl init <pipeline> --compose` writes them.
 # Not for production: Kafka and Connect have no login, so every port is open to this machine only.
 # Needs Docker 25 and Compose 2.24, or later ones.
 
@@ -113,7 +114,7 @@ services:
     tmpfs: [/kafka/config, /kafka/data, "/kafka/logs:size=64m"]  # the image's volumes; the state is in Kafka
     healthcheck:
       <<: *health
-      test: [CMD, curl, --fail, --silent, --output, /dev/null, "http://localhost:8083/health"]
+      test: [CMD, curl, --noproxy, localhost, --fail, --silent, --output, /dev/null, "http://localhost:8083/health"]
 
 configs:
   # The connector's role has REPLICATION, which can read all data: it gets one database only.

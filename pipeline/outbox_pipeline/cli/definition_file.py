@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
 from outbox_connectors.definition_file.key_reference import json_schema
 from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.output import CommandResult, Line
+
+_AFTER_COMPOSE = "next: in that folder, run docker compose up --wait, then outboxctl apply"
 
 
 @click.command()
@@ -24,7 +28,7 @@ from outbox_pipeline.cli.output import CommandResult, Line
     "--compose",
     is_flag=True,
     help="Also write compose.yaml, with PostgreSQL, Kafka and Kafka Connect for this machine, and their "
-    "passwords in the folder .outbox.",
+    "passwords in the folder .outbox. In a checkout of such a project, write only the missing .outbox.",
 )
 @click.option("--dry-run", is_flag=True, help="Print the definition and write nothing.")
 @pass_invocation
@@ -51,6 +55,10 @@ def init(
     if compose:
         if destination != "kafka":
             raise UsageError(f"--compose has no server for {destination}", remedy="leave out one of the two")
+        missing_files = starting_servers.find_missing_files(file.parent)
+        if missing_files is not None and file.exists():
+            return _complete_checkout(file, pipeline, missing_files, dry_run)
+
         server_files = starting_servers.new_files(pipeline, database)
         starting_servers.refuse_existing(file.parent)
     document = {
@@ -72,7 +80,7 @@ def init(
         lines += [
             f"written: {file.parent / starting_servers.COMPOSE_FILE}, with the servers",
             f"written: {file.parent / starting_servers.PRIVATE_FOLDER}/, with passwords; git ignores it",
-            output.hint("next: in that folder, run docker compose up --wait, then outboxctl apply"),
+            output.hint(_AFTER_COMPOSE),
         ]
     else:
         lines += [
@@ -80,6 +88,36 @@ def init(
             output.hint("without Kafka Connect, run outboxctl relay --init and outboxctl relay instead"),
         ]
     return CommandResult({**document, "schema_file": str(schema) if schema else None}, lines)
+
+
+def _complete_checkout(file: Path, pipeline: str, missing: dict[str, str], dry_run: bool) -> CommandResult:
+    """Write the passwords of a project that somebody else has made with `init --compose`."""
+    from outbox_connectors.definition_file import starting_servers
+
+    private = file.parent / starting_servers.PRIVATE_FOLDER
+    document = {
+        "file": str(file),
+        "pipeline": pipeline,
+        "written": bool(missing) and not dry_run,
+        "content": None,
+        "compose_files": [str(file.parent / name) for name in missing],
+        "schema_file": None,
+    }
+    if not missing:
+        return CommandResult(document, [f"nothing was written: {file} and {private}/ exist already"])
+    if dry_run:
+        return CommandResult(document, [f"would write: {private}/, with new passwords"])
+
+    starting_servers.write(file.parent, missing)
+    lines: list[str | Line] = [
+        f"written: {private}/, with new passwords; the project's other files are unchanged",
+        output.hint(_AFTER_COMPOSE),
+        output.hint(
+            "if this project has run on this machine before, its volumes have the old passwords; "
+            "docker compose down --volumes deletes them, with their data"
+        ),
+    ]
+    return CommandResult(document, lines)
 
 
 @click.command()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import stat
 import subprocess
 from pathlib import Path
@@ -55,6 +56,7 @@ def test_the_images_are_the_tested_ones_and_the_ports_are_local(tmp_path: Path) 
     for name, service in compose_of(tmp_path)["services"].items():
         assert service["image"] == tested[name]["image"]
         assert "build" not in service
+        assert ("curl" in service["healthcheck"]["test"]) == ("--noproxy" in service["healthcheck"]["test"])
         assert all(port.startswith("127.0.0.1:") for port in service["ports"])
 
 
@@ -94,3 +96,41 @@ def test_nothing_is_written_beside_an_earlier_file(tmp_path: Path, existing: str
 def test_a_dry_run_or_a_refusal_writes_nothing(tmp_path: Path, arguments: list[str], code: int) -> None:
     assert init(tmp_path, "shop", *arguments).code == code
     assert list(tmp_path.iterdir()) == []
+
+
+def files_of(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_a_checkout_gets_its_passwords_and_nothing_else(tmp_path: Path) -> None:
+    init(tmp_path, "shop", "--database", "orders")
+    shutil.rmtree(tmp_path / ".outbox")
+    (tmp_path / "outbox.schema.json").unlink()
+    for path, content in files_of(tmp_path).items():
+        path.write_bytes(content.replace(b"17432", b"18432").replace(b"\n", b"\r\n"))
+    committed = files_of(tmp_path)
+
+    assert init(tmp_path, "shop", "--dry-run").code == 0
+    assert files_of(tmp_path) == committed
+
+    assert init(tmp_path, "shop").code == 0
+    completed = files_of(tmp_path)
+    assert {path: content for path, content in completed.items() if path.parent == tmp_path} == committed
+    assert b"PGPORT=18432\nexport PGDATABASE=orders\n" in completed[tmp_path / ".outbox" / "env"]
+    assert len(passwords_of(tmp_path)) == 2
+
+    assert init(tmp_path, "shop").code == 0
+    assert files_of(tmp_path) == completed
+
+
+def test_the_password_is_found_from_another_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    project = Path("Ada's project")
+    project.mkdir()
+    init(project, "shop")
+
+    admin = loading.load(project / "outbox.yaml", {}).postgres.admin.value
+    assert (project / ".outbox" / "pgpass").samefile(str(conninfo_to_dict(admin)["passfile"]))
+
+    from_variable = loading.load(project / "outbox.yaml", {"OUTBOX_PG_ADMIN": "passfile=mine"})
+    assert from_variable.postgres.admin.value == "passfile=mine"
