@@ -13,6 +13,7 @@
 #   docker compose run --rm provision outboxctl send order 42 OrderPlaced '{"total": 99}'
 #   docker compose exec watch outboxctl tail --from-beginning --max 1
 #
+# connectors/outbox.yaml and the servers' configuration are part of the image: after a change, use `up --build`.
 # For a project of your own, `outboxctl init NAME --compose` writes a smaller file that needs no clone.
 #
 # Every port binds to 127.0.0.1. Settings, from the environment or a .env file:
@@ -45,13 +46,13 @@ x-unprivileged: &unprivileged
 x-outbox: &outbox
   <<: *unprivileged
   image: outbox-pipeline:0.2.0
-  build: .
+  pull_policy: never  # `passwords` builds it; several builds of one name can collide
   init: true
   read_only: true
-  mem_limit: 256m
+  tmpfs: ["/tmp:size=128m"]  # `audit` and `recover` keep event ids there
+  mem_limit: 384m
   logging: *logging
   volumes:
-    - &definition ./connectors/outbox.yaml:/app/connectors/outbox.yaml:ro
     - password-app:/passwords/app:ro
 
 # The connection of our services to the shop's database, as the shop's role.
@@ -61,12 +62,15 @@ x-shop: &shop
   PGDATABASE: shop
   PGUSER: shop_app
   PGPASSFILE: /passwords/app/pgpass
+  XDG_STATE_HOME: /tmp
 
 services:
   # Writes each password to a volume of its own, which only the services that need it mount.
+  # Also copies the servers' configuration from the image: after a strict umask they cannot read the clone.
   passwords:
     <<: *outbox
-    command: [python, /app/write_passwords.py, /passwords]
+    build: .
+    command: [sh, -c, python write_passwords.py /passwords && cp -R configuration/* /configuration]
     network_mode: none
     environment:
       OUTBOX_POSTGRES_PASSWORD: ${OUTBOX_POSTGRES_PASSWORD:-}
@@ -74,7 +78,9 @@ services:
       OUTBOX_WATCH_PASSWORD: ${OUTBOX_WATCH_PASSWORD:-}
       OUTBOX_APP_PASSWORD: ${OUTBOX_APP_PASSWORD:-}
     volumes:
-      - ./compose/write_passwords.py:/app/write_passwords.py:ro
+      - configuration-postgres:/configuration/postgres
+      - configuration-prometheus:/configuration/prometheus
+      - configuration-grafana:/configuration/grafana
       - password-postgres:/passwords/postgres
       - password-cdc:/passwords/cdc
       - password-watch:/passwords/watch
@@ -92,7 +98,7 @@ services:
     command:
       - postgres
       - -cwal_level=logical
-      - -chba_file=/etc/outbox/pg_hba.conf
+      - -chba_file=/docker-entrypoint-initdb.d/pg_hba.conf
       # Limits the disk that an abandoned slot can use.
       - -cmax_slot_wal_keep_size=4GB
       - -cidle_in_transaction_session_timeout=1h
@@ -103,8 +109,8 @@ services:
       - 127.0.0.1:${OUTBOX_POSTGRES_PORT:-25432}:5432
     volumes:
       - postgres:/var/lib/postgresql
-      - ./compose/pg_hba.conf:/etc/outbox/pg_hba.conf:ro
-      - ./compose/initdb:/docker-entrypoint-initdb.d:ro
+      # Without nocopy, the empty volume would get the owner of this image's folder.
+      - configuration-postgres:/docker-entrypoint-initdb.d:ro,nocopy
       - password-postgres:/passwords/postgres:ro
       - password-app:/passwords/app:ro
     healthcheck:
@@ -214,7 +220,7 @@ services:
     tmpfs: [/kafka/config, /kafka/data, "/kafka/logs:size=64m", "/tmp:exec,size=64m"]
     healthcheck:
       # Returns 200 once the worker has joined its group and read its topics.
-      test: [CMD, curl, --fail, --silent, --output, /dev/null, "http://localhost:8083/health"]
+      test: [CMD, curl, --noproxy, localhost, --fail, --silent, --output, /dev/null, "http://localhost:8083/health"]
       interval: 10s
       timeout: 5s
       start_period: 3m
@@ -242,7 +248,6 @@ services:
       PGUSER: postgres
       PGPASSFILE: /passwords/postgres/pgpass
     volumes:
-      - *definition
       - password-postgres:/passwords/postgres:ro
       - password-cdc:/passwords/cdc:ro
       - password-watch:/passwords/watch:ro
@@ -264,7 +269,6 @@ services:
       OUTBOX_HEALTH_URL: http://127.0.0.1:9187/healthz
       OUTBOX_ALLOWED_HOSTS: watch  # the name that Prometheus uses
     volumes:
-      - *definition
       - password-watch:/passwords/watch:ro
     mem_limit: 512m  # also for the commands of `docker compose exec`
     ports:
@@ -288,8 +292,7 @@ services:
     ports:
       - 127.0.0.1:${OUTBOX_PROMETHEUS_PORT:-29090}:9090
     volumes:
-      - ./pipeline/observability/prometheus.yml:/etc/prometheus/prometheus.yml:ro
-      - ./pipeline/observability/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - configuration-prometheus:/etc/prometheus:ro,nocopy
       - prometheus:/prometheus
     mem_limit: 512m
     logging: *logging
@@ -311,9 +314,7 @@ services:
     ports:
       - 127.0.0.1:${OUTBOX_GRAFANA_PORT:-23000}:3000
     volumes:
-      - ./pipeline/observability/grafana/datasource.yml:/etc/grafana/provisioning/datasources/outbox.yml:ro
-      - ./pipeline/observability/grafana/dashboards.yml:/etc/grafana/provisioning/dashboards/outbox.yml:ro
-      - ./pipeline/outbox_pipeline/watch/output/dashboard.json:/etc/grafana/dashboards/outbox.json:ro
+      - configuration-grafana:/etc/grafana/provisioning:ro,nocopy
     mem_limit: 512m
     logging: *logging
     restart: unless-stopped
@@ -389,3 +390,6 @@ volumes:
   password-cdc:
   password-watch:
   password-app:
+  configuration-postgres:
+  configuration-prometheus:
+  configuration-grafana:

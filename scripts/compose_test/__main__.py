@@ -56,7 +56,7 @@ def run_checks(project: Project, log: Log) -> None:
     log(checks.ports_are_local(containers))
     log(checks.status_and_doctor_are_clean(project))
     log(checks.sent_events_arrive(project, EVENTS))
-    log(checks.plan_finds_no_difference(project))
+    log(checks.commands_work(project))
 
     log("docker compose up --wait, a second time")
     project.up(demo=False)

@@ -3,17 +3,33 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 import time
 import urllib.request
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from compose_test.project import CheckFailed, Container, Project
+from compose_test.project import ROOT, CheckFailed, Container, Project
 
 INVOICES = 20
 WAIT_SECONDS = 240.0
 SEND = ("run", "--rm", "--no-deps", "--no-TTY", "shop", "outboxctl", "send")
+# The guides' other commands for a running pipeline, in forms that leave it working.
+OPERATIONS = (
+    "slots",
+    "trace --key 42",
+    "replay --aggregate 42 --reason test",
+    "connectors status",
+    "connectors register",
+    "connectors offsets show",
+    "watch --once",
+    "support-bundle",
+    "switch --to relay --dry-run",
+    "reshard 2 --dry-run",
+    "destroy --dry-run",
+)
 
 
 def require(condition: bool, problem: str) -> None:
@@ -55,7 +71,8 @@ def no_password_is_readable(project: Project) -> str:
     """Check that no password is in a connector configuration, a log or a command line."""
     port = project.ports["OUTBOX_CONNECT_PORT"]
     url = f"http://127.0.0.1:{port}/connectors?expand=info&expand=status"
-    with urllib.request.urlopen(url, timeout=10) as answer:
+    without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with without_proxy.open(url, timeout=10) as answer:
         connectors = answer.read().decode()
     names = ", ".join(json.loads(connectors))
     require(bool(names), "Connect has no connector")
@@ -111,10 +128,23 @@ def status_and_doctor_are_clean(project: Project) -> str:
     return "status is healthy and doctor finds nothing, as shop_watch and as the superuser"
 
 
-def plan_finds_no_difference(project: Project) -> str:
-    """Check that `outboxctl plan` exits with 0: the system matches the definition."""
-    project.compose("run", "--rm", "--no-deps", "provision", "outboxctl", "plan")
-    return "outboxctl plan finds no difference"
+def documented_commands() -> list[list[str]]:
+    """Return the arguments of each `docker compose exec` and `run` that compose.yaml and its page show."""
+    text = "".join((ROOT / name).read_text("utf-8") for name in ("compose.yaml", "scripts/README.md"))
+    # Two spaces separate a command from its explanation.
+    commands = re.findall(r"docker compose ((?:exec|run) .+?)(?:  |$)", text, re.M)
+    return [shlex.split(command) for command in dict.fromkeys(commands)]
+
+
+def commands_work(project: Project) -> str:
+    """Check that the documented commands and OPERATIONS succeed in our read-only containers."""
+    commands = documented_commands()
+    for operation in OPERATIONS:
+        commands.append(["run", "--rm", "--no-deps", "provision", "outboxctl", *operation.split()])
+
+    for verb, *arguments in commands:
+        project.compose(verb, "--no-TTY", *arguments)
+    return f"{len(commands)} commands of the guides work in the containers"
 
 
 def same_containers(before: Mapping[str, Container], after: Mapping[str, Container]) -> str:

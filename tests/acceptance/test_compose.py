@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
+from compose_test.checks import documented_commands
 from compose_test.project import container, documents, engine_problem, port_variables
 
 ROOT = Path(__file__).parents[2]
@@ -111,6 +112,30 @@ def test_services_can_write_nothing_and_gain_nothing(name: str) -> None:
     assert service["cap_drop"] == ["ALL"]
     assert service["security_opt"] == ["no-new-privileges:true"]
     assert re.search(r"^USER \d+$", DOCKERFILE, re.M), "a number, so that it can be seen not to be root"
+
+
+def test_one_service_builds_our_image_and_each_has_a_temporary_folder() -> None:
+    assert [name for name, service in SERVICES.items() if "build" in service] == ["passwords"]
+    for service in SERVICES.values():
+        if service["image"] == SERVICES["passwords"]["image"]:
+            assert service["pull_policy"] == "never"
+            assert service["tmpfs"][0].startswith("/tmp:")
+
+
+def test_no_service_depends_on_the_modes_of_the_clones_files() -> None:
+    """After umask 077 only their owner can read them. The folder of secrets is empty in a clone."""
+    mounts = [mount for service in SERVICES.values() for mount in service["volumes"]]
+    assert [mount for mount in mounts if mount.startswith(".")] == ["./compose/secrets:/run/secrets:ro"]
+    assert "chmod -R a+rX /app" in DOCKERFILE
+
+
+def test_health_checks_ignore_the_proxy_that_docker_passes_to_containers() -> None:
+    assert "--noproxy" in SERVICES["connect"]["healthcheck"]["test"]
+    assert "no_proxy='*' python" in DOCKERFILE
+
+
+def test_the_documented_commands_are_found() -> None:
+    assert {"status", "plan", "audit", "recover", "prune"} <= {words[-1] for words in documented_commands()}
 
 
 def test_the_watch_waits_for_the_provisioning() -> None:

@@ -4,4 +4,4 @@ providers:
   - name: outbox
     type: file
     allowUiUpdates: false
-    options: {path: /etc/grafana/dashboards}
+    options: {path: /etc/grafana/provisioning/dashboards}

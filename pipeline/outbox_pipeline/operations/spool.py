@@ -21,6 +21,7 @@ from outbox_connectors.errors import Failed
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
+from outbox_pipeline.servers.state.local_state import find_temporary_folder
 
 BUCKETS: Final = 128
 ID_BYTES: Final = 16
@@ -64,8 +65,15 @@ class Spool:
             self._flush(bucket, buffer)
 
     def _flush(self, number: int, buffer: bytearray) -> None:
-        with self._files[number].open("ab") as file:
-            file.write(buffer)
+        try:
+            with self._files[number].open("ab") as file:
+                file.write(buffer)
+        except OSError as error:
+            raise Failed(
+                f"a temporary file cannot be written: {error.strerror}",
+                where=str(self._files[number].parent),
+                remedy="free disk space, or set TMPDIR to a folder with more space",
+            ) from error
         buffer.clear()
 
     def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
@@ -82,7 +90,7 @@ class Spool:
 @contextmanager
 def temporary_spool() -> Iterator[Spool]:
     """Create a Spool, an on-disk collection of ids, and delete its files after the `with` block."""
-    with tempfile.TemporaryDirectory(prefix="outbox-ids-") as folder:
+    with tempfile.TemporaryDirectory(prefix="outbox-ids-", dir=find_temporary_folder()) as folder:
         yield Spool(Path(folder))
 
 

@@ -7,7 +7,6 @@ prerequisites first, even in a dry run. The checks are read-only.
 from __future__ import annotations
 
 import shutil
-import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
@@ -28,6 +27,7 @@ from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 from outbox_pipeline.servers.kafka.topics import TopicNames
 from outbox_pipeline.servers.postgres import catalog, outbox_shape, wide_publications
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
+from outbox_pipeline.servers.state.local_state import find_temporary_folder
 
 ANSWER_SECONDS: Final = 15.0
 ID_BYTES: Final = 16
@@ -209,7 +209,7 @@ def room_for_ids(conn: Connection, definition: Definition, *, free_bytes: int | 
 
     The comparison writes the id of every outbox row and every Kafka record to temporary files.
     """
-    place = tempfile.gettempdir()
+    place = find_temporary_folder()
     admin = administrator(definition.kafka)
     table = definition.outbox.table
     name = {"name": sql.Identifier(table.schema, table.name).as_string(conn)}

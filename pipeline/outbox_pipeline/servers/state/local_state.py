@@ -1,4 +1,4 @@
-"""Files in which commands remember something on this machine, under `$XDG_STATE_HOME/outboxctl`."""
+"""Files on this machine: what commands remember under `$XDG_STATE_HOME/outboxctl`, and temporary ones."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import os
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
+
+from outbox_connectors.errors import Failed
 
 
 def path_of(environ: Mapping[str, str], prefix: str, key: str) -> Path:
@@ -28,3 +30,14 @@ def write(path: Path, text: str) -> None:
     except OSError:
         Path(temporary).unlink(missing_ok=True)
         raise
+
+
+def find_temporary_folder() -> str:
+    """Return the folder for temporary files. Raises Failed if there is none that can be written."""
+    try:
+        return tempfile.gettempdir()
+    except FileNotFoundError:
+        raise Failed(
+            "there is no writable folder for temporary files",
+            remedy="set TMPDIR to one; in a read-only container, mount a tmpfs or a volume at /tmp",
+        ) from None

@@ -1,0 +1,25 @@
+"""Without a place for its temporary files, an audit says what to do."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from outbox_connectors.errors import Failed
+from outbox_pipeline.operations.spool import Spool, temporary_spool
+
+
+def test_no_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+    def find_none() -> str:
+        raise FileNotFoundError("No usable temporary directory found")
+
+    monkeypatch.setattr(tempfile, "gettempdir", find_none)
+    with pytest.raises(Failed, match="set TMPDIR"), temporary_spool():
+        pass
+
+
+def test_a_file_that_cannot_be_written(tmp_path: Path) -> None:
+    with pytest.raises(Failed, match="set TMPDIR"):
+        Spool(tmp_path / "removed").put(0, bytes(1 << 20))
