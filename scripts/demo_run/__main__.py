@@ -7,15 +7,15 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from types import FrameType
 from typing import NoReturn
 
 import psycopg
 
+from demo_run.display import Display
 from demo_run.id_reader import IdReader
 from demo_run.reconciliation import Reconciliation, table
-from demo_run.scenario import Log, RunProgress, Scenario
+from demo_run.scenario import RunProgress, Scenario
 from demo_run.stacks import DEFINITION, ROOT, ComposeStack, DemoFailure, DemoStack, LocalStack
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import OutboxError
@@ -30,14 +30,9 @@ def main() -> int:
     """Run the demo. Returns 0 when every order has exactly one invoice, else 1."""
     options = _options()
     signal.signal(signal.SIGTERM, _interrupt)
-    started = time.monotonic()
-
-    def log(text: str) -> None:
-        print(f"{time.monotonic() - started:5.0f} s  {text}", flush=True)
-
     stack: DemoStack = ComposeStack() if options.stack == "compose" else LocalStack(options.name)
     try:
-        return _demo(stack, options.orders, log)
+        return _demo(stack, options.orders, Display(sys.stdout))
     except (DemoFailure, OutboxError, psycopg.Error) as error:
         print(f"demo: failed: {' '.join(str(error).split())}", flush=True)
     except KeyboardInterrupt:
@@ -47,23 +42,30 @@ def main() -> int:
     return 1
 
 
-def _demo(stack: DemoStack, orders: int, log: Log) -> int:
-    log("starting PostgreSQL, Kafka and Kafka Connect, and provisioning the pipeline")
+def _demo(stack: DemoStack, orders: int, display: Display) -> int:
+    display.show_stage("starting PostgreSQL, Kafka and Kafka Connect")
     stack.up()
+    display.show_stage("provisioning the pipeline: tables, slot, topics and connector")
+    stack.provision()
     definition = loading.load(ROOT / DEFINITION, stack.environ)
-    log("starting billing, which writes one invoice per order")
+    display.show_stage("starting billing, which writes one invoice per order")
     stack.start_billing()
     reader = IdReader.open(stack.environ, definition)
     try:
-        log(f"starting the shop: {orders:,} orders, plus some that are rolled back ({reader.run})")
+        display.show_stage(
+            f"starting the shop: {orders:,} orders, plus some that are rolled back ({reader.run})"
+        )
         shop = stack.start_shop(
             *("--orders", str(orders), "--batch", str(BATCH), "--rate", str(RATE), "--run", reader.run)
         )
         try:
-            complete = Scenario(stack, reader, RunProgress(orders), log).run(shop, STALL_SECONDS)
+            complete = Scenario(stack, reader, RunProgress(orders), display).run(shop, STALL_SECONDS)
         finally:
+            display.clear_progress()
             _terminate(shop)
-        log("every order has its invoice; comparing the ids" if complete else "comparing the ids anyway")
+        display.show_stage(
+            "every order has its invoice; comparing the ids" if complete else "comparing the ids anyway"
+        )
         stack.stop_applications()
         reader.read_topics_to_the_end()
         result = Reconciliation(

@@ -5,16 +5,14 @@ from __future__ import annotations
 import subprocess
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum, auto
 
+from demo_run.display import Display
 from demo_run.id_reader import IdReader
 from demo_run.stacks import DemoStack
 
 POLL_SECONDS = 0.1
-REPORT_SECONDS = 2.0
-IDLE_REPORT_SECONDS = 10.0  # when the numbers stay the same
-Log = Callable[[str], None]
 
 
 class Victim(Enum):
@@ -57,10 +55,8 @@ class Scenario:
     stack: DemoStack
     reader: IdReader
     progress: RunProgress
-    log: Log
+    display: Display
     clock: Callable[[], float] = time.monotonic
-    _reported_at: float = field(default=0.0)
-    _reported: tuple[int, ...] = field(default=())
 
     def run(self, shop: subprocess.Popen[bytes], stall_seconds: float) -> bool:
         """Run until all is applied. Returns False after a failure or `stall_seconds` without progress."""
@@ -78,9 +74,9 @@ class Scenario:
             if not failure and self.clock() - moved > stall_seconds:
                 failure = f"no progress for {stall_seconds:g} s"
             if failure:
-                self.log(failure)
+                self.display.show_stage(failure)
                 return False
-        self._report()
+        self.display.show_stage(self._counts())
         return True
 
     def _failure(self, shop: subprocess.Popen[bytes]) -> str:
@@ -92,29 +88,25 @@ class Scenario:
         self.reader.read_topics(POLL_SECONDS)
         self.progress.written = len(self.reader.written())
         self.progress.applied = len(set(self.reader.applied()))
-        seconds = self.clock() - self._reported_at
-        changed = self._reported != self._numbers()
-        if seconds >= (REPORT_SECONDS if changed else IDLE_REPORT_SECONDS):
-            self._report()
+        self.display.show_progress(self._counts())
 
-    def _numbers(self) -> tuple[int, ...]:
-        return self.progress.written, len(set(self.reader.delivered)), self.progress.applied
-
-    def _report(self) -> None:
-        written, delivered, applied = self._reported = self._numbers()
-        orders = self.progress.orders
-        self.log(f"written {written:>6,}   delivered {delivered:>6,}   applied {applied:>6,}   of {orders:,}")
-        self._reported_at = self.clock()
+    def _counts(self) -> str:
+        progress = self.progress
+        delivered = len(set(self.reader.delivered))
+        return (
+            f"written {progress.written:>6,}   delivered {delivered:>6,}   applied {progress.applied:>6,}"
+            f"   of {progress.orders:,}"
+        )
 
     def _kill_and_restart(self, victim: Victim) -> None:
         self.progress.kills_done += 1
+        when = f"after {self.progress.applied:,} invoices"
         if victim is Victim.BILLING:
-            self.log("kill -9 billing, and start it again")
+            self.display.show_stage(f"kill -9 billing {when}, and start it again")
             self.stack.kill_billing()
             self.stack.start_billing()
         else:
-            self.log("kill -9 Kafka Connect, and start it again")
+            self.display.show_stage(f"kill -9 Kafka Connect {when}, and start it again")
             self.stack.kill_connect()
             self.stack.start_connect()
-            self.log("Kafka Connect is back")
-        self._reported_at = self.clock()
+            self.display.show_stage("Kafka Connect is back")

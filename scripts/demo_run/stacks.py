@@ -21,7 +21,6 @@ DEFINITION = "connectors/outbox.yaml"
 OUTBOXCTL = [sys.executable, "-c", "from outbox_pipeline.cli import main; main()", "-f", DEFINITION]
 GRACE_SECONDS = 30.0
 PROGRESS_LINE = re.compile(r"(Healthy|Exited)\s*$")  # lines of `docker compose up` worth showing
-PROVISION_LOG = ("logs", "--no-log-prefix", "--tail=2", "provision")
 
 
 def clean_environment() -> dict[str, str]:
@@ -40,7 +39,11 @@ class DemoStack(ABC):
 
     @abstractmethod
     def up(self) -> None:
-        """Start PostgreSQL, Kafka and Connect unless they run already, and provision the pipeline."""
+        """Start PostgreSQL, Kafka and Connect unless they run already."""
+
+    @abstractmethod
+    def provision(self) -> None:
+        """Create whatever the pipeline and the inbox of billing still lack."""
 
     @abstractmethod
     def start_shop(self, *options: str) -> subprocess.Popen[bytes]:
@@ -75,8 +78,8 @@ class DemoStack(ABC):
         """Suggest three commands for the stack, which is left running."""
 
     def outboxctl(self, *arguments: str, **changed: str) -> None:
-        """Run outboxctl against the stack and show its output. Raises DemoFailure when it fails."""
-        _run([*OUTBOXCTL, *arguments], {**clean_environment(), **self.environ, **changed})
+        """Run outboxctl against the stack. Raises DemoFailure when it fails."""
+        _run([*OUTBOXCTL, *arguments], {**clean_environment(), **self.environ, **changed}, quiet=True)
 
 
 class LocalStack(DemoStack):
@@ -92,6 +95,8 @@ class LocalStack(DemoStack):
     def up(self) -> None:
         self.control("up")
         self.environ = variables(load(Layout(), self.name))
+
+    def provision(self) -> None:
         self.outboxctl("apply")
         self.outboxctl("inbox", "init", PGDATABASE="billing", **self._login("billing_app"))
         watcher = {"PGUSER": "shop_watch", "PGPASSWORD": self.environ["OUTBOX_WATCH_PASSWORD"]}
@@ -173,8 +178,10 @@ class ComposeStack(DemoStack):
     def up(self) -> None:
         self._compose("build", "--quiet", quiet=True)
         self._compose("up", "--detach", "--wait", only=PROGRESS_LINE)
-        print("".join(f"      {line}\n" for line in self._output(*PROVISION_LOG).splitlines()), end="")
         self.environ = self._environment()
+
+    def provision(self) -> None:
+        # The service of that name has run `apply` already.
         self.outboxctl("inbox", "init", PGDATABASE="billing", **self._login("billing_app"))
 
     def start_shop(self, *options: str) -> subprocess.Popen[bytes]:

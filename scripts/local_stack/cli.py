@@ -30,9 +30,9 @@ from local_stack.services import NAMES, ProgressLog
 OK, FAILED, NOT_RUNNING = 0, 1, 3
 DESCRIPTION = "PostgreSQL, Kafka and Kafka Connect on this machine, without Docker."
 EPILOG = """\
-The data of a stack is in .stack/NAME until `reset`. The stack `local` uses the ports 15432 (PostgreSQL),
-19092 (Kafka) and 18083 (Connect); every other stack gets free ports. `eval "$(scripts/stack env)"` exports
-the addresses to your shell. Exit code: 0 done, 1 failed (the reason is one line on stderr), 2 wrong usage,
+The data of a stack is in .stack/NAME until `reset`. Each stack gets free ports and keeps them.
+`eval "$(scripts/stack env)"` exports the addresses to your shell.
+Exit code: 0 done, 1 failed (the reason is one line on stderr), 2 wrong usage,
 3 `status` found that a service which should run does not.
 """
 

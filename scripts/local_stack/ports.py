@@ -1,4 +1,4 @@
-"""The ports of a stack: fixed ones for the default name; every other stack gets free ones and keeps them."""
+"""The ports of a stack. It gets free ones and keeps them, so that several clones can run side by side."""
 
 from __future__ import annotations
 
@@ -9,18 +9,10 @@ from collections.abc import Iterator
 
 from local_stack.cluster import BROKERS, WORKERS, controller_of
 from local_stack.errors import StackError
-from local_stack.instance import DEFAULT_NAME, Instance, file_lock, load
+from local_stack.instance import Instance, file_lock, load
 
 HOST = "127.0.0.1"
-DEFAULT_PORTS = {"postgres": 15432, "kafka": 19092, "controller": 19093, "connect": 18083}
-SECURED_PORTS = {**DEFAULT_PORTS, "oidc": 18443}
-RABBITMQ_PORTS = {
-    "rabbitmq": 15673,
-    "rabbitmq_tls": 15674,
-    "rabbitmq_management": 15675,
-    "rabbitmq_node": 15676,
-    "epmd": 15677,
-}
+RABBITMQ_PORTS = ("rabbitmq", "rabbitmq_tls", "rabbitmq_management", "rabbitmq_node", "epmd")
 # Below the range that kernels hand out to outgoing connections (32768 and up on Linux, 49152 on macOS).
 FIRST, LAST = 20000, 32000
 
@@ -48,22 +40,13 @@ def is_open(port: int) -> bool:
 def assign(instance: Instance, *, idle: bool) -> list[str]:
     """Assign the ports that the stack does not have yet, and save it. Return the services whose port changed.
 
-    When nothing of the stack runs (`idle`), a port that was taken meanwhile is replaced, except for the
-    default name: its ports are documented, so a taken one is an error when its service starts.
+    When nothing of the stack runs (`idle`), a port that was taken meanwhile is replaced.
     """
-    defaults = SECURED_PORTS if instance.secured else DEFAULT_PORTS
-    defaults = defaults | _cluster_ports(instance)
-    if "rabbitmq" in (*instance.wanted, *instance.ports):
-        defaults = defaults | RABBITMQ_PORTS
-    if instance.name == DEFAULT_NAME:
-        instance.ports = dict(defaults)
-        instance.save()
-        return []
     with file_lock(instance.layout.stacks / ".ports.lock"):
         taken = _ports_of_other_stacks(instance)
         moved = [
             name
-            for name in defaults
+            for name in _port_names(instance)
             if name not in instance.ports or (idle and not is_free(instance.ports[name]))
         ]
         candidates = _candidates(instance)
@@ -77,11 +60,14 @@ def assign(instance: Instance, *, idle: bool) -> list[str]:
     return moved
 
 
-def _cluster_ports(instance: Instance) -> dict[str, int]:
-    """Return the default ports of all brokers and workers: each is 100 above that of the one before."""
+def _port_names(instance: Instance) -> list[str]:
     brokers = BROKERS[: instance.brokers]
-    kinds = (brokers, tuple(map(controller_of, brokers)), WORKERS[: instance.workers])
-    return {name: DEFAULT_PORTS[names[0]] + 100 * at for names in kinds for at, name in enumerate(names)}
+    names = ["postgres", *brokers, *map(controller_of, brokers), *WORKERS[: instance.workers]]
+    if instance.secured:
+        names.append("oidc")
+    if "rabbitmq" in (*instance.wanted, *instance.ports):
+        names += RABBITMQ_PORTS
+    return names
 
 
 def bootstrap_servers(instance: Instance) -> str:
@@ -94,7 +80,7 @@ def _ports_of_other_stacks(instance: Instance) -> set[int]:
     others = (
         load(instance.layout, name, damaged=True) for name in instance.layout.names() if name != instance.name
     )
-    return set(DEFAULT_PORTS.values()).union(*(other.ports.values() for other in others))
+    return {port for other in others for port in other.ports.values()}
 
 
 def _candidates(instance: Instance) -> Iterator[int]:
@@ -108,12 +94,5 @@ def require_free(service: str, port: int, instance: Instance) -> None:
     """Raise StackError if another process listens on the port of a service."""
     if is_free(port):
         return
-    if instance.name == DEFAULT_NAME:
-        remedy = (
-            "stop what listens there, or use a stack with ports of its own: scripts/stack --name other up"
-        )
-    else:
-        remedy = (
-            f"stop what listens there, or move the stack: scripts/stack --name {instance.name} down, then up"
-        )
+    remedy = f"stop what listens there, or move the stack: scripts/stack --name {instance.name} down, then up"
     raise StackError(f"{service}: port {port} is taken by another process", remedy)

@@ -116,7 +116,7 @@ def check(instance: Instance) -> str:
 
 SERVICE = Service(
     name="rabbitmq",
-    ports=tuple(RABBITMQ_PORTS),
+    ports=RABBITMQ_PORTS,
     needs=(),
     prepare=prepare,
     check=check,

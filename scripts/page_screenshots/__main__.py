@@ -53,6 +53,7 @@ def _pipeline(address: str) -> Iterator[LocalStack]:
         cleanup.callback(stack.stop_applications)
         stack.control("up", "--set", SLOT_LIMIT)
         stack.up()
+        stack.provision()
         stack.start_billing()
         cleanup.enter_context(_shop(stack, orders_per_second=120))
         yield stack

@@ -49,6 +49,7 @@ def test_demo(demo_stack: str, exactly_once: str) -> None:
         f"demo: written={ORDERS} delivered={ORDERS} applied={ORDERS} missing=0 duplicated=0"
     ), done.stdout
     assert done.returncode == 0
+    assert len(lines) < 45, done.stdout
     assert len([line for line in lines if "kill -9 billing" in line]) == 2
     assert len([line for line in lines if "kill -9 Kafka Connect" in line]) == 1
     assert any(re.fullmatch(r" +invoices +1,000 +0", line) for line in lines)

@@ -23,7 +23,7 @@ from local_stack.errors import StackError
 from local_stack.exports import variables
 from local_stack.instance import Instance, file_lock, load
 from local_stack.layout import Layout, checked_name
-from local_stack.ports import DEFAULT_PORTS, FIRST, LAST, assign
+from local_stack.ports import FIRST, LAST, assign
 from local_stack.processes import Process, descendants, kill_tree, recorded, replace, started, uninterrupted
 from local_stack.programs import require_room
 from local_stack.removal import remove
@@ -407,8 +407,16 @@ def test_names_get_ports_of_their_own(tmp_path: Path) -> None:
         assert load(layout, name).ports == instance.ports
         ports += instance.ports.values()
     assert len(set(ports)) == 12
-    assert ports[:4] == list(DEFAULT_PORTS.values())
-    assert all(FIRST <= port < LAST for port in ports[4:])
+    assert all(FIRST <= port < LAST for port in ports)
+
+
+def test_the_demos_stack_avoids_a_port_of_another_clone(tmp_path: Path) -> None:
+    instance = load(Layout(tmp_path), "local")
+    instance.make_folders()
+    assign(instance, idle=True)
+
+    with socket.create_server(("127.0.0.1", instance.ports["postgres"])):
+        assert "postgres" in assign(instance, idle=True)
 
 
 @pytest.mark.parametrize("name", ["lib", "pythons", "", "../x", "A", "-x"])
