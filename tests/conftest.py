@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -62,3 +63,8 @@ def pytest_configure(config: pytest.Config) -> None:
         # In a common session, all workers together would get as much as one PostgreSQL backend.
         os.setsid()
         tuning.prefer_throughput()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.get_closest_marker("linux"):
+        item.add_marker(pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"))

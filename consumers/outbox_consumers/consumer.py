@@ -69,10 +69,12 @@ from outbox_consumers.processes.fleet import (
     Address,
     Fleet,
     Role,
+    can_fork,
     fill,
     rare_collections,
-    require_real_threads,
+    require_supported_process,
     stopping_within,
+    warn_of_single_worker,
 )
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
@@ -314,7 +316,8 @@ class Consumer:
 
         If `workers` is more than 1, each worker is a child process that is restarted if it exits. Workers
         beyond the number of partitions stay idle. With `listen` (host and port), the first worker serves
-        health and metrics on that port, and the other workers use the following ports.
+        health and metrics on that port, and the other workers use the following ports. On macOS, where
+        forking is not safe, there is only one worker.
 
         Raises Unreachable, InboxUnusable, ReadOnlyDatabase or Failed if the consumer cannot start, and
         FencedConsumer if Kafka removes it from the group permanently. If the database becomes unreachable
@@ -324,7 +327,8 @@ class Consumer:
         if workers < 1:
             raise UsageError(f"workers={workers}: at least one worker is needed")
         with self._stop.run():
-            if workers == 1:
+            if workers == 1 or not can_fork():
+                warn_of_single_worker(workers)
                 fill(self._role(), self.name, listen)
                 return
             if self._orm is not None:
@@ -361,7 +365,7 @@ class Consumer:
         return Role(lambda name: self._consume_alone(self._stop), self.stop, self._monitored())
 
     def _check(self) -> None:
-        require_real_threads()
+        require_supported_process()
         if not self._routes.by_type:
             raise UsageError(f"{self!r} has no handlers", remedy='add one with @app.handler("OrderPlaced")')
 

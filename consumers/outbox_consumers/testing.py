@@ -27,6 +27,7 @@ from typing import Any, Final
 
 import psycopg
 
+from outbox_connectors.shared.service.signals import require_posix
 from outbox_consumers import application
 from outbox_consumers.durable import DurableInbox
 from outbox_consumers.durable.queue import JobQueue
@@ -115,6 +116,8 @@ def crash_matrix(
     Finally, one more process runs until `done()` returns true. Raises TimeoutError if that takes longer than
     `patience` seconds.
     """
+    require_posix("crash_matrix")
+
     crashes = []
     for step in steps:
         for nth in nths:

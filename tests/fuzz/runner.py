@@ -112,7 +112,12 @@ def _time_limit() -> Iterator[None]:
 
 @contextmanager
 def _memory_limit() -> Iterator[None]:
-    Path("/proc/self/clear_refs").write_text("5")  # resets the peak, see proc(5)
+    clear_refs = Path("/proc/self/clear_refs")
+    if not clear_refs.exists():  # only Linux has it
+        yield
+        return
+
+    clear_refs.write_text("5")  # resets the peak, see proc(5)
     before = _peak_mb()
     yield
     growth = _peak_mb() - before
@@ -126,7 +131,7 @@ def _peak_mb() -> int:
 def _seconds_without_processor() -> float:
     """Return how long the threads of this process have waited for a processor."""
     nanoseconds = 0
-    for task in Path("/proc/self/task").iterdir():
+    for task in Path("/proc/self/task").glob("*"):
         with suppress(OSError):
             nanoseconds += int((task / "schedstat").read_text().split()[1])
     return nanoseconds / 1e9

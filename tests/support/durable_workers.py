@@ -20,6 +20,7 @@ from multiprocessing.forkserver import ensure_running
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
 import psycopg
 from uuid_utils.compat import uuid7
 
@@ -177,8 +178,7 @@ class Child:
         os.kill(chance.choice(self.children()), signal.SIGKILL)
 
     def is_stopped(self) -> bool:
-        text = Path(f"/proc/{self.pid}/stat").read_text()
-        return text.rsplit(")", 1)[1].split()[0] == "T"
+        return psutil.Process(self.pid).status() == psutil.STATUS_STOPPED
 
 
 def new_inbox(dsn: str, **settings: Any) -> DurableInbox:

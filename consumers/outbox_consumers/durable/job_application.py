@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -16,6 +17,7 @@ from typing import Any
 import psycopg
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from outbox_connectors.shared.service.health_port import serving
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
@@ -30,7 +32,15 @@ from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Embedded, Host, HostedPart, StopRequest
 from outbox_consumers.loop.maintenance import IdRetention, InboxMaintenance
-from outbox_consumers.processes.fleet import Address, Fleet, Role, require_real_threads, stopping_within
+from outbox_consumers.processes.fleet import (
+    Address,
+    Fleet,
+    Role,
+    can_fork,
+    require_supported_process,
+    stopping_within,
+    warn_of_single_worker,
+)
 from outbox_consumers.processes.health import ProcessState
 from outbox_consumers.records.subscription import Subscription
 
@@ -135,10 +145,18 @@ class JobApplication(ABC):
         With `listen` (host and port), each process serves its health and metrics. The first worker uses that
         port, the other workers the following ports, and the receiver the last one.
 
+        On macOS, where forking is not safe, one worker and the receiver run on threads, as in `run_async`.
+
         Raises Unreachable, ReadOnlyDatabase, InboxUnusable or Failed if startup fails.
         """
         _check_process(workers)
         self._check()
+
+        if not can_fork():
+            warn_of_single_worker(workers)
+            self._run_on_threads(listen)
+            return
+
         worker = Role(self._run_worker, self.stop, self._monitored())
         roles = {f"worker-{number}": worker for number in range(1, workers + 1)}
         if self._receiver is not None:
@@ -174,7 +192,7 @@ class JobApplication(ABC):
 
         If it is still running `grace` and 15 more seconds after a signal, the process exits with code 70.
         """
-        require_real_threads()
+        require_supported_process()
         with self._stop.run(), stopping_within(self._grace, self._stop.set), self._state.run():
             self._work(Host(self._stop.is_set))
 
@@ -257,8 +275,18 @@ class JobApplication(ABC):
             bookkeeping.open()
             yield bookkeeping.connection()
 
+    def _run_on_threads(self, listen: Address | None) -> None:
+        with stopping_within(self._grace, self.stop), ExitStack() as ports:
+            if listen is not None:
+                host, port = listen
+                ports.enter_context(serving(self._monitored(), host, port))
+                if self._receiver is not None:
+                    ports.enter_context(serving(self._receiver._monitored(), host, port + 1))
+
+            asyncio.run(self.run_async())
+
     def _embedded(self) -> Embedded:
-        require_real_threads()
+        require_supported_process()
         parts = [HostedPart(self._work, self._state)]
         if self._receiver is not None:
             parts.append(HostedPart(self._receiver._consume, self._receiver._state))
@@ -297,6 +325,6 @@ def retention_seconds(retention: object) -> float:
 
 
 def _check_process(workers: int) -> None:
-    require_real_threads()
+    require_supported_process()
     if workers < 1:
         raise UsageError(f"workers={workers}: must be at least one")

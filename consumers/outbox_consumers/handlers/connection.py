@@ -308,9 +308,13 @@ async def send(pgconn: pq.abc.PGconn, statements: str, *, asynchronous: bool) ->
 def _block_until_readable(pgconn: pq.abc.PGconn) -> None:
     """Wait here, because psycopg's `get_result` would wait with the GIL and so stop every other thread."""
     while pgconn.is_busy():
-        socket = select.poll()
-        socket.register(pgconn.socket, select.POLLIN | select.POLLOUT if pgconn.flush() else select.POLLIN)
-        socket.poll()
+        unsent = pgconn.flush()
+        if hasattr(select, "poll"):
+            poller = select.poll()
+            poller.register(pgconn.socket, select.POLLIN | select.POLLOUT if unsent else select.POLLIN)
+            poller.poll()
+        else:  # `app.test` on Windows
+            select.select([pgconn.socket], [pgconn.socket] if unsent else [], [])
         pgconn.consume_input()
 
 

@@ -9,6 +9,7 @@ import os
 import random
 import signal
 import socket
+import sys
 import threading
 import time
 import uuid
@@ -21,7 +22,7 @@ from typing import Final, TypeAlias
 
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service.health_port import Monitored, serving
-from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping, trace_crashes
+from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping, require_posix, trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_consumers.errors import Failed, ReadOnlyDatabase, Unreachable, UsageError
 
@@ -144,11 +145,33 @@ class Fleet:
             )
 
 
-def require_real_threads() -> None:
-    """Raise UsageError if threads are greenlets, as after gevent's `monkey.patch_all()`.
+def can_fork() -> bool:
+    """Return whether a Fleet is safe on this operating system.
 
-    Kafka's client would block them all, and a busy handler the renewal of a worker's lease.
+    On macOS, the system's libraries crash a forked child, for example when libpq looks for Kerberos tickets
+    (psycopg #1136) or a handler for proxies (bpo-33725). Spawning is no substitute, because an application
+    cannot be pickled, and importing it again would lose whatever the program did to it before `run`.
     """
+    return sys.platform != "darwin"
+
+
+def warn_of_single_worker(requested: int) -> None:
+    """Log that one worker runs where more were requested, because `can_fork` is false."""
+    if requested > 1:
+        log.warning(
+            "running one worker instead of %d, because forking is not safe on macOS; "
+            "for more workers, start the program several times",
+            requested,
+        )
+
+
+def require_supported_process() -> None:
+    """Raise UsageError on Windows, or if threads are greenlets, as after gevent's `monkey.patch_all()`.
+
+    Kafka's client would block all greenlets, and a busy handler the renewal of a worker's lease.
+    """
+    require_posix("consumers and workers")
+
     patched_by = threading.get_ident.__module__.partition(".")[0]
     if patched_by in ("gevent", "eventlet"):
         raise UsageError(

@@ -18,7 +18,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from outbox_connectors.errors import ExitCode, Failed, OutboxError, Unreachable, UsageError
-from outbox_connectors.shared.service.signals import Interruption
+from outbox_connectors.shared.service.signals import Interruption, require_posix
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_connectors.shared.text.masking import Secret, without_passwords
 from outbox_pipeline.cli import output
@@ -396,6 +396,7 @@ def run(argv: list[str], interruption: Interruption, project: Project | None = N
     # The flags are needed even if click fails before it has parsed them.
     debug, as_json = "--debug" in arguments, "--json" in arguments
     try:
+        require_posix("outboxctl")
         colour = False if os.environ.get("NO_COLOR") else None
         defaults = {"files": [project.definition_file]} if project and project.definition_file else None
         code = cli.main(

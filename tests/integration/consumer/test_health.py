@@ -105,6 +105,7 @@ def test_health_shows_held_records_and_a_lost_database(bench: Bench) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_workers_share_the_partitions_and_one_that_is_killed_comes_back(bench: Bench, tmp_path: Path) -> None:
     environ = bench.environ
     command = [
@@ -146,6 +147,7 @@ def test_workers_share_the_partitions_and_one_that_is_killed_comes_back(bench: B
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_workers_that_cannot_start_end_their_parent_with_the_reason(bench: Bench) -> None:
     environ = bench.environ
     bench.run("DROP TABLE inbox")

@@ -96,6 +96,7 @@ def start(bench: Bench, folder: Path, *arguments: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_consume_runs_receiver_and_workers_that_serve_their_health(
     bench: Bench, jobs_db: JobDatabase
 ) -> None:

@@ -87,6 +87,7 @@ def test_sigterm_finishes_the_current_job_and_gives_back_the_others(jobs_db: Job
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_a_fleet_replaces_a_killed_worker_at_once(jobs_db: JobDatabase) -> None:
     """With a lease of a minute, only the parent process can know that its child has died."""
     jobs_db.add_jobs(300, keys=50)
@@ -106,6 +107,7 @@ def test_a_fleet_replaces_a_killed_worker_at_once(jobs_db: JobDatabase) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_workers_stop_when_their_parent_is_killed(jobs_db: JobDatabase) -> None:
     jobs_db.add_jobs(300, keys=50)
     fleet = jobs_db.worker(fleet=2, seconds=0.05)

@@ -153,6 +153,7 @@ def test_a_receiver_killed_at_any_step(bench: Bench, jobs_db: JobDatabase, step:
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_receiver_and_workers_killed_at_random(bench: Bench, jobs_db: JobDatabase) -> None:
     """Processes of one fleet killed at random: by ids none lost, none twice, order kept."""
     plan = {"fleet": 2, "settings": settings(bench) | {"batch_size": 50}, "kind": "Placed"}

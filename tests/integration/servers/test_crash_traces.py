@@ -117,6 +117,7 @@ def test_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_a_worker_of_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> None:
     (tmp_path / "crashing_app.py").write_text(APP)
     bench.send_many(3)
@@ -138,6 +139,7 @@ def test_a_relay_that_crashes(relayed: Relayed, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_a_worker_of_a_relay_that_crashes(relayed: Relayed, tmp_path: Path) -> None:
     log = tmp_path / "log"
     process = relayed.start("--workers", "2", log=log)

@@ -61,6 +61,7 @@ def test_a_signal_is_named(file: Path, stack: Stack, number: signal.Signals) -> 
 
 @pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("form", ["several", "one", "heartbeats"])
+@pytest.mark.linux
 def test_a_signal_that_another_thread_receives_is_not_lost(file: Path, stack: Stack, form: str) -> None:
     """On a busy machine, 2 of 145 signals went to another thread than the main one."""
     options = ["--heartbeat-only"] if form == "heartbeats" else [*OPTIONS, "--interval", "3600"]

@@ -173,6 +173,7 @@ def test_a_command_whose_reader_left_keeps_its_exit_code(definition: Path) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_clients_of_a_consumer_that_hang_up(bench: Bench, tmp_path: Path) -> None:
     port = free_port(2)
     command = [str(PROGRAM), "consume", "effect_consumer:app", "--workers", "2"]

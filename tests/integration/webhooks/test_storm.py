@@ -111,6 +111,7 @@ def publish(hooks: Hooks) -> dict[tuple[str, str], list[str]]:
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_every_endpoint_gets_every_event_in_order_with_one_effect(hooks: Hooks, tmp_path: Path) -> None:
     with hooks.conn.transaction():
         expected = publish(hooks)

@@ -53,6 +53,9 @@ def test_pytest_loads_the_fixtures(pytestconfig: pytest.Config, outbox_event: Ca
 
 
 def test_bash_completes_commands_and_options(tmp_path: Path) -> None:
+    if subprocess.call(["bash", "-c", "((BASH_VERSINFO[0] * 100 + BASH_VERSINFO[1] >= 404))"]):
+        pytest.skip("completion needs bash 4.4 or later")
+
     script = """
         outboxctl completion bash >> ~/.bashrc && source ~/.bashrc && complete -p outboxctl >/dev/null || exit
         COMP_WORDS=(outboxctl doc) COMP_CWORD=1; _outboxctl_completion outboxctl

@@ -14,9 +14,19 @@ from math import inf
 from types import FrameType
 from typing import Any, Final, Self
 
-STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+from outbox_connectors.errors import UsageError
+
+# Windows has none, but imports this module with any project that defines a consumer.
+HAS_POSIX_SIGNALS: Final = hasattr(signal, "SIGHUP")
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP) if HAS_POSIX_SIGNALS else ()
 WAKE_SECONDS: Final = 1.0  # the longest that the main thread should sleep at a time: see Stopping
 _REPEAT_SECONDS: Final = 0.001
+
+
+def require_posix(program: str) -> None:
+    """Raise UsageError on Windows. `program` is what the message says cannot run there."""
+    if not HAS_POSIX_SIGNALS:
+        raise UsageError(f"{program} cannot run on Windows", remedy="use WSL 2 or a Linux container")
 
 
 class Stopping:

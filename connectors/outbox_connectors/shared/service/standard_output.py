@@ -15,6 +15,8 @@ import signal
 import sys
 from typing import TYPE_CHECKING, TextIO
 
+from outbox_connectors.shared.service.signals import HAS_POSIX_SIGNALS
+
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
@@ -39,6 +41,9 @@ def outlive_readers() -> None:
     If stdout or stderr is already closed at startup, it is redirected to the null device. This keeps a
     network connection from getting file descriptor 1 or 2 and receiving whatever a library prints.
     """
+    if not HAS_POSIX_SIGNALS:
+        return
+
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     sys.stdout = _opened(sys.stdout, 1)
     sys.stderr = _opened(sys.stderr, 2)
