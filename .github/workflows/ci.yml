@@ -13,6 +13,10 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
+env:
+  # Ubuntu 24.04 denies Chromium its sandbox. The browser opens only the tests' own pages on 127.0.0.1.
+  OUTBOX_TEST_BROWSER_SANDBOX: "off"
+
 jobs:
   test:
     runs-on: ubuntu-24.04
@@ -44,3 +48,27 @@ jobs:
             .stack/test-logs
             .stack/test*/logs
           include-hidden-files: true
+
+  # This job has not run yet, so it does not hold up a release. Remove continue-on-error once it has passed.
+  macos:
+    runs-on: macos-15
+    continue-on-error: true
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
+        with:
+          python-version: "3.13"
+      - uses: actions/setup-java@b6effb05e454b25005698d916606bdc6ffcbf961 # v5.7.0
+        with:
+          distribution: temurin
+          java-version: "21"
+          cache: maven
+      # The tests follow printed steps with psql.
+      - run: brew install libpq && echo "$(brew --prefix libpq)/bin" >> "$GITHUB_PATH"
+      - run: make demo && scripts/stack down
+      - run: make test
+        env:
+          OUTBOX_TEST_WORKERS: 2 # each has servers of its own, and the runner has 7 GB

@@ -8,6 +8,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # Ubuntu 24.04 denies Chromium its sandbox. The browser opens only the tests' own pages on 127.0.0.1.
+  OUTBOX_TEST_BROWSER_SANDBOX: "off"
+
 jobs:
   long:
     strategy:

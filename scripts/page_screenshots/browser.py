@@ -11,6 +11,7 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
@@ -25,8 +26,9 @@ FLAGS = (
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     "--remote-debugging-pipe",
-    *(["--no-sandbox"] if os.geteuid() == 0 else []),
 )
+# "off" is for a machine that denies Chromium the user namespaces of its sandbox, as GitHub's runners do.
+SANDBOX_VARIABLE = "OUTBOX_TEST_BROWSER_SANDBOX"
 
 
 class BrowserTab:
@@ -85,18 +87,34 @@ class BrowserTab:
 
 @contextmanager
 def browser_tab() -> Iterator[BrowserTab]:
-    """Start Chromium with an empty profile, and end it afterwards."""
+    """Start Chromium with an empty profile, and end it afterwards. Raises OSError if it does not start."""
     if CHROMIUM is None:
         raise OSError("chromium is not on the PATH; install it (Debian: chromium)")
+
+    flags = list(FLAGS)
+    if os.geteuid() == 0 or os.environ.get(SANDBOX_VARIABLE) == "off":  # Chromium has no sandbox for root
+        flags.append("--no-sandbox")
+
     ours, theirs = socket.socketpair()
     ours.settimeout(ANSWER_SECONDS)
     with ours, tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         # Chromium reads the protocol from descriptor 3 and answers on 4.
-        command = ["sh", "-c", 'exec "$@" 3<&0 4<&0', "sh", CHROMIUM, *FLAGS, f"--user-data-dir={profile}"]
-        with theirs:
-            process = subprocess.Popen(command, stdin=theirs.fileno(), stderr=subprocess.DEVNULL)
+        command = ["sh", "-c", 'exec "$@" 3<&0 4<&0', "sh", CHROMIUM, *flags, f"--user-data-dir={profile}"]
+        log = Path(profile, "stderr.log")
+        with theirs, log.open("wb") as stderr:
+            process = subprocess.Popen(command, stdin=theirs.fileno(), stderr=stderr)
         try:
-            yield BrowserTab(ours)
+            yield _open_first_tab(ours, log)
         finally:
             process.kill()
             process.wait()
+
+
+def _open_first_tab(connection: socket.socket, log: Path) -> BrowserTab:
+    try:
+        return BrowserTab(connection)
+    except OSError as error:
+        reason = log.read_text("utf-8", "replace").strip() or str(error)
+        if "sandbox" in reason:
+            reason += f"\nTo run it without its sandbox, set {SANDBOX_VARIABLE}=off."
+        raise OSError(f"Chromium did not start: {reason}") from error

@@ -82,6 +82,12 @@ def test_without_an_address_a_link_becomes_its_text() -> None:
     assert description(readme, None, "v1") == f"a [c](https://c.org) \n{code}"
 
 
+def test_the_page_on_pypi_installs_from_pypi() -> None:
+    page = description((ROOT / "README.md").read_text("utf-8"), REPOSITORY, "v1")
+    assert "not on PyPI" not in page
+    assert re.findall(r"pip install ([^`]+)", page) == ['"outbox-pipeline[binary]"']
+
+
 def test_pypi_names_the_tested_releases_of_django() -> None:
     for end in SUPPORTED["Django"]:
         assert f"Framework :: Django :: {end[0]}.{end[1]}" in PROJECT["classifiers"]

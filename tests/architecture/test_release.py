@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from fixtures.provision import run_outboxctl
+from page_screenshots.browser import SANDBOX_VARIABLE
 
 ROOT = Path(__file__).parents[2]
 
@@ -63,6 +64,17 @@ def test_the_workflows_name_each_action_by_its_commit() -> None:
     for workflow in (ROOT / ".github/workflows").iterdir():
         for action in re.findall(r"uses: (\w\S*)", workflow.read_text("utf-8")):
             assert re.search("@[0-9a-f]{40}$", action), f"{workflow.name}: {action}"
+
+
+@pytest.mark.parametrize("name", ["ci.yml", "scheduled.yml"])
+def test_the_workflows_let_the_browser_start(name: str) -> None:
+    workflow = yaml.safe_load((ROOT / ".github/workflows" / name).read_text("utf-8"))
+    assert workflow["env"][SANDBOX_VARIABLE] == "off"
+
+
+def test_line_ends_survive_a_clone_on_windows() -> None:
+    checkout = ["git", "-c", "core.autocrlf=true", "cat-file", "--filters", "HEAD:scripts/install-pinned"]
+    assert b"\r" not in subprocess.check_output(checkout, cwd=ROOT)
 
 
 def test_the_bug_form_names_commands_that_exist() -> None:
