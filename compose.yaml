@@ -13,7 +13,7 @@
 #   docker compose run --rm provision outboxctl send order 42 OrderPlaced '{"total": 99}'
 #   docker compose exec watch outboxctl tail --from-beginning --max 1
 #
-# connectors/outbox.yaml and the servers' configuration are part of the image: after a change, use `up --build`.
+# connectors/outbox.yaml and the servers' configuration are part of the image. After a change, use `up --build`.
 # For a project of your own, `outboxctl init NAME --compose` writes a smaller file that needs no clone.
 #
 # Every port binds to 127.0.0.1. Settings, from the environment or a .env file:
@@ -66,7 +66,7 @@ x-shop: &shop
 
 services:
   # Writes each password to a volume of its own, which only the services that need it mount.
-  # Also copies the servers' configuration from the image: after a strict umask they cannot read the clone.
+  # Also copies the servers' configuration from the image, since after a strict umask they cannot read the clone.
   passwords:
     <<: *outbox
     build: .

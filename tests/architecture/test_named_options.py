@@ -15,8 +15,9 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("connectors/outbox_connectors", "pipeline/outbox_pipeline", "consumers/outbox_consumers")
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9]*(?:-[a-z0-9]+)*")
 FILES = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
-# The options of pg_restore and of Kafka's tools, by the file that names them.
+# The options of pg_restore, Docker Compose and Kafka's tools, by the file that names them.
 FOREIGN = {
+    "definition_file.py": "--volumes",
     "event_topics.py": "--add-config --alter --bootstrap-server",
     "preflight.py": "--bootstrap-server --create --partitions --replication-factor",
     "groups.py": "--bootstrap-server --max-messages --offset --property",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import secrets
-import shlex
 from collections.abc import Mapping
 from importlib.resources import files
 from pathlib import Path
@@ -15,6 +14,7 @@ import yaml
 
 from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.text import shell
 
 COMPOSE_FILE: Final = "compose.yaml"
 PRIVATE_FOLDER: Final = ".outbox"
@@ -80,7 +80,7 @@ def _private_files(database: str, ports: Mapping[str, int]) -> dict[str, str]:
     variables = {
         "PGHOST": "127.0.0.1",
         "PGPORT": ports["postgres"],
-        "PGDATABASE": shlex.quote(database),
+        "PGDATABASE": shell.command("{}", database),
         "PGUSER": "postgres",
         "PGPASSWORD": superuser_password,
         "OUTBOX_KAFKA_BOOTSTRAP": f"127.0.0.1:{ports['kafka']}",
