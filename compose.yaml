@@ -63,6 +63,7 @@ x-shop: &shop
   PGUSER: shop_app
   PGPASSFILE: /passwords/app/pgpass
   XDG_STATE_HOME: /tmp
+  no_proxy: connect  # Docker passes its client's proxy to every container
 
 services:
   # Writes each password to a volume of its own, which only the services that need it mount.

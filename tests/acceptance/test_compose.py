@@ -129,9 +129,10 @@ def test_no_service_depends_on_the_modes_of_the_clones_files() -> None:
     assert "chmod -R a+rX /app" in DOCKERFILE
 
 
-def test_health_checks_ignore_the_proxy_that_docker_passes_to_containers() -> None:
+def test_services_ignore_the_proxy_that_docker_passes_to_containers() -> None:
     assert "--noproxy" in SERVICES["connect"]["healthcheck"]["test"]
     assert "no_proxy='*' python" in DOCKERFILE
+    assert {SERVICES[name]["environment"]["no_proxy"] for name in ("provision", "watch")} == {"connect"}
 
 
 def test_the_documented_commands_are_found() -> None:
