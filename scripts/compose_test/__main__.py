@@ -56,7 +56,6 @@ def run_checks(project: Project, log: Log) -> None:
     log(checks.ports_are_local(containers))
     log(checks.status_and_doctor_are_clean(project))
     log(checks.sent_events_arrive(project, EVENTS))
-    log(checks.commands_work(project))
 
     log("docker compose up --wait, a second time")
     project.up(demo=False)
@@ -66,6 +65,7 @@ def run_checks(project: Project, log: Log) -> None:
     project.up(demo=True)
     log(checks.invoices_are_written(project))
     log(checks.status_and_doctor_are_clean(project))
+    log(checks.commands_work(project))
     log(checks.not_root(project, project.containers()))
     log(checks.no_password_is_readable(project))
 
