@@ -150,6 +150,7 @@ def test_a_cancellation_at_any_step_leaves_the_pool_clean(bench: Bench, name: st
     assert bench.query("SELECT count(*) FROM inbox") == [(30,)]
 
 
+@pytest.mark.sampled(every=1)  # the quick tier tries every ORM
 def test_callbacks_run_once_after_the_real_commit(bench: Bench, orm: Orm) -> None:
     app, seen = app_of(bench, orm.sessions), list[tuple[int, bool]]()
 

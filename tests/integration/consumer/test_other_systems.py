@@ -55,7 +55,6 @@ with psycopg.connect(dbname=database) as conn:
 MANAGE = "from django.core.management import execute_from_command_line; execute_from_command_line()"
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("kind", "ports"), [("DurableInbox", 2), ("Consumer", 1)])
 def test_on_macos_one_worker_runs_without_a_fork(bench: Bench, tmp_path: Path, kind: str, ports: int) -> None:
     with psycopg.connect(bench.dsn, autocommit=True) as conn:

@@ -74,7 +74,8 @@ def instance() -> Iterator[Instance]:
 @pytest.fixture
 def own(instance: Instance) -> Instance:
     """The stack of this module, with PostgreSQL running."""
-    works("up", "postgres")
+    if running_process(instance, "postgres") is None:
+        works("up", "postgres")
     return load(Layout(), NAME)
 
 
