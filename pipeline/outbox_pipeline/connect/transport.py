@@ -17,6 +17,7 @@ import requests
 from requests.adapters import HTTPAdapter
 from requests.auth import AuthBase, HTTPBasicAuth
 
+from outbox_connectors.checks.value_rules import is_local
 from outbox_connectors.definition import Connect, ConnectAuth, ManagedBy
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Refused, Unreachable
 from outbox_connectors.shared.service import backoff
@@ -164,6 +165,8 @@ class Transport:
         # request, which takes a fifth of its CPU time.
         found = self._session.merge_environment_settings(self.url, {}, None, verify, None)
         self._session.proxies, self._verify = dict(found["proxies"]), found["verify"] or True
+        if is_local(split.hostname or ""):  # a proxy would look for the worker on its own machine
+            self._session.proxies = {}
         self._session.auth = self._session.auth or requests.utils.get_netrc_auth(self.url)
         self._session.trust_env = False
         certificate = _file("cert_file", connect.auth.cert_file)

@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 
 from fixtures.connector import Pipeline
+from fixtures.provision import run_outboxctl
 from fixtures.stack import Stack
+from outbox_connectors.errors import ExitCode
 from outbox_pipeline import handle
 from outbox_pipeline.connect.registration import fingerprint
 from outbox_pipeline.provision.debezium_connector import wanted_config
@@ -188,6 +190,15 @@ def test_a_restart_is_refused_where_the_guard_cannot_look(pipeline: Pipeline) ->
     assert "restart --force" in ran.err
     ran = blind.outboxctl("restart", "--force", "--wait", "0")
     assert ran.code == 0, ran.text
+
+
+def test_a_worker_on_this_machine_is_reached_without_the_proxy(
+    stack: Stack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
+    answer = run_outboxctl(["connectors", "--url", stack.connect_url, "status", "nobody"], ())
+    assert "nobody" in answer.err
+    assert answer.code != ExitCode.UNREACHABLE
 
 
 def test_what_is_not_there_says_what_is(pipeline: Pipeline) -> None:
