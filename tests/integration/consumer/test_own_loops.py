@@ -23,14 +23,14 @@ from support.waiting import PATIENCE_SECONDS, until
 
 PAGE = "how-to/consume-in-your-own-loop"
 EVENTS = 60
-# Sequences are not rolled back, so `attempt` counts all inserts. The 10th fails; the 20th and 40th hang.
+# Sequences are not rolled back, so `attempt` counts all inserts. The 20th and 40th hang; the 50th fails.
 INVOICES = """
 CREATE TABLE invoice (order_id int, total int);
 CREATE SEQUENCE attempt;
 CREATE FUNCTION disturb() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     CASE nextval('attempt')
-        WHEN 10 THEN RAISE 'a passing failure';
+        WHEN 50 THEN RAISE 'a passing failure';
         WHEN 20, 40 THEN PERFORM pg_advisory_xact_lock(currval('attempt'));
         ELSE NULL;
     END CASE;
@@ -92,9 +92,6 @@ def test_each_event_is_applied_once_despite_a_failure_and_kills(
 
     with bench.database.connect() as conn:
         conn.execute("SELECT pg_advisory_lock(20), pg_advisory_lock(40)")
-        if client != "FastStream":  # which retries without ending
-            with killed_afterwards(program) as process:
-                assert process.wait(PATIENCE_SECONDS) == 1
 
         # Both kills come during a COMMIT. The first is then aborted, and the second succeeds.
         with killed_afterwards(program):
@@ -103,6 +100,10 @@ def test_each_event_is_applied_once_despite_a_failure_and_kills(
         until(lambda: not bench.query(HANGING))
         with killed_afterwards(program):
             until(lambda: bench.query(HANGING))
+
+    if client != "FastStream":  # which retries without ending
+        with killed_afterwards(program) as process:
+            assert process.wait(PATIENCE_SECONDS) == 1
 
     with killed_afterwards(program):
         until(lambda: bench.query("SELECT FROM invoice WHERE total = %s", EVENTS - 1))
