@@ -10,7 +10,10 @@ from outbox_connectors.errors import ExitCode
 
 
 class Severity(StrEnum):
-    """The severity of a finding. CRITICAL means that events can be lost or that delivery has stopped."""
+    """The severity of a finding. CRITICAL means that events can be lost or that delivery has stopped.
+
+    A connector's configuration is critical only if that happens in ordinary operation, without another fault.
+    """
 
     OK = "ok"
     WARNING = "warning"

@@ -206,7 +206,7 @@ def reconfigured(key: str, value: str, scene: Scene) -> Repair:
 
     def repair() -> None:
         folder = str(scene.file.parent)
-        succeed(scene, "connectors", "register", name, "--force", "--backup-dir", folder)
+        succeed(scene, "connectors", "register", name, "--accept-change", "--force", "--backup-dir", folder)
         applied(scene)
 
     return repair

@@ -67,7 +67,9 @@ def check(
         finding for finding in findings if all(has_property(debezium, key) for key in finding.assumes)
     ]
     if not view.is_for_outbox:
-        findings = [finding for finding in findings if finding.code in _OF_ANY_CONNECTOR]
+        findings = [
+            finding for finding in findings if finding.code in _OF_ANY_CONNECTOR or finding.any_format
+        ]
         table = None
     is_standard = not own_format and has_standard_columns(view)
     if table is not None:
@@ -108,7 +110,6 @@ _OF_THE_ROUTER: Final = frozenset(
     (
         "contract_columns",
         "contract_headers",
-        "missing_column",
         "no_delegate",
         "no_predicate",
         "no_router",

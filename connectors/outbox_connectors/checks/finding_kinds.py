@@ -145,17 +145,17 @@ _PUBLICATION: Final = (
     "find out whether the publication exists and has the table (psql: \\dRp+): "
     "publication.autocreate.mode=disabled is safe only if it does"
 )
-_NAME: Final = "do not change the name of an existing connector; choose another one only for a new connector"
+_NAME: Final = "leave it for an existing connector; for a new one, {advice}"
 _HEARTBEAT: Final = (
-    "find out first whether the heartbeat topic ({}) exists and whether the value converter can "
-    "write a Struct: the producer waits forever for a missing topic and delivers no later event"
+    "make sure that the heartbeat topic ({}) exists, since the producer would wait for it forever, and that "
+    "the value converter can write a Struct; then {{advice}}"
 )
 _FAILING: Final = (
-    "find out in the worker's log which rows are dropped before you change this property: once errors are "
-    "no longer tolerated, the first such row stops the connector"
+    "look for rows that fail in the worker's log, then {advice}; from then on, such a row stops the connector"
 )
 
-# Maps a finding's code to its new severity and advice. None and "" keep the original ones.
+# Maps a finding's code to its new severity and advice. None and "" keep the original ones, and {advice}
+# stands for the original advice, which has the value to set.
 FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "contract_columns": (Severity.WARNING, _READERS),
     "contract_headers": (Severity.WARNING, _READERS),
@@ -166,32 +166,18 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "binary_mode": (Severity.WARNING, _READERS),
     "expand_json": (
         Severity.WARNING,
-        "find out whether payloads have null members or mixed arrays before you turn this option off, "
-        "because that changes what consumers get: JsonConverter then writes the payload as a quoted string",
+        "find out whether payloads have null members or mixed arrays; if so, use "
+        "table.expand.json.payload=false with StringConverter, which changes what consumers get",
     ),
     "no_router": (
         Severity.WARNING,
-        "find out how this connector routes its rows; another transformation may do it",
+        "unless consumers expect change events, or another transformation routes the rows, {advice}",
     ),
     "unlisted_alias": (
         Severity.WARNING,
-        "find out whether this alias should be active; if not, nothing needs to be done",
+        "remove these properties unless they should be active; otherwise: {advice}",
     ),
-    "unknown_router_key": (Severity.WARNING, ""),
-    "unwrap_before_router": (
-        None,
-        "find out whether this transformation has a predicate that excludes the outbox; if so, nothing "
-        "needs to be done",
-    ),
-    "no_predicate": (
-        None,
-        "find out whether the connector captures other tables too; if so, give the router a predicate that "
-        "matches the outbox's topic, <topic.prefix>.<schema>.<table>",
-    ),
-    "predicate_pattern": (
-        None,
-        "find out which topics the router sees: <topic.prefix>.<schema>.<table>",
-    ),
+    "transaction_metadata": (Severity.WARNING, ""),
     "op_invalid_behavior": (
         None,
         "find out whether the application updates rows of the table: with the value fatal, the first "
@@ -203,7 +189,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "plugin_name": (
         Severity.WARNING,
-        "keep the plug-in that the slot was created with: SELECT plugin FROM pg_replication_slots",
+        "keep the plug-in of an existing slot; for a new connector, {advice}",
     ),
     "publication_autocreate": (Severity.WARNING, _PUBLICATION),
     "filtered_publication": (None, _PUBLICATION),
@@ -223,11 +209,10 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "topic_prefix": (
         None,
-        "find out which prefix the stored offsets are keyed by, and set topic.prefix to that value",
+        "for a new connector, {advice}; an existing one needs the prefix that its offset is stored under",
     ),
     "slot_name": (None, _NAME),
     "publication_name": (None, _NAME),
-    "table_include_list": (None, "find out which tables should be captured, and list them as schema\\.table"),
     "snapshot_mode": (
         None,
         "find out whether an offset is stored (outboxctl connectors offsets show): if so, "
@@ -244,15 +229,18 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "skipped_inserts": (
         None,
-        "find out which table's inserts should be skipped: skipping outbox inserts loses events",
+        "unless the events come from logical messages, {advice}",
     ),
     "topic_creation": (
         Severity.WARNING,
-        "find out whether the brokers create topics (auto.create.topics.enable)",
+        "unless the brokers create topics (auto.create.topics.enable), {advice}",
     ),
     "unchecked_option": (None, "find out what it is for before you change it"),
-    "no_tls": (None, "find out whether the server offers TLS (SHOW ssl) before setting verify-full"),
-    "bare_heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
+    "no_tls": (
+        None,
+        "find out whether the server offers TLS (SHOW ssl) before setting database.sslmode=verify-full",
+    ),
+    "bare_heartbeat": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
     "heartbeat_query": (
         None,
         "find out whether the connector captures the query's writes; nothing to do if so",
@@ -264,7 +252,10 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
         None,
         "find out which message prefixes your consumers need, and list them in message.prefix.include.list",
     ),
-    "no_row_trigger": (None, "find out whether the table is written with COPY; nothing to do if not"),
+    "no_row_trigger": (
+        Severity.WARNING,
+        "find out whether the table is written with COPY; if so, use Debezium 3.7.1 or later",
+    ),
 }
 # These findings are harmless with a custom format: they concern only our own format, or a workable default.
 _DIFFERS: Final = frozenset(
@@ -304,7 +295,9 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
     if finding.code not in FOREIGN_REMEDIES:
         return finding
     severity, question = FOREIGN_REMEDIES[finding.code]
-    question = question.format(no_snapshot=mode_without_snapshot(view.debezium))
+    question = question.format(
+        advice=finding.next_step.advice, no_snapshot=mode_without_snapshot(view.debezium)
+    )
     return replace(
         finding, severity=severity or finding.severity, next_step=NextStep(question) or finding.next_step
     )

@@ -18,7 +18,10 @@ from outbox_connectors.findings import Finding
 
 _QUERY: Final = "heartbeat.action.query"
 _INTERVAL: Final = "heartbeat.interval.ms"
-_TABLE: Final = "capture a heartbeat table, as outboxctl apply and outboxctl adopt set it up"
+_TABLE: Final = (
+    f"capture a heartbeat table, and let {_QUERY} write to it with {_INTERVAL}=10000; or leave that to "
+    "outboxctl adopt, apply and watch"
+)
 
 
 def _bare_heartbeat(view: View) -> Iterator[Finding]:
@@ -88,7 +91,7 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
             "the connector neither sends heartbeats nor captures a heartbeat table: WAL "
             "accumulates while only other tables change"
         )
-        yield mistake("no_heartbeat", W, cause, f"{_TABLE}, and run outboxctl watch")
+        yield mistake("no_heartbeat", W, cause, _TABLE)
 
 
 def _prefixes(view: View) -> Iterator[Finding]:

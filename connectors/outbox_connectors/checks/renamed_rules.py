@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from outbox_connectors.checks.finding_kinds import C, mistake
+from outbox_connectors.checks.finding_kinds import C, W, mistake
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.connector.versions import Version
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.connector.versions import PROVISIONING, Version
+from outbox_connectors.findings import Finding, FindingKind
 
 SOURCE: Final = "Debezium release notes, breaking changes"
 # old property -> (release, what it is now; empty: nothing replaces it)
@@ -36,6 +36,7 @@ RENAMED: Final[dict[str, tuple[str, str]]] = {
 ROUTER_RENAMED: Final[dict[str, tuple[str, str]]] = {
     "debezium.expand.json.payload": ("2.0", "table.expand.json.payload"),
     "debezium.op.invalid.behavior": ("2.0", "table.op.invalid.behavior"),
+    "table.field.event.payload.id": ("2.0", "table.field.event.key"),
     "table.field.payload": ("2.0", "table.field.event.payload"),
     "table.field.payload.id": ("2.0", "table.field.event.key"),
     "table.field.schema.version": ("2.0", "table.field.event.schema.version"),
@@ -62,7 +63,7 @@ def _has_happened(view: View, release: str) -> bool:
 def _properties(view: View) -> Iterator[Finding]:
     for key, (release, new) in RENAMED.items():
         if key in view.config and _has_happened(view, release):
-            yield _finding(key, release, new, present=bool(new) and new in view.config)
+            yield _finding(view, key, release, new)
 
 
 def _router_options(view: View) -> Iterator[Finding]:
@@ -70,15 +71,16 @@ def _router_options(view: View) -> Iterator[Finding]:
         prefix = f"transforms.{alias}."
         for key, (release, new) in ROUTER_RENAMED.items():
             if prefix + key in view.config and _has_happened(view, release):
-                present = prefix + new in view.config
-                yield _finding(prefix + key, release, prefix + new, present=present)
+                yield _finding(view, prefix + key, release, prefix + new)
 
 
 def _values(view: View) -> Iterator[Finding]:
     for (key, value), (release, new) in VALUES.items():
         if view.get(key).lower() == value and _has_happened(view, release):
             cause = f"{key}={value} was removed in Debezium {release}, which refuses it"
-            yield mistake("renamed_option", C, cause, f"it is now {key}={new}", SOURCE)
+            # A worker whose version is not known may well be older than a recent release.
+            may_work = view.debezium is None and Version.parse(release) > PROVISIONING.debezium
+            yield mistake("renamed_option", W if may_work else C, cause, f"it is now {key}={new}", SOURCE)
 
 
 def _classes(view: View) -> Iterator[Finding]:
@@ -94,16 +96,21 @@ def _classes(view: View) -> Iterator[Finding]:
             yield mistake("renamed_option", C, cause, f"it is now {_EXTRACT}", SOURCE)
 
 
-def _finding(key: str, release: str, new: str, *, present: bool) -> Finding:
-    required = new == "topic.prefix" and not present
-    severity = Severity.CRITICAL if required else Severity.WARNING
+def _finding(view: View, key: str, release: str, new: str) -> Finding:
     cause = f"{key} is ignored since Debezium {release}"
-    if required:
+    if not new or new in view.config:
+        remedy = f"remove it: its replacement {new} is already set" if new else "remove it"
+        return mistake("renamed_option", W, cause, remedy, SOURCE, kind=FindingKind.DIFFERS, assumes=(key,))
+
+    severity = W
+    if new == "topic.prefix":
+        severity = C
         cause += ", and Connect refuses a configuration that lacks its replacement"
-    remedy = "remove it"
-    if new:
-        remedy = f"remove it: its replacement {new} is already set" if present else f"it is now {new}"
-    return mistake("renamed_option", severity, cause, remedy, SOURCE, assumes=(key,))
+
+    value = view.get(key)
+    if key == "sanitize.field.names":
+        value = "avro" if view.true(key) else "none"
+    return mistake("renamed_option", severity, cause, f"it is now {new}={value}", SOURCE, assumes=(key,))
 
 
 RULES: Final = (

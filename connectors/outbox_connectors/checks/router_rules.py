@@ -9,9 +9,9 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from outbox_connectors.checks.finding_kinds import C, W, mistake
+from outbox_connectors.checks.finding_kinds import C, W, has_standard_columns, mistake
 from outbox_connectors.checks.renamed_rules import CONVERTER, ROUTER_RENAMED
-from outbox_connectors.connector.config_view import View, matches
+from outbox_connectors.connector.config_view import View, is_plain_name, matches
 from outbox_connectors.connector.record_format import (
     BINARY_CONVERTERS,
     COLUMN_OPTIONS,
@@ -19,8 +19,11 @@ from outbox_connectors.connector.record_format import (
     PLACEMENT,
     ROUTER,
     STRING_CONVERTER,
+    TOPIC_MATCHES,
     parse_placement,
 )
+from outbox_connectors.connector.table_topics import transforms_of
+from outbox_connectors.connector.versions import topic_prefix
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind
 
@@ -82,7 +85,7 @@ def _undefined_aliases(view: View) -> Iterator[Finding]:
         for alias in sorted(used - set(listed)):
             cause = f"{kind}.{alias}.* is ignored: {alias} is not listed in {kind}"
             remedy = nearest(alias, listed) if listed else f"set {kind}={alias}"
-            yield mistake("unlisted_alias", C, cause, remedy, assumes=(kind,))
+            yield mistake("unlisted_alias", W, cause, remedy, assumes=(kind,))
         for alias in listed:
             if not view.get(key := f"{kind}.{alias}.type"):
                 cause = f"{kind} lists {alias}, which has no type"
@@ -96,21 +99,14 @@ def _unknown_keys(view: View) -> Iterator[Finding]:
             name = key.removeprefix(prefix)
             if key.startswith(prefix) and name not in ROUTER_KEYS and name not in ROUTER_RENAMED:
                 cause = f"{key} is not an option of EventRouter, so it is ignored"
-                yield mistake("unknown_router_key", C, cause, nearest(name, ROUTER_KEYS), assumes=(key,))
+                yield mistake("unknown_router_key", W, cause, nearest(name, ROUTER_KEYS), assumes=(key,))
 
 
 def _predicate(view: View) -> Iterator[Finding]:
     for alias in view.routers:
         name = view.option(alias, "predicate")
         if not name:
-            several = len(view.names("table.include.list")) > 1 or view.get("signal.data.collection")
-            severity = C if several else W
-            cause = "EventRouter has no predicate: the first row of any other table fails the task"
-            remedy = (
-                f"set transforms.{alias}.predicate to a TopicNameMatches predicate that matches the outbox's "
-                "topic"
-            )
-            yield mistake("no_predicate", severity, cause, remedy)
+            yield _no_predicate(view, alias)
         elif name not in view.names("predicates"):
             cause = f"predicate {name} is not listed in predicates, which fails the task"
             yield mistake(
@@ -124,14 +120,30 @@ def _predicate(view: View) -> Iterator[Finding]:
             yield from _pattern(view, alias, name)
 
 
+def _no_predicate(view: View, alias: str) -> Finding:
+    entries = view.names("table.include.list")
+    outboxes = [entry for entry in view.tables if "outbox" in entry.rpartition(".")[2].lower()]
+    has_others = len(entries) > max(len(outboxes), 1) or view.get("signal.data.collection")
+
+    cause = "EventRouter has no predicate: the first row of any other table fails the task"
+    remedy = (
+        f"add isOutbox to predicates, and set predicates.isOutbox.type={TOPIC_MATCHES}, "
+        f"predicates.isOutbox.pattern=.*[.]({'|'.join(outboxes) or 'SCHEMA.TABLE'}) and "
+        f"transforms.{alias}.predicate=isOutbox"
+    )
+    return mistake("no_predicate", C if has_others else W, cause, remedy, assumes=("transforms",))
+
+
 def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
     negated = view.get(f"transforms.{alias}.negate").lower() == "true"
     pattern = view.get(f"predicates.{name}.pattern")
     tables = view.tables
-    if not pattern or len(tables) != 1:
+    if not pattern or len(tables) != 1 or not is_plain_name(tables[0]):
         return
-    topic = f"{view.get('topic.prefix')}.{_ESCAPED.sub(_PLAIN, tables[0])}"
-    if matches(pattern, topic) is negated:
+
+    table = _ESCAPED.sub(_PLAIN, tables[0])
+    if not any(step.alias in view.routers for step in transforms_of(view, table)):
+        topic = f"{topic_prefix(view.config)}.{table}"
         cause = (
             f"predicates.{name}.pattern does not match {topic}: rows bypass the router and go to that topic"
         )
@@ -140,7 +152,7 @@ def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
                 f"transforms.{alias}.negate=true excludes {topic} from the router: rows go to that topic "
                 "instead of the event topics"
             )
-        remedy = "match <topic.prefix>.<schema>.<table>, the topic before routing"
+        remedy = f"set predicates.{name}.pattern={topic} and transforms.{alias}.negate=false"
         yield mistake("predicate_pattern", C, cause, remedy, assumes=("topic.prefix",))
 
 
@@ -203,7 +215,7 @@ def _routing(view: View) -> Iterator[Finding]:
         known = matches(regex, "order")
         if known is None:
             cause = f"route.topic.regex={regex} is not a regular expression, which fails the task"
-            yield mistake("route_regex", C, cause, "remove it")
+            yield mistake("route_regex", C, cause, "remove it", any_format=True)
         elif not known:
             cause = (
                 f"route.topic.regex={regex} does not match every aggregate type: rows that it misses go to a "
@@ -211,10 +223,14 @@ def _routing(view: View) -> Iterator[Finding]:
             )
             yield mistake("route_regex", W, cause, "remove it", kind=FindingKind.DIFFERS)
         replacement = view.option(alias, "route.topic.replacement")
+        if replacement.endswith(".") and "$" not in replacement:
+            cause = f"route.topic.replacement={replacement} looks as if envsubst or a shell had cut it short"
+            remedy = f"set transforms.{alias}.route.topic.replacement={replacement}${{routedByValue}}"
+            yield mistake("route_regex", W, cause, remedy, any_format=True)
         for group in re.findall(r"\$\{(\w+)\}", replacement):
             if f"(?<{group}>" not in regex:
                 cause = f"route.topic.replacement uses {group}, which route.topic.regex does not define"
-                yield mistake("route_regex", C, cause, "use ${routedByValue}")
+                yield mistake("route_regex", C, cause, "use ${routedByValue}", any_format=True)
         for column, (key, default) in COLUMN_OPTIONS.items():
             value = view.option(alias, key) or default
             if value != column:
@@ -229,11 +245,10 @@ def _shapes(view: View) -> Iterator[Finding]:
             cause = "table.expand.json.payload drops null members and empty arrays, and fails on mixed arrays"
             remedy = "remove it: the jsonb text is then sent unchanged"
             yield mistake("expand_json", C, cause, remedy)
+
+        # With a live table, `table_rules` looks at the column's real type.
         column = view.option(alias, "table.field.event.timestamp")
-        live = view.table.column(column) if view.table and column else None
-        if (column == "occurred_at" and view.table is None) or (
-            live is not None and "with time zone" in live.sql_type
-        ):
+        if column == "occurred_at" and view.table is None and has_standard_columns(view):
             cause = f"table.field.event.timestamp={column} is a timestamptz, which fails the task"
             yield mistake(
                 "timestamp_column", C, cause, "remove it: the event's time is sent in the occurred_at header"
@@ -245,9 +260,9 @@ def _before_the_router(view: View) -> Iterator[Finding]:
         kind = view.get(f"transforms.{alias}.type")
         if kind == ROUTER:
             return
-        if kind.endswith("ExtractNewRecordState"):
+        if view.routers and kind.endswith("ExtractNewRecordState") and not view.option(alias, "predicate"):
             cause = f"{alias} unwraps rows before EventRouter: they are not routed"
-            yield mistake("unwrap_before_router", C, cause, f"remove {alias}", "EventRouter")
+            yield mistake("unwrap_before_router", C, cause, f"remove {alias} from transforms", "EventRouter")
 
 
 _WITH_DELEGATE: Final = (
@@ -298,7 +313,8 @@ def _value_converter(view: View) -> Iterator[Finding]:
     if converter in DELEGATING_CONVERTERS and not view.get("value.converter.delegate.converter.type"):
         cause = "BinaryDataConverter without a delegate fails the task at the first heartbeat or message"
         remedy = "set value.converter.delegate.converter.type=org.apache.kafka.connect.json.JsonConverter"
-        yield mistake("no_delegate", C, cause, remedy)
+        has_heartbeats = view.heartbeats or view.names_heartbeat_table
+        yield mistake("no_delegate", C if has_heartbeats else W, cause, remedy)
     if (kind == "bytea" or converter in DELEGATING_CONVERTERS) and as_text:
         cause = f"binary.handling.mode={view.get('binary.handling.mode')} turns a bytea payload into text"
         remedy = f"set binary.handling.mode=bytes and {_WITH_DELEGATE.removeprefix('set ')}"

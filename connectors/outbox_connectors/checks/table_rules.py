@@ -7,21 +7,29 @@ from collections.abc import Iterator
 from typing import Final
 
 from outbox_connectors.checks.finding_kinds import C, mistake
-from outbox_connectors.connector.config_view import CapturedTable, View, passes_filters
+from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View, passes_filters
 from outbox_connectors.connector.record_format import COLUMN_OPTIONS
+from outbox_connectors.connector.table_topics import router_of
 from outbox_connectors.connector.versions import FIXES_COPY_PAGES
+from outbox_connectors.connector.wire_form import placements
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.record import COLUMNS, Place
 
 _LAST_DIGIT: Final = re.compile(r"(?<=\d)\d$")  # of a number such as a year or a date
+_TIMESTAMP: Final = "table.field.event.timestamp"
+_PLACEMENT: Final = "table.fields.additional.placement"
+# The built-in types that Debezium turns into a string, and those that it does not.
+_STRINGS: Final = (
+    "text",
+    "character varying",
+    "character",
+    "uuid",
+    "json",
+    "jsonb",
+    "timestamp with time zone",
+)
+_NO_STRINGS: Final = ("smallint", "integer", "bigint", "boolean", "date", "timestamp without time zone")
 _SPELLINGS: Final = {"timestamptz": "timestamp with time zone", "int": "integer", "int4": "integer"}
-
-
-def _missing_columns(_: View, table: CapturedTable) -> Iterator[Finding]:
-    for column in COLUMNS:
-        if column.place is not Place.NOWHERE and table.column(column.name) is None:
-            cause = f"column {column.name} is missing, so the router fails on the first row"
-            yield mistake("missing_column", C, cause, "run outboxctl plan", "EventRouter")
 
 
 def _column_types(_: View, table: CapturedTable) -> Iterator[Finding]:
@@ -93,38 +101,80 @@ def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
     yield mistake("partition_root", C, cause, remedy, "PostgreSQL CREATE PUBLICATION")
 
 
-def _configured_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
-    names = ", ".join(column.name for column in table.columns)
-    for alias in view.routers:
-        prefix = f"transforms.{alias}."
-        wanted = {
-            key: view.get(f"{prefix}{key}") or default
-            for key, default in ROUTER_COLUMNS.items()
-            if default or view.get(f"{prefix}{key}")
-        }
-        placed = view.names(f"{prefix}table.fields.additional.placement")
-        if view.get(f"{prefix}table.field.additional.missing").lower() != "ignore":
-            wanted |= {f"placement {entry}": entry.partition(":")[0] for entry in placed}
-        for key, column in wanted.items():
-            if table.column(column) is None:
-                cause = f"{key} is {column}, but the table has no such column: the first row fails the task"
-                remedy = f"find out which of its columns is meant: {names}"
-                yield mistake("missing_column", C, cause, remedy, "EventRouter")
+def router_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
+    """Yield a finding for each column that the Event Router needs, and that is missing or of a wrong type."""
+    alias = router_of(view, table.name) if table.name else next(iter(view.routers), None)
+    if alias is None:
+        return
+
+    where = f"table {table.name}" if table.name else "the table"
+    for option, name, types in _needed_columns(view, alias):
+        key, column = f"transforms.{alias}.{option}", table.column(name)
+        if key in view.references:
+            continue
+
+        if column is None:
+            cause = (
+                f"the Event Router reads column {name} ({option}), but {where} has no such column: the "
+                "first row fails the task"
+            )
+            advice = _other_column(key, name, table)
+            yield mistake("missing_column", C, cause, advice, "EventRouter", assumes=(key,))
+        elif types and _is_other_type(column, types) and not view.get("converters"):
+            cause = (
+                f"the Event Router needs column {name} ({option}) as {types[0]}, but in {where} it is "
+                f"{column.sql_type}: the first row fails the task"
+            )
+            advice = f"name a column of type {types[0]} in {key}"
+            if option == _TIMESTAMP:
+                advice = f"remove {key}, or name a column of type {types[0]}"
+            yield mistake("column_type", C, cause, advice, "EventRouter", assumes=(key,))
 
 
-# Router options that name a column, with Debezium's defaults; those without a default count only when set.
-ROUTER_COLUMNS: Final = {
-    **dict(COLUMN_OPTIONS.values()),
-    "table.field.event.timestamp": "",
-    "table.field.event.schema.version": "",
-}
+def _needed_columns(view: View, alias: str) -> Iterator[tuple[str, str, tuple[str, ...]]]:
+    """Yield each option that names a column, that column, and its possible types unless any will do."""
+    for option, default in COLUMN_OPTIONS.values():
+        yield option, view.option(alias, option) or default, _STRINGS if option == "route.by.field" else ()
+    if name := view.option(alias, _TIMESTAMP):
+        yield _TIMESTAMP, name, ("timestamp without time zone",)
+
+    placed = list(placements(view, alias))
+    version = view.option(alias, "table.field.event.schema.version")
+    if version and any(place == "envelope" for _, place, _ in placed):  # only an envelope has a version
+        yield "table.field.event.schema.version", version, ("integer",)
+
+    may_be_missing = (
+        view.option(alias, "table.field.additional.missing").lower() == "ignore"
+        or view.option(alias, "table.fields.additional.error.on.missing").lower() == "false"
+    )
+    if not may_be_missing:
+        for name, place, _ in placed:
+            yield _PLACEMENT, name, ("integer",) if place == "partition" else ()
+
+
+def _is_other_type(column: TableColumn, types: tuple[str, ...]) -> bool:
+    """A domain, an enum or the type of an extension is given the benefit of the doubt."""
+    is_known = column.base_type in (*_STRINGS, *_NO_STRINGS) or column.base_type.endswith("[]")
+    return is_known and column.base_type not in types
+
+
+def _other_column(key: str, missing: str, table: CapturedTable) -> str:
+    names = [column.name for column in table.columns]
+    alike = [name for name in names if name.replace("_", "").lower() == missing.replace("_", "").lower()]
+    if not alike:
+        return f"add the column, or name one of these in {key}: {', '.join(names)}"
+    if key.endswith(_PLACEMENT):
+        return f"write {alike[0]} instead of {missing} in {key}"
+    return f"set {key}={alike[0]}"
+
+
 FOREIGN_RULES: Final = (
-    _configured_columns,
+    router_columns,
     _row_trigger,
     _partition_root,
 )
 RULES: Final = (
-    _missing_columns,
+    router_columns,
     _column_types,
     _defaults,
     _nullable,

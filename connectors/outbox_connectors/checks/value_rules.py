@@ -12,9 +12,13 @@ from urllib.parse import urlsplit
 from outbox_connectors.checks import renamed_rules
 from outbox_connectors.checks.finding_kinds import MEASURED, C, W, mistake
 from outbox_connectors.connector import profile
-from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.config_view import View, is_plain_name
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
-from outbox_connectors.connector.versions import FIXES_FILTERED_PUBLICATION, mode_without_snapshot
+from outbox_connectors.connector.versions import (
+    FIXES_FILTERED_PUBLICATION,
+    mode_without_snapshot,
+    topic_prefix,
+)
 from outbox_connectors.definition import Connect
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind, Severity
@@ -40,7 +44,7 @@ class Expectation:
 
 EXPECTATIONS: Final = (
     Expectation(
-        "connector_class", "connector.class", (DEBEZIUM_POSTGRES,), "", C,
+        "connector_class", "connector.class", (DEBEZIUM_POSTGRES, "PostgresConnector", "Postgres"), "", C,
         "is not Debezium's PostgreSQL connector",
     ),
     Expectation("tasks_max", "tasks.max", ("1",), "1", W, "has no effect: a slot has one reader"),
@@ -53,7 +57,7 @@ EXPECTATIONS: Final = (
         "drops the slot at every rebalance, update and restart; rows written before it is recreated are lost",
     ),
     Expectation(
-        "publication_autocreate", "publication.autocreate.mode", ("disabled",), "all_tables", C,
+        "publication_autocreate", "publication.autocreate.mode", ("disabled",), "all_tables", W,
         "lets Debezium manage the publication: all_tables breaks UPDATE on tables without a key, and "
         "filtered removes tables that were added by hand",
     ),
@@ -85,7 +89,7 @@ EXPECTATIONS: Final = (
         "Debezium documentation",
     ),
     Expectation(
-        "conversion_failures", "event.converting.failure.handling.mode", ("fail",), "warn", C,
+        "conversion_failures", "event.converting.failure.handling.mode", ("fail",), "warn", W,
         "turns a value that cannot be converted into NULL: a payload becomes a tombstone",
     ),
     Expectation(
@@ -106,12 +110,12 @@ EXPECTATIONS: Final = (
         "produces a record for every pruned row, if deletes are published",
     ),
     Expectation(
-        "producer_acks", "producer.override.acks", ("all", "-1"), "all", C,
+        "producer_acks", "producer.override.acks", ("all", "-1"), "all", W,
         "confirms the slot before Kafka has stored the record safely",
         "Kafka documentation",
     ),
     Expectation(
-        "producer_idempotence", "producer.override.enable.idempotence", ("true",), "true", C,
+        "producer_idempotence", "producer.override.enable.idempotence", ("true",), "true", W,
         "lets a retried request arrive after a later one, so events can be reordered",
         "Kafka documentation",
     ),
@@ -154,11 +158,16 @@ def _identity(view: View) -> Iterator[Finding]:
             cause = f"{key} is absent" + (
                 f", so it defaults to {default}, which other connectors may use too" * bool(default)
             )
-            yield mistake(code, severity, cause, f"set {key}", assumes=(key,))
+            name = re.sub(
+                r"[^a-z0-9_]", "_", (topic_prefix(view.config) or view.get("database.dbname")).lower()
+            )
+            yield mistake(code, severity, cause, f"set {key}={name or 'NAME'}", assumes=(key,))
     slot = view.get("slot.name")
     if slot and not re.fullmatch(r"[a-z0-9_]{1,63}", slot):
         cause = f"slot.name={slot} is not a slot name"
-        yield mistake("slot_name", C, cause, "use lower-case letters, digits and '_'", "PostgreSQL")
+        yield mistake(
+            "slot_name", C, cause, "use lower-case letters, digits and '_'", "PostgreSQL", any_format=True
+        )
 
 
 def _failover(view: View) -> Iterator[Finding]:
@@ -169,17 +178,22 @@ def _failover(view: View) -> Iterator[Finding]:
 
 def _include_list(view: View) -> Iterator[Finding]:
     names = view.names("table.include.list")
-    if not names:
-        cause = "table.include.list is absent: every table of the publication is captured"
-        yield mistake("table_include_list", C, cause, "name the outbox", assumes=("table.include.list",))
+    # A connector that excludes all tables takes its events from logical messages.
+    if not names and ".*" not in view.names("table.exclude.list"):
+        cause = "table.include.list is absent: a published table is captured unless another list excludes it"
+        remedy = "name the outbox, as in table.include.list=public.outbox"
+        yield mistake("table_include_list", W, cause, remedy, assumes=("table.include.list",))
+
     for name in names:
-        if "." not in name:
+        if "." not in name and is_plain_name(name):
             cause = (
                 f"table.include.list has {name} without a schema: no row is captured, and no error is "
                 "reported"
             )
-            remedy = "write schema\\.table"
-            yield mistake("table_include_list", C, cause, remedy, kind=FindingKind.LOSES_EVENTS)
+            remedy = f"write it with its schema, as in public.{name}"
+            yield mistake(
+                "table_include_list", C, cause, remedy, kind=FindingKind.LOSES_EVENTS, any_format=True
+            )
         elif re.search(r"(?<![\\\])])\.(?![*+?])", name):
             cause = f"table.include.list has {name}: an unescaped dot matches any character"
             yield mistake("table_regex", W, cause, "write schema\\.table", "Debezium documentation")
@@ -198,7 +212,7 @@ def _snapshot(view: View) -> Iterator[Finding]:
         "initial": (W, kinds.DIFFERS, "sends every row of the outbox again if the stored offset is missing"),
         "always": (W, kinds.SLOW, "sends every row of the outbox again at every start"),
         "when_needed": (
-            C,
+            W,
             kinds.LOSES_EVENTS,
             "replaces a lost slot without an error: undelivered rows that were already pruned are lost",
         ),
@@ -228,10 +242,10 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
         yield mistake("offset_mismatch_strategy", W, cause, remedy, kind=FindingKind.STOPS, assumes=(key,))
     elif strategy.lower() == "trust_offset":
         cause = "offset.mismatch.strategy=trust_offset discards unread rows after a restore"
-        yield mistake("offset_mismatch_strategy", C, cause, remedy, assumes=(key,))
+        yield mistake("offset_mismatch_strategy", W, cause, remedy, assumes=(key,))
     elif strategy.lower() != "no_validation":
         cause = f"offset.mismatch.strategy={strategy} recreates a lost slot without an error"
-        yield mistake("offset_mismatch_strategy", C, cause, remedy, assumes=(key,))
+        yield mistake("offset_mismatch_strategy", W, cause, remedy, assumes=(key,))
 
 
 def _limits(view: View) -> Iterator[Finding]:
@@ -263,7 +277,9 @@ def _limits(view: View) -> Iterator[Finding]:
     batch = "max.batch.size"
     if view.number(queue, 8192) <= view.number(batch, 2048):
         cause = f"{queue} must be above {batch}"
-        yield mistake("queue_size", C, cause, f"raise {queue}", assumes=(queue, batch))
+        yield mistake(
+            "queue_size", C, cause, f"set {queue}={4 * view.number(batch, 2048)}", assumes=(queue, batch)
+        )
     key = "guardrail.collections.max"
     if view.number(key, 0) <= 0:
         cause = f"{key} is off: a wrong include list would publish more than the outbox"
@@ -301,18 +317,22 @@ def _topic_creation(view: View) -> Iterator[Finding]:
     absent = [key for key in keys if not view.get(key)]
     if len(absent) == 2:
         cause = "topic.creation.default.* is absent: one row of a new aggregate type can stop the connector"
-        yield mistake("topic_creation", C, cause, f"set {keys[0]} and {keys[1]}")
+        yield mistake("topic_creation", W, cause, f"set {keys[0]}=-1 and {keys[1]}=-1")
     elif absent:
         cause = f"{absent[0]} is absent, which makes the connector fail"
-        yield mistake("topic_creation", C, cause, f"set {absent[0]}")
+        yield mistake("topic_creation", C, cause, f"set {absent[0]}=-1", any_format=True)
 
 
-def _secrets(view: View) -> Iterator[Finding]:
+def literal_secrets(view: View) -> Iterator[Finding]:
+    """Yield a warning for each secret that is written out. This holds for a connector of any class."""
     for key, value in view.config.items():
         if is_literal_secret(key, value):
             cause = f"{key} holds a plaintext secret that is readable through Connect's REST API"
-            remedy = "let Connect resolve it: ${env:VARIABLE} or ${file:/path:key}"
-            yield mistake("literal_secret", C, cause, remedy)
+            remedy = (
+                f"write {key}=${{env:VARIABLE}} or ${{file:/path:key}}, with that provider in the worker's "
+                "config.providers"
+            )
+            yield mistake("literal_secret", W, cause, remedy)
 
 
 def _tls(view: View) -> Iterator[Finding]:
@@ -379,7 +399,7 @@ RULES: Final = (
     _limits,
     _record_limits,
     _topic_creation,
-    _secrets,
+    literal_secrets,
     _tls,
     _overridden_streams,
     _misspelt,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from outbox_connectors.connector.record_format import ROUTER
+from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, ROUTER
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
@@ -53,6 +53,7 @@ class CapturedTable:
     partitioned: bool = False
     publishes_via_root: bool = True
     partitions: tuple[str, ...] = ()  # those that hold rows, as schema.table
+    name: str = ""  # as schema.table
 
     def column(self, name: str) -> TableColumn | None:
         return next((column for column in self.columns if column.name == name), None)
@@ -104,6 +105,11 @@ class View:
     def older_than(self, version: Version) -> bool:
         """Return whether the Debezium version is known and older than `version`."""
         return self.debezium is not None and self.debezium < version
+
+    @property
+    def reads_postgres(self) -> bool:
+        """Whether this is Debezium's connector for PostgreSQL, by its class or one of Connect's aliases."""
+        return self.get("connector.class") in (DEBEZIUM_POSTGRES, "PostgresConnector", "Postgres")
 
     @property
     def is_for_outbox(self) -> bool:

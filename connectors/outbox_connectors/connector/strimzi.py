@@ -66,11 +66,8 @@ def as_yaml(document: Mapping[str, Any]) -> str:
     return yaml.safe_dump(dict(document), sort_keys=False, allow_unicode=True, width=1000)
 
 
-def read_connector(text: str, source: str, name: str | None) -> dict[str, Any]:
-    """Find a KafkaConnector among YAML documents and return it as `{"name", "config"}`.
-
-    If the text contains several connectors, `name` selects which to return. Raises UsageError.
-    """
+def read_connectors(text: str, source: str) -> list[dict[str, Any]]:
+    """Return each KafkaConnector among YAML documents as `{"name", "config"}`. Raises UsageError."""
     try:
         documents = list(yaml.load_all(text, Loader=yaml.BaseLoader))  # every scalar stays text
     except (yaml.YAMLError, RecursionError) as error:
@@ -79,14 +76,14 @@ def read_connector(text: str, source: str, name: str | None) -> dict[str, Any]:
     resources = [
         document for document in documents if isinstance(document, dict) and document.get("kind") == KIND
     ]
-    if len(resources) > 1:
-        resources = [document for document in resources if _mapping(document, "metadata").get("name") == name]
-    if len(resources) != 1:
-        remedy = "if there are several, give the name of one"
-        raise UsageError(f"does not hold exactly one {KIND}", where=source, remedy=remedy)
-    spec = _mapping(resources[0], "spec")
+    return [connector_of(document) for document in resources]
+
+
+def connector_of(document: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a KafkaConnector resource to `{"name", "config"}`."""
+    spec = _mapping(document, "spec")
     config = {key: spec[field] for field, key in _IN_SPEC.items() if field in spec} | _mapping(spec, "config")
-    return {"name": _mapping(resources[0], "metadata").get("name"), "config": config}
+    return {"name": _mapping(document, "metadata").get("name"), "config": config}
 
 
 def _mapping(document: Mapping[str, Any], key: str) -> dict[str, Any]:

@@ -18,7 +18,7 @@ _OF_KAFKA: Final = "org.apache.kafka.connect.transforms."
 _OF_DEBEZIUM: Final = "io.debezium.transforms."
 _UNWRAP: Final = f"{_OF_DEBEZIUM}ExtractNewRecordState"  # may drop deletes, by options that vary by version
 # The routers, each with its options for the pattern and the replacement.
-_ROUTERS: Final = {
+TOPIC_ROUTERS: Final = {
     f"{_OF_KAFKA}RegexRouter": ("regex", "replacement"),
     f"{_OF_DEBEZIUM}ByLogicalTableRouter": ("topic.regex", "topic.replacement"),
     f"{_OF_DEBEZIUM}ToLogicalTopicRouter": ("topic.regex", "topic.replacement"),
@@ -87,7 +87,7 @@ def table_topics(config: Mapping[str, str]) -> TableTopics:
     if view.routers:
         operations &= {INSERT}
     delimiter = view.get("topic.delimiter") or "."
-    routers = ((alias, _ROUTERS[kind]) for alias, kind in kinds.items() if kind in _ROUTERS)
+    routers = ((alias, TOPIC_ROUTERS[kind]) for alias, kind in kinds.items() if kind in TOPIC_ROUTERS)
     routes = tuple((view.option(alias, old), view.option(alias, new)) for alias, (old, new) in routers)
     unknown = _why_unknown(view, kinds)
     return TableTopics(
@@ -120,6 +120,53 @@ def _heartbeat_topic(view: View, routes: tuple[tuple[str, str], ...]) -> str:
     return name if view.heartbeats and is_usual and not is_routed else ""
 
 
+@dataclass(frozen=True, slots=True)
+class AppliedTransform:
+    """A transformation that the records of a table go through."""
+
+    alias: str
+    is_certain: bool  # False if it has a predicate that cannot be evaluated here
+    topic: str | None  # the record's topic afterwards, if that is known
+
+
+def transforms_of(view: View, table: str) -> list[AppliedTransform]:
+    """List the transformations in order, without those that are known to pass `schema.table` by."""
+    topic = None
+    is_hidden = any(key in view.references for key in ("topic.prefix", "topic.delimiter"))
+    if not is_hidden and view.get("topic.naming.strategy") in ("", _DEFAULT_NAMING):
+        parts = (view.get("topic.prefix") or view.get("database.server.name"), *table.split(".", 1))
+        topic = _NOT_IN_A_TOPIC.sub("_", (view.get("topic.delimiter") or ".").join(parts))
+
+    applied = []
+    for alias in view.names("transforms"):
+        kind, predicate = view.option(alias, "type"), view.option(alias, "predicate")
+        has_reference = any(key.startswith((f"transforms.{alias}.", "predicates")) for key in view.references)
+        if has_reference:
+            topic = None
+        if topic is not None and _ignores(view, alias, kind, (topic,)):
+            continue
+
+        is_by_topic = view.get(f"predicates.{predicate}.type") == _TOPIC_MATCHES
+        is_certain = not predicate or (is_by_topic and topic is not None)
+        if kind in TOPIC_ROUTERS and topic is not None and is_certain:
+            pattern, replacement = TOPIC_ROUTERS[kind]
+            topic = replaced(view.option(alias, pattern), view.option(alias, replacement), topic)
+        elif kind.partition("$")[0] not in _RESHAPING or view.option(alias, "route.by.field"):
+            topic = None
+        applied.append(AppliedTransform(alias, is_certain, topic))
+    return applied
+
+
+def router_of(view: View, table: str) -> str | None:
+    """Return the alias of the Event Router that is known to get the rows of `schema.table` as they are."""
+    for step in transforms_of(view, table):
+        if step.alias in view.routers and step.is_certain:
+            return step.alias
+        if view.option(step.alias, "type") not in (*TOPIC_ROUTERS, f"{_OF_KAFKA}InsertHeader"):
+            break  # it may drop the row, or change its columns
+    return None
+
+
 def heartbeat_bypass(config: Mapping[str, str], table: str) -> dict[str, str] | None:
     """Return the settings that keep heartbeats, and the records of their `table`, from transformations.
 
@@ -135,7 +182,7 @@ def heartbeat_bypass(config: Mapping[str, str], table: str) -> dict[str, str] | 
         for alias in view.names("transforms")
         if view.option(alias, "type") != _UNWRAP or view.option(alias, "route.by.field")
     }
-    if all(kind in _ROUTERS for kind in kinds.values()):
+    if all(kind in TOPIC_ROUTERS for kind in kinds.values()):
         return {}
     is_renamed = any(key.endswith("heartbeat.name") for key in config)
     is_hidden = any(key.startswith("topic.") for key in view.references)
@@ -164,8 +211,8 @@ def heartbeat_bypass(config: Mapping[str, str], table: str) -> dict[str, str] | 
 
 def _ignores(view: View, alias: str, kind: str, topics: tuple[str, ...]) -> bool:
     """Return whether a transformation is known to leave the records of these topics as they are."""
-    if kind in _ROUTERS and all(
-        matches(view.option(alias, _ROUTERS[kind][0]), one) is False for one in topics
+    if kind in TOPIC_ROUTERS and all(
+        matches(view.option(alias, TOPIC_ROUTERS[kind][0]), one) is False for one in topics
     ):
         return True
     predicate = f"predicates.{view.option(alias, 'predicate')}"
@@ -184,7 +231,7 @@ def _why_unknown(view: View, kinds: Mapping[str, str]) -> str:
     if view.get("topic.naming.strategy") not in ("", _DEFAULT_NAMING):
         return "topic.naming.strategy chooses the topics"
     for alias, kind in kinds.items():
-        always_routes = kind in _ROUTERS and not view.option(alias, "predicate")
+        always_routes = kind in TOPIC_ROUTERS and not view.option(alias, "predicate")
         only_reshapes = kind in _RESHAPING and not view.option(alias, "route.by.field")
         if not only_reshapes and not always_routes:
             return f"transformation {alias} may drop or reroute records"

@@ -19,7 +19,6 @@ from typing import Final
 from outbox_connectors.connector.config_view import View, matches
 from outbox_connectors.connector.record_format import (
     COLUMN_OPTIONS,
-    DEBEZIUM_POSTGRES,
     DEFAULT_ROUTE,
     STRING_CONVERTER,
     TOPIC_MATCHES,
@@ -132,7 +131,7 @@ _Found = Iterator[tuple[str, str]]
 
 
 def _connector(view: View, _: Definition) -> _Found:
-    if view.get("connector.class") not in (DEBEZIUM_POSTGRES, "PostgresConnector", "Postgres"):
+    if not view.reads_postgres:
         yield "connector.class", "a different connector class produces different records"
 
 

@@ -11,6 +11,7 @@ import importlib
 import os
 import sys
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -86,6 +87,21 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
 COMMANDS = {name: command for group in _GROUPS.values() for name, command in group.items()}
 
 _OF_A_CLUSTER = ("status", "watch")  # with --url alone, these show all of its connectors
+# Whoever repeats one of these means all of the values, and does not mean to override the first.
+_SELECTING_OPTIONS = (
+    *(
+        "--aggregate",
+        "--aggregate-type",
+        "--connector",
+        "--consumer",
+        "--error",
+        "--file",
+        "--headers",
+        "--id",
+    ),
+    *("--inbox", "--key", "--notify", "--on-change", "--scope", "--slot", "--standby", "--table", "--topic"),
+    *("--type", "--url"),
+)
 _OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have their own --file option
 
 
@@ -238,6 +254,31 @@ class LazyGroup(click.Group):
         command = getattr(importlib.import_module(f"{__name__}.{module}"), attribute)
         assert isinstance(command, click.Command)
         return command
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        names = [word.partition("=")[0] for word in takewhile("--".__ne__, args)]
+        if not ctx.resilient_parsing and any(names.count(option) > 1 for option in _SELECTING_OPTIONS):
+            self._refuse_repetition(ctx, args)
+        return super().parse_args(ctx, args)
+
+    def _refuse_repetition(self, ctx: click.Context, args: list[str]) -> None:
+        """Raise UsageError where click would keep only the last of several values, and drop the others."""
+        command: click.Command = self
+        seen = set()
+        words = takewhile("--".__ne__, args)
+        for word in words:
+            name, equals, _ = word.partition("=")
+            option = next((param for param in command.params if name in param.opts), None)
+            if not isinstance(option, click.Option):
+                if isinstance(command, click.Group):
+                    command = command.get_command(ctx, word) or command
+                continue
+
+            if option in seen and name in _SELECTING_OPTIONS and not option.multiple:
+                raise UsageError(f"{name} takes one value here", remedy="run the command once for each")
+            seen.add(option)
+            if not (option.is_flag or equals):
+                next(words, None)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -14,7 +14,7 @@ from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.connect import registration
+from outbox_pipeline.connect import connector_files
 from outbox_pipeline.operations.adopt import adoption, report
 from outbox_pipeline.operations.adopt.description import AdoptionChoices, access_from
 from outbox_pipeline.operations.adopt.report import AdoptionReport
@@ -142,7 +142,7 @@ def _managed_by(file: Path | None, url: str) -> ManagedBy:
         return ManagedBy.OUTBOXCTL
     if not url:
         return ManagedBy.EXTERNAL
-    return ManagedBy.OPERATOR if registration.is_resource(file) else ManagedBy.OUTBOXCTL
+    return ManagedBy.OPERATOR if connector_files.is_resource(file) else ManagedBy.OUTBOXCTL
 
 
 def _lines(result: AdoptionReport) -> Lines:

@@ -12,11 +12,12 @@ import click
 
 from outbox_connectors.definition import Connect, ConnectAuth, Definition
 from outbox_connectors.errors import OutboxError, UsageError
-from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.shared.text.masking import Secret, without_passwords
 from outbox_pipeline.cli import Invocation, options, output
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import CommandResult
-from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect import registration
+from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.control import Target
 
 
@@ -39,6 +40,14 @@ class ConnectTarget:
             definition.connect if definition else Connect(url="", connector="", auth=ConnectAuth(), config={})
         )
         return ConnectClient(settings if self.url is None else replace(settings, url=self.url))
+
+    def options(self) -> tuple[str, ...]:
+        """Return the options that lead a suggested command to the same cluster. They hold no password."""
+        definition = self.definition()
+        options = definition.selected_by if definition else ()
+        if self.url is None or without_passwords(self.url) != self.url:
+            return options
+        return (*options, "--url", self.url)
 
     def shard_connectors(self) -> list[str]:
         """Return the connector name of each shard, or an empty list if the pipeline is not sharded."""
@@ -81,7 +90,7 @@ def each_shard(command: Callable[..., CommandResult]) -> Callable[..., CommandRe
 
     @wraps(command)
     def run(connect: ConnectTarget, name: str | None, **given: Any) -> CommandResult:
-        names = [] if name or given.get("json_file") else connect.shard_connectors()
+        names = [] if name or given.get("files") else connect.shard_connectors()
         if not names:
             return command(connect, name=name, **given)
         results = []
@@ -97,6 +106,20 @@ def each_shard(command: Callable[..., CommandResult]) -> Callable[..., CommandRe
     return run
 
 
+def status_document(status: ConnectorStatus) -> dict[str, Any]:
+    """Return the state of a connector and its tasks for --json."""
+    return {
+        "name": status.name,
+        "state": status.state,
+        "worker": status.worker_id,
+        "version": status.version,
+        "tasks": [
+            {"id": t.id, "state": t.state, "worker": t.worker_id, "why": t.trace_line} for t in status.tasks
+        ],
+        "why": registration.explain(status),
+    }
+
+
 pass_connect_target = click.make_pass_decorator(ConnectTarget)
 name_argument = click.argument("name", required=False)
 dry_run_option = options.dry_run_option("Show what would be done without changing anything.")
@@ -108,5 +131,5 @@ wait_option = click.option(
     default=15,
     show_default=True,
     metavar="SECONDS",
-    help="Seconds to watch the task for failures. Most configuration errors take a few seconds to appear.",
+    help="Watch the task for failures for at most this long, until it has been running for 15 seconds.",
 )

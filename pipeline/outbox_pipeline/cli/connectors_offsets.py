@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from outbox_connectors.errors import Unreachable
 from outbox_connectors.findings import Finding
 from outbox_pipeline.cli import output
 from outbox_pipeline.cli.connect_target import (
@@ -99,10 +100,18 @@ def reset(
     The connector then starts at the position of its slot.
 
     If the slot is missing or lost, the connector would skip the rows written in the meantime. In that case
-    the reset is refused (exit code 7) unless --accept-loss is given.
+    the reset is refused (exit code 7) unless --accept-loss is given. With that option, a connector that is
+    not the definition's can also be reset without access to its database.
     """
     with connect.to_change(name) as target:
-        positions = target.positions(target.config())
+        config = target.config()
+        try:
+            positions = target.positions(config)
+        except Unreachable:
+            if not accept_loss or target.pipeline is not None:  # a pipeline records the gap in its database
+                raise
+            positions = None
+
         change = plan_reset(target.client.status(target.name), positions, accept_loss)
         if _confirmed(connect, target, change, dry_run, yes):
             control.reset_offset(target, positions, output.warning)

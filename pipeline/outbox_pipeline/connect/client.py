@@ -65,6 +65,11 @@ class ConnectClient:
         """The cluster's address without credentials, for use in error messages."""
         return self._http.where
 
+    @property
+    def url(self) -> str:
+        """The cluster's URL without credentials."""
+        return self._http.url
+
     # The worker
 
     def debezium_version(self) -> Version | None:

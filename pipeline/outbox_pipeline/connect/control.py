@@ -29,6 +29,12 @@ class Target:
     definition: Definition | None = None
     application: str = "outboxctl connectors"
 
+    @property
+    def pipeline(self) -> Definition | None:
+        """The definition, if this is its connector."""
+        shards = self.definition.shards if self.definition else ()
+        return self.definition if any(shard.connect.connector == self.name for shard in shards) else None
+
     def database(self, name: str) -> psycopg.Connection[Any]:
         return postgres.admin_session(self.admin(), name, self.application)
 
@@ -61,10 +67,8 @@ class Target:
 
         A connector can be controlled while PostgreSQL does not answer, and then nothing is checked.
         """
-        definition = self.definition
+        definition = self.pipeline
         if definition is None or not definition.ownership.has_outbox:
-            return
-        if self.name not in (shard.connect.connector for shard in definition.shards):
             return
         try:
             conn = self.database(definition.postgres.database)
@@ -147,10 +151,10 @@ def set_offset(
         _record_gap(target, positions, f"was set to {change.want}", warn)
 
 
-def reset_offset(target: Target, positions: Positions, warn: OnProgress) -> None:
+def reset_offset(target: Target, positions: Positions | None, warn: OnProgress) -> None:
     """Delete the stored offset, and record a gap if the connector has no slot to resume from."""
     target.client.reset_offsets(target.name)
-    if positions.slot is None or positions.slot.lost:
+    if positions is not None and (positions.slot is None or positions.slot.lost):
         _record_gap(target, positions, "was removed while there was no slot to resume from", warn)
 
 

@@ -149,14 +149,21 @@ def why_connector_is_elsewhere(
 
 
 def probe(conn: Connection, client: ConnectClient, name: str, changes: Mapping[str, str]) -> LoginPlace:
-    """Find out where the stored configuration of a connector, with `changes`, logs in. Changes nothing.
+    """Find out where the stored configuration of a connector, with `changes`, logs in. Changes nothing."""
+    try:
+        return probe_config(conn, client, {**(client.stored_config(name) or {}), **changes})
+    except OutboxError:
+        return LoginPlace.UNKNOWN
+
+
+def probe_config(conn: Connection, client: ConnectClient, stored: Mapping[str, str]) -> LoginPlace:
+    """Find out where a configuration logs in. It need not be registered.
 
     Debezium logs in when Connect validates a configuration, and passes `database.*` on to its driver. The
     option `post_auth_delay` makes that login last a second, during which it holds a lock on its database
     that `conn` can see (PostgreSQL, postinit.c). Neither server logs an error.
     """
     try:
-        stored = client.stored_config(name) or {}
         options = stored.get("driver.options") or stored.get("database.options", "")
         driver = {
             "options": f"{options} -c post_auth_delay={_LOGIN_DELAY}",
@@ -164,7 +171,7 @@ def probe(conn: Connection, client: ConnectClient, name: str, changes: Mapping[s
             "loginTimeout": str(time_limits.POSTGRES_CONNECT + _LOGIN_DELAY),
         }
         config = {key: value for key, value in stored.items() if key.removeprefix("driver.") not in driver}
-        config |= {**changes, **{f"database.{key}": value for key, value in driver.items()}}
+        config |= {f"database.{key}": value for key, value in driver.items()}
         login = _observe_login(conn, client, config)
         # On a busy machine, the first look may have come too late.
         return _observe_login(conn, client, config) if login is LoginPlace.ELSEWHERE else login

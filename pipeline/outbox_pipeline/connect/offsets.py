@@ -317,8 +317,10 @@ def plan_set(
     )
 
 
-def plan_reset(status: ConnectorStatus | None, positions: Positions, accept_loss: bool) -> OffsetChange:
-    """Plan to delete the stored offset. Pure.
+def plan_reset(
+    status: ConnectorStatus | None, positions: Positions | None, accept_loss: bool
+) -> OffsetChange:
+    """Plan to delete the stored offset. `positions` is None if the database cannot be asked. Pure.
 
     Raises Refused if the connector is not STOPPED. Unless `accept_loss` is set, also raises Refused if the
     slot is missing or lost.
@@ -327,6 +329,10 @@ def plan_reset(status: ConnectorStatus | None, positions: Positions, accept_loss
     everything before that position is already in Kafka.
     """
     _require_stopped(status)
+    if positions is None:
+        text = "delete the stored offset; the slot was not checked, because its database was not reached"
+        return OffsetChange("reset", None, None, None, None, text)
+
     if (positions.slot is None or positions.slot.lost) and not accept_loss:
         state = "does not exist" if positions.slot is None else "is lost"
         raise Refused(

@@ -1,4 +1,4 @@
-"""Register a connector: read and validate its configuration, show the differences, and watch it start.
+"""Register a connector: validate its configuration, judge what it changes, and watch it start.
 
 The relay, replay, recover and switch commands write to Kafka themselves, in the format that the definition
 specifies. If the connector used a different format, the same event could appear with two keys, in two
@@ -7,37 +7,42 @@ partitions and in two formats.
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import json
 import os
 import re
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from outbox_connectors import checks
-from outbox_connectors.checks import CapturedTable
-from outbox_connectors.connector import strimzi
-from outbox_connectors.connector.config_view import ADVISED_HEARTBEAT, View, passes_filters
+from outbox_connectors.connector import changes
+from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.connector.profile import render_for_oldest
-from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import Failed, Refused, UsageError
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.errors import AccessDenied, Failed, LoginFailed, Refused, Unreachable
+from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.escaping import json_text
-from outbox_connectors.shared.text.masking import HIDDEN
+from outbox_connectors.shared.text.masking import HIDDEN, Secret
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, FieldError
+from outbox_pipeline.servers import OnProgress
+from outbox_pipeline.servers.postgres.positions import publication_of
 from outbox_pipeline.servers.postgres.row_format import ONLY_THE_CONNECTOR
 
 POLL_SECONDS = 0.5
 RESTART_SECONDS = 5.0  # time allowed for a restart to appear in Connect's status
-_MAX_FILE_CHARACTERS = 1_000_000
+# Most mistakes that pass Connect's validation fail the task within 0.3 to 12 s (Debezium 3.7.0.Final).
+SETTLED_SECONDS: Final = 15.0
+_FAILS_EVERY_ROW: Final = ("missing_column", "column_type", "no_predicate")
+# Warnings that come with ordinary tuning, or with a table, and must not hold up an update.
+_OF_TUNING: Final = ("heartbeat_too_often", "snapshot_threads", "no_row_trigger")
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,76 +86,35 @@ def _shown(field: str, value: str | None) -> str | None:
     return None if value is None else masking.shown(field, value)
 
 
-def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
-    """Read a connector configuration file and return (connector name, properties).
+@dataclass(frozen=True, slots=True)
+class CheckedConfig:
+    """A configuration with the mistakes that our own checks find in it."""
 
-    The file can contain `{"name": ..., "config": {...}}`, the properties alone, or a KafkaConnector resource.
-    All values are converted to strings, as in Connect. Raises UsageError if the file is invalid.
-    """
-    document = _document(path, name)
-    nested = document.get("config")
-    config = nested if isinstance(nested, dict) else document
-    given = name or document.get("name")
-    if not isinstance(given, str) or not given:
-        key = "metadata.name" if is_resource(path) else 'a top-level key "name"'
-        raise UsageError("the connector has no name", where=str(path), remedy=f"add {key} to the file")
-    texts = {str(key): _text(path, str(key), value) for key, value in config.items() if key != "name"}
-    if not texts.get("connector.class"):
-        raise UsageError("connector.class is missing", where=str(path))
-    return given, texts
-
-
-def is_resource(path: Path) -> bool:
-    """Return whether the file extension indicates a Kubernetes resource (YAML) rather than Connect JSON."""
-    return path.suffix.lower() in (".yaml", ".yml")
-
-
-def _document(path: Path, name: str | None) -> dict[str, Any]:
-    try:
-        with path.open(encoding="utf-8") as file:
-            text = file.read(_MAX_FILE_CHARACTERS + 1)
-        if len(text) > _MAX_FILE_CHARACTERS:
-            raise UsageError("is too large for the configuration of a connector", where=str(path))
-        document = strimzi.read_connector(text, str(path), name) if is_resource(path) else json.loads(text)
-    except OSError as error:
-        raise UsageError(f"cannot be read: {error.strerror}", where=str(path)) from error
-    except UnicodeDecodeError as error:
-        raise UsageError("is not UTF-8 text", where=str(path)) from error
-    except json.JSONDecodeError as error:
-        raise UsageError(f"is not JSON: {error.msg}", where=f"{path}:{error.lineno}") from error
-    except (ValueError, RecursionError) as error:
-        raise UsageError("is nested too deeply, or has a number that is too long", where=str(path)) from error
-    if not isinstance(document, dict):
-        raise UsageError("is not a JSON object", where=str(path))
-    return document
-
-
-def _text(path: Path, key: str, value: object) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, str | int | float):
-        return str(value)
-    raise UsageError(f"{key} is neither text, number nor boolean", where=str(path))
+    config: Mapping[str, str] = dataclasses.field(repr=False)
+    findings: tuple[Finding, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """A plan for creating or updating a connector, with the results of validating its configuration.
-
-    If `errors` is not empty, the configuration is invalid and cannot be applied.
-    """
+    """A plan for creating or updating a connector, with the results of validating its configuration."""
 
     name: str
-    exists: bool
-    changes: tuple[Difference, ...]
-    errors: tuple[FieldError, ...]
-    literal_secrets: tuple[str, ...]
+    config: Mapping[str, str] = dataclasses.field(repr=False)
+    live: Mapping[str, str] | None = dataclasses.field(repr=False)  # None if there is no such connector yet
+    errors: tuple[FieldError, ...]  # with any of these, Connect refuses the configuration
     findings: tuple[Finding, ...]  # from our own checks: mistakes that Connect's validation does not find
+    objections: tuple[str, ...] = ()  # what an update would do that the user has to accept
+    undo_needs_consent: bool = False  # the update back to `live` would meet objections
+    login: Secret | None = None  # is known to lead to the database that the stored offset belongs to
+
+    @property
+    def changes(self) -> tuple[Difference, ...]:
+        return differences(self.live or {}, self.config)
 
     @property
     def action(self) -> str:
         """The required action: `create`, `update`, or `none` if the configuration is unchanged."""
-        if not self.exists:
+        if self.live is None:
             return "create"
         return "update" if self.changes else "none"
 
@@ -167,43 +131,13 @@ def require_debezium(client: ConnectClient) -> Version:
     return version
 
 
-def prepare(
-    client: ConnectClient,
-    name: str,
-    config: Mapping[str, str],
-    *,
-    postgres_major: int | None = None,
-    table: CapturedTable | None = None,
-) -> Registration:
-    """Validate a configuration through Connect and compare it with the registered one. Changes nothing.
+def validate(client: ConnectClient, name: str, config: Mapping[str, str]) -> tuple[FieldError, ...]:
+    """Have Connect validate a configuration. Masks the secrets that a plug-in repeats in its errors."""
+    try:
+        errors = client.validate({**config, "name": name})
+    except Failed as error:  # as for a ${file:...} reference to a file that the worker lacks
+        errors = (FieldError("config", error.problem),)
 
-    Raises Failed if the configuration needs Debezium's PostgreSQL connector and that plug-in is not
-    installed.
-    """
-    findings: Sequence[Finding] = ()
-    if config.get("connector.class") == DEBEZIUM_POSTGRES:
-        debezium = require_debezium(client)
-        findings = checks.check(config, debezium=debezium, postgres_major=postgres_major, table=table)
-    have = client.stored_config(name)
-    return Registration(
-        name=name,
-        exists=have is not None,
-        changes=differences(have or {}, config),
-        errors=_without_secrets(client.validate({**config, "name": name}), config),
-        literal_secrets=literal_secrets(config),
-        findings=tuple(findings),
-    )
-
-
-def unregistered(name: str, config: Mapping[str, str]) -> Registration:
-    """Check a connector configuration without contacting Kafka Connect or PostgreSQL."""
-    ours = config.get("connector.class") == DEBEZIUM_POSTGRES
-    findings = tuple(checks.check(config)) if ours else ()
-    return Registration(name, False, differences({}, config), (), literal_secrets(config), findings)
-
-
-def _without_secrets(errors: Sequence[FieldError], config: Mapping[str, str]) -> tuple[FieldError, ...]:
-    """Mask literal secrets that a plug-in repeats in its error message."""
     secrets = [config[field] for field in literal_secrets(config)]
     return tuple(FieldError(error.field, _masked(error.message, secrets)) for error in errors)
 
@@ -214,71 +148,80 @@ def _masked(text: str, secrets: Sequence[str]) -> str:
     return text
 
 
-# The properties that identify a connector's source.
-_SOURCE: Final = (
-    "connector.class",
-    "database.dbname",
-    "slot.name",
-    "publication.name",
-    "topic.prefix",
-    "table.include.list",
-)
-
-
 def is_working(status: ConnectorStatus) -> bool:
     """Return whether a connector and all of its tasks are RUNNING."""
     states = {status.state, *(task.state for task in status.tasks)}
     return bool(status.tasks) and states == {"RUNNING"}
 
 
-def foreign(
-    live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition | None
-) -> tuple[str, ...]:
-    """List the properties that suggest that a connector belongs to another pipeline. Pure.
+def foreign(live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition) -> tuple[str, ...]:
+    """List the properties that suggest to `apply` that a connector belongs to somebody else. Pure.
 
-    Only two kinds of difference count:
-
-    - The property selects what the connector reads, for example `table.include.list`.
-    - The live value changes the record format from what `definition` specifies. This check is skipped
-      if `definition` is None.
+    Such a connector reads another source or other tables, or its records are not those of `definition`.
     """
-    form = [one.key for one in deviations(live, definition)] if definition is not None else []
-    source = list(_SOURCE)
-    adopted_table = (
-        str(definition.outbox.table) if definition and not definition.ownership.our_connector else ""
-    )
-    same_tables = _tables_with_data(live) == _tables_with_data(wanted)
-    # `adopt` narrows a list that would match our own tables; adding the heartbeat table changes no event.
-    if (adopted_table and passes_filters(live, adopted_table)) or (
-        same_tables and live.get("table.include.list")
-    ):
-        source.remove("table.include.list")
-    return tuple(dict.fromkeys(key for key in (*source, *form) if live.get(key) != wanted.get(key)))
+    keys = [*changes.source_changes(live, wanted), "publication.name"]
+
+    if definition.ownership.our_connector:
+        reads_our_table = View(live).tables == View(wanted).tables
+    else:
+        reads_our_table = passes_filters(live, str(definition.outbox.table))
+    if not reads_our_table:
+        keys.append("table.include.list")
+
+    keys += [deviation.key for deviation in deviations(live, definition)]
+    return tuple(dict.fromkeys(key for key in keys if live.get(key) != wanted.get(key)))
 
 
-def _tables_with_data(config: Mapping[str, str]) -> list[str]:
-    return [name for name in View(config).tables if not name.startswith(ADVISED_HEARTBEAT)]
-
-
-def reasons_to_keep(
-    live: Mapping[str, str],
-    wanted: Mapping[str, str],
-    findings: Sequence[Finding],
-    definition: Definition | None,
-    blocked: Sequence[str],
+def objections(
+    live: CheckedConfig,
+    wanted: CheckedConfig,
+    tables: Sequence[str] | None = None,
+    *,
+    is_other_server: bool = False,
+    has_run: bool = True,
 ) -> tuple[str, ...]:
-    """List the reasons not to replace a working connector's configuration, `live`, with `wanted`. Pure.
+    """List what an update would do that needs the user's consent, each as a phrase after "would". Pure.
 
-    - `apply` cannot set up an object that the connector needs. `blocked` has one message per such object.
-    - `wanted` has a critical problem. `findings` holds the results of checking it.
-    - The connector appears to belong to a different pipeline.
+    `tables` are those of the database, if known. Unless the connector `has_run`, no offset and no consumer
+    depends on its configuration.
     """
-    found = [f"plan: {why}" for why in blocked]
-    found += [f"{finding.cause}" for finding in findings if finding.severity is Severity.CRITICAL]
-    others = foreign(live, wanted, definition)
-    if others:
-        found.append(f"it was not created from this configuration ({', '.join(others[:3])})")
-    return tuple(found)
+    added = [f"add a finding: {finding.cause}" for finding in _only_in(wanted, live) if _is_grave(finding)]
+    if not has_run:
+        return tuple(added)
+
+    reasons = []
+    if keys := changes.source_changes(live.config, wanted.config):
+        reasons.append(f"point the stored offset at another source ({', '.join(keys)})")
+    elif publication_of(live.config) != publication_of(wanted.config):
+        reasons.append(
+            "change publication.name, which fails on or skips the WAL from before that publication"
+        )
+    if is_other_server:
+        old, new = changes.server_of(live.config), changes.server_of(wanted.config)
+        reasons.append(f"point the stored offset at {new}, which is not shown to be the same server as {old}")
+
+    # A property on which every row failed has produced no format that a consumer could rely on.
+    mended: set[str] = set()
+    for finding in _only_in(live, wanted):
+        if finding.code in _FAILS_EVERY_ROW and finding.severity is Severity.CRITICAL:
+            mended.update(finding.assumes)
+    if keys := [
+        key for key in changes.format_changes(live.config, wanted.config, tables) if key not in mended
+    ]:
+        reasons.append(f"change the format of its records ({', '.join(keys)})")
+
+    return (*reasons, *added)
+
+
+def _only_in(checked: CheckedConfig, other: CheckedConfig) -> list[Finding]:
+    known = {(finding.cause, finding.severity) for finding in other.findings}
+    return [finding for finding in checked.findings if (finding.cause, finding.severity) not in known]
+
+
+def _is_grave(finding: Finding) -> bool:
+    """Return whether a finding stops the connector or loses events, be it only after another fault."""
+    can_lose = finding.kind is FindingKind.LOSES_EVENTS and finding.code not in _OF_TUNING
+    return can_lose or finding.severity is Severity.CRITICAL
 
 
 def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime) -> Path:
@@ -291,6 +234,7 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
     path = folder / f"{plain}.{now:%Y%m%dT%H%M%S.%fZ}.json"
     document = {"name": name, "config": {key: value for key, value in config.items() if key != "name"}}
     try:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
             file.write(json_text(document, indent=2) + "\n")
     except OSError as error:
@@ -300,6 +244,25 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
             remedy="choose a folder with --backup-dir; nothing was changed",
         ) from error
     return path
+
+
+def await_worker(client: ConnectClient, name: str, seconds: float, on_progress: OnProgress) -> None:
+    """Wait until a worker that may still be starting answers about a connector. Raises Unreachable."""
+    problem = None
+    for _ in backoff.attempts(seconds, POLL_SECONDS):
+        try:
+            client.stored_config(name)
+        except (LoginFailed, AccessDenied):
+            raise
+        except Unreachable as error:
+            if problem is None and seconds:
+                on_progress(f"waiting up to {seconds:g} s for {client.where}")
+            problem = error
+        else:
+            return
+
+    assert problem is not None  # there is at least one attempt
+    raise problem
 
 
 def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> None:
@@ -313,24 +276,30 @@ def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> Non
             return
 
 
-def watch_start(
-    client: ConnectClient,
-    name: str,
-    seconds: float,
-) -> ConnectorStatus:
-    """Watch a starting connector for `seconds` and return its last status. Returns early if it fails.
+def watch_start(client: ConnectClient, names: Sequence[str], seconds: float) -> dict[str, ConnectorStatus]:
+    """Watch starting connectors together for at most `seconds`, and return the last status of each.
 
-    A connector with a wrong configuration often reports RUNNING at first. Most mistakes that pass Connect's
-    validation make the task fail within 0.3 to 12 s (measured on Debezium 3.7.0.Final).
+    A connector with a wrong configuration often reports RUNNING at first. So each is watched until it fails,
+    or has been running for SETTLED_SECONDS.
     """
+    statuses = {}
+    running_since = dict.fromkeys(names, time.monotonic())
     for _ in backoff.attempts(seconds, POLL_SECONDS):
-        status = client.status(name)
-        if status is None:
-            raise Failed(f"connector {name} disappeared", where=client.where)
-        if status.failed or status.state in ("STOPPED", "PAUSED"):
+        for name in list(running_since):
+            status = client.status(name)
+            if status is None:
+                raise Failed(f"connector {name} disappeared", where=client.where)
+
+            statuses[name] = status
+            if not is_working(status):
+                running_since[name] = time.monotonic()
+            has_settled = time.monotonic() - running_since[name] >= SETTLED_SECONDS
+            if has_settled or status.failed or status.state in ("STOPPED", "PAUSED"):
+                del running_since[name]
+
+        if not running_since:
             break
-    assert status is not None  # there is at least one attempt
-    return status
+    return statuses
 
 
 def explain(status: ConnectorStatus) -> str:

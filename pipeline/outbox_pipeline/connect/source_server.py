@@ -16,6 +16,7 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
+from outbox_connectors.connector.changes import server_of
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.definition import Connect
 from outbox_connectors.errors import OutboxError, Unreachable
@@ -56,13 +57,11 @@ def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> No
     view = View({**_DEFAULTS, **connect.config})
     ((own_ip, own_port, system_identifier, in_recovery),) = conn.execute(sql.get("read_server_address"))
     named = _named_address(view, connect.url)
-    dialled = Address(frozenset({conn.info.hostaddr}) if conn.info.hostaddr else _LOOPBACK, conn.info.port)
-    own = Address(frozenset({own_ip} if own_ip and not ip_address(own_ip).is_loopback else ()), own_port)
-    if named.matches(dialled) or named.matches(own):
+    if _is_at(named, conn, own_ip, own_port):
         return
     doubt = address_doubt(named, own_port)
     if doubt is None:
-        memory = local_state.path_of(environ, "server", f"{connect.url} {_server_of(view.config)}")
+        memory = local_state.path_of(environ, "server", f"{connect.url} {server_of(view.config)}")
         identity = f"{system_identifier} {'standby' if in_recovery else 'primary'}"
         with suppress(OSError, UnicodeError):
             if memory.read_text("utf-8") == identity:
@@ -73,10 +72,22 @@ def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> No
                 local_state.write(memory, identity)
             return
     raise UnknownServer(
-        f"the server at {conn.info.host}:{conn.info.port} is not known to be {_server_of(view.config)}, "
+        f"the server at {conn.info.host}:{conn.info.port} is not known to be {server_of(view.config)}, "
         f"which connector {connect.connector} reads: {doubt}",
         remedy=logins.remedy(view),
     )
+
+
+def has_address(conn: Connection, view: View, connect_url: str) -> bool:
+    """Return whether the session's server has the address that a connector names. Raises psycopg errors."""
+    ((own_ip, own_port, _, _),) = conn.execute(sql.get("read_server_address"))
+    return _is_at(_named_address(view, connect_url), conn, own_ip, own_port)
+
+
+def _is_at(named: Address, conn: Connection, own_ip: str | None, own_port: int) -> bool:
+    dialled = Address(frozenset({conn.info.hostaddr}) if conn.info.hostaddr else _LOOPBACK, conn.info.port)
+    own = Address(frozenset({own_ip} if own_ip and not ip_address(own_ip).is_loopback else ()), own_port)
+    return named.matches(dialled) or named.matches(own)
 
 
 def address_doubt(named: Address, own_port: int) -> str | None:
@@ -92,7 +103,7 @@ def rival_of(name: str, configs: Mapping[str, Mapping[str, str]]) -> str | None:
     for other, stored in configs.items():
         config = {**_DEFAULTS, **stored}
         same_names = all(config.get(key) == ours.get(key) for key in ("slot.name", "database.dbname"))
-        if same_names and _server_of(config) != _server_of(ours):
+        if same_names and server_of(config) != server_of(ours):
             return other
     return None
 
@@ -103,7 +114,7 @@ def on_same_slot(name: str, configs: Mapping[str, Mapping[str, str]]) -> list[st
     def source(stored: Mapping[str, str]) -> tuple[str | None, ...]:
         config = {**_DEFAULTS, **stored}
         keys = ("connector.class", "database.dbname", "slot.name")
-        return _server_of(config), *(config.get(key) for key in keys)
+        return server_of(config), *(config.get(key) for key in keys)
 
     ours = source(configs.get(name, {}))
     return [other for other, stored in configs.items() if other != name and source(stored) == ours]
@@ -139,10 +150,6 @@ def _doubt_from_connect(conn: Connection, connect: Connect, view: View) -> str |
             )
         except OutboxError as error:
             return f"the stored offset cannot be compared with its slot ({error.problem})"
-
-
-def _server_of(config: Mapping[str, str]) -> str:
-    return f"{config.get('database.hostname', '')}:{config['database.port']}"
 
 
 def _named_address(view: View, connect_url: str) -> Address:

@@ -8,10 +8,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 from psycopg import sql
 
+from outbox_connectors.checks.table_rules import router_columns
 from outbox_connectors.connector.config_view import (
     ADVISED_HEARTBEAT,
     CapturedTable,
@@ -21,15 +23,14 @@ from outbox_connectors.connector.config_view import (
     passes_filters,
     understands_filters,
 )
-from outbox_connectors.connector.table_topics import heartbeat_bypass
+from outbox_connectors.connector.table_topics import heartbeat_bypass, router_of
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
-from outbox_connectors.shared.text.masking import holds_reference
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import catalog
+from outbox_pipeline.servers.postgres import catalog, outbox_shape
 from outbox_pipeline.servers.postgres.captured_tables import (
     OF_POSTGIS,
     CapturedTables,
@@ -52,14 +53,37 @@ _CORRECT_THE_NAME: Final = NextStep(
 
 
 def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
-    """Describe the single table that matches the connector's table.include.list.
+    """Describe the connector's outbox: the only table that it captures, or one that its Event Router gets.
 
-    Returns None unless exactly one table matches. Also returns None if the setting is a ConfigProvider
-    reference, which only the Connect worker can resolve. Reads only the catalogs.
+    Returns None if there is none, or if only the worker can tell which it is. Reads only the catalogs.
     """
-    include = config.get("table.include.list", "")
-    found = _passing_filters(conn, config) if include.strip() and not holds_reference(include) else []
-    return describe(conn, found[0], config) if len(found) == 1 else None
+    if not understands_filters(config):
+        return None
+
+    view = View(config)
+    is_listed = bool(view.names("table.include.list"))
+    names = _passing_filters(conn, config) if is_listed else captured_by(conn, config)
+    if len(names) == 1:
+        return describe(conn, names[0], config)
+
+    names.sort(key=lambda name: "outbox" not in name.name.lower())
+    routed = islice((name for name in names if router_of(view, str(name))), _MOST_TABLES)
+    mistakes = {}
+    for name in routed:
+        table = CapturedTable(tuple(outbox_shape.read_columns(conn, name).values()), name=str(name))
+        mistakes[name] = len(list(router_columns(view, table)))
+    if not mistakes:
+        return None
+
+    # The table that fits best is the outbox. That others reach the router too is a finding of its own.
+    return describe(conn, min(mistakes, key=mistakes.__getitem__), config)
+
+
+def check_router(conn: Connection, config: Mapping[str, str]) -> tuple[Finding, ...]:
+    """Compare the columns that the connector's Event Router needs, if it has one, with its table."""
+    view = View(config)
+    table = read(conn, config) if view.routers else None
+    return tuple(router_columns(view, table)) if table else ()
 
 
 def describe(conn: Connection, table: TableName, config: Mapping[str, str]) -> CapturedTable | None:
@@ -79,6 +103,7 @@ def describe(conn: Connection, table: TableName, config: Mapping[str, str]) -> C
         partitions=tuple(
             str(name) for name, root, holds_rows in _tables(conn) if holds_rows and name != root == table
         ),
+        name=str(table),
     )
 
 

@@ -2,39 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
 import psycopg
 
-from outbox_connectors.checks import CapturedTable
-from outbox_connectors.connector import profile
-from outbox_connectors.connector.versions import PROVISIONING
-from outbox_connectors.definition import Definition
-from outbox_connectors.errors import OutboxError, Refused
+from outbox_connectors.connector import changes, profile
+from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.versions import CHANGES_OFFSETS, PROVISIONING
+from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
-from outbox_pipeline.connect import registration
+from outbox_pipeline.connect import offsets, registration
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.registration import Registration
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import captured_table, publications, tables
-from outbox_pipeline.provision.pipeline import postgres_steps
 from outbox_pipeline.servers import OnProgress, postgres
-from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.postgres import shard_layout
+from outbox_pipeline.servers.state import local_state
 
-_SOURCE_KINDS = (tables.KIND, publications.KIND)  # the objects that a connector reads
 
-
-def wanted(target: Target, warn: OnProgress) -> tuple[dict[str, str], int | None]:
-    """Return the configuration of the pipeline's own connector, and PostgreSQL's major version.
-
-    For any other connector, return what Kafka Connect has, and None.
-    """
+def wanted(target: Target, warn: OnProgress) -> dict[str, str]:
+    """Return the configuration of the pipeline's own connector; of any other, what Kafka Connect has."""
     definition = target.definition
     if definition is None or target.name != definition.shards[0].connect.connector:
-        return target.config(), None
+        return target.config()
     version = registration.require_debezium(target.client)
     target.client.refuse_below(PROVISIONING)
     with target.database(definition.postgres.database) as conn:
@@ -43,32 +38,7 @@ def wanted(target: Target, warn: OnProgress) -> tuple[dict[str, str], int | None
     for finding in profile.protected_overrides(definition, debezium=version, postgres_major=major):
         warn(f"{finding.cause}; {finding.next_step}")
     rendered = profile.render(definition, debezium=version, postgres_major=major)
-    return target.client.to_store(target.name, rendered), major
-
-
-def prepare(
-    target: Target, config: dict[str, str], major: int | None, definition: Definition | None
-) -> Registration:
-    """Validate `config`, together with its table if that is in the database of `definition`."""
-    table = _captured(target, config, definition) if definition else None
-    return registration.prepare(target.client, target.name, config, postgres_major=major, table=table)
-
-
-def _captured(target: Target, config: dict[str, str], definition: Definition) -> CapturedTable | None:
-    """Inspect the table that a connector with `config` would read, or return None if that is not possible.
-
-    The table can be inspected only if it is in the pipeline's own database: `config` must have the same host,
-    port and database name as the definition.
-    """
-    login = definition.postgres.connector
-    theirs = [config.get(f"database.{key}", "") for key in ("hostname", "port", "dbname")]
-    if theirs != [login.host, str(login.port), login.database]:
-        return None
-    try:
-        with target.database(login.database) as conn:
-            return captured_table.read(conn, config)
-    except (OutboxError, psycopg.Error):
-        return None  # the findings will ask the user to check the table
+    return target.client.to_store(target.name, rendered)
 
 
 def refuse_other(target: Target, fingerprint: str) -> None:
@@ -81,56 +51,170 @@ def refuse_other(target: Target, fingerprint: str) -> None:
         )
 
 
-def check(
-    target: Target, config: Mapping[str, str], plan: Registration, *, force: bool, from_file: bool
-) -> Mapping[str, str] | None:
-    """Return the configuration that `plan` replaces. Raises Refused if that could break a working connector.
+def refuse_change(target: Target, plan: Registration, others: Mapping[str, Mapping[str, str]]) -> None:
+    """Raise Refused if the plan does something that the user has to accept.
 
-    Only the pipeline's own configuration is also checked against its record format, table and publication.
+    `others` are the configurations, by name, that are registered together with this one.
     """
-    before = target.client.stored_config(target.name) if plan.action == "update" else None
-    if before is None or force or not registration.is_working(target.status()):
-        return before
-    definition = None if from_file else target.definition
-    blocked: list[str] = []
-    if definition is not None and target.name == definition.connect.connector:
-        with target.database(definition.postgres.database) as conn:
-            found = [
-                step.plan()
-                for step in postgres_steps(Pipeline(conn, definition))
-                if step.kind in _SOURCE_KINDS
-            ]
-        blocked = [f"{one.kind} {one.name}: {one.why}" for one in found if one.state is State.BLOCKED]
-    else:
-        definition = None
-    reasons = registration.reasons_to_keep(before, config, plan.findings, definition, blocked)
+    reasons = list(plan.objections)
+    if plan.live is None and target.pipeline is None:  # apply would create the pipeline's own as it is
+        critical = [finding for finding in plan.findings if finding.severity is Severity.CRITICAL]
+        reasons += [f"start with a critical finding: {finding.cause}" for finding in critical]
+    if plan.live is None and (rival := _find_rival(target, plan.config, others)):
+        reasons.append(f"share its slot with connector {rival}, and only one can read it (set slot.name)")
+
     if reasons:
-        more = f" (and {len(reasons) - 1} more)" if len(reasons) > 1 else ""
+        subject = "the new connector" if plan.live is None else "the update"
         raise Refused(
-            f"connector {target.name} works, but the new configuration could break it: {reasons[0]}{more}",
-            where=target.client.where,
-            remedy="nothing was changed; fix that first, or use --force to update the connector anyway",
+            f"{subject} would {'; it would also '.join(reasons)}",
+            where=f"connector {plan.name}",
+            remedy="nothing was changed; if that is intended, add --accept-change",
         )
-    return before
 
 
-def store(
-    target: Target,
-    config: Mapping[str, str],
-    plan: Registration,
-    before: Mapping[str, str] | None,
-    backup_dir: Path,
-    *,
-    force: bool,
-    on_progress: OnProgress,
-) -> bool:
-    """Save `before` in a file, and store `config`. Return whether the connector had failed until then."""
-    if plan.exists and not force:
-        target.protect("the update")
-    if before is not None:
-        kept = registration.save_copy(backup_dir, target.name, before, datetime.now(UTC))
-        back = shell.command("outboxctl connectors register {} --file {} --force", target.name, kept)
-        on_progress(f"the previous configuration is saved in {kept}; to restore it: {back}")
-    had_failed = plan.exists and target.status().failed
-    target.client.put_config(target.name, config)
-    return had_failed
+def _find_rival(
+    target: Target, config: Mapping[str, str], others: Mapping[str, Mapping[str, str]]
+) -> str | None:
+    """Return another connector that names the same slot on the same server, and is not stopped."""
+    if not View(config).reads_postgres:
+        return None
+
+    configs = dict(others)
+    with suppress(Unreachable):  # a proxy may offer only one connector
+        configs = target.client.stored_configs() | configs
+
+    for name, other in configs.items():
+        is_same_slot = other.get("slot.name", "debezium") == config.get("slot.name", "debezium")
+        is_same_server = changes.server_of(other) == changes.server_of(config)
+        if name != target.name and is_same_slot and is_same_server and View(other).reads_postgres:
+            status = target.client.status(name)
+            if status is None or not status.stopped:
+                return name
+    return None
+
+
+def refuse_restart(target: Target, plan: Registration) -> None:
+    """Raise Refused if the update would restart the task at a moment when that could lose rows."""
+    if plan.action != "update" or not View(plan.live or {}).reads_postgres or target.status().stopped:
+        return
+
+    anyway = "register --force restarts it anyway"
+    try:
+        _with_login(target, plan).protect("the update")
+    except Refused as error:
+        raise Refused(error.problem, remedy=f"{anyway}, or else: {error.remedy}") from error
+    except Unreachable as error:
+        raise Refused(
+            f"the update of connector {plan.name} refused, a restart is not known to be safe: {error}",
+            remedy=anyway,
+        ) from error
+
+
+def _with_login(target: Target, plan: Registration) -> Target:
+    login = plan.login
+    return target if login is None else replace(target, admin=lambda: login)
+
+
+def save_previous(target: Target, plan: Registration, folder: Path | None, options: Sequence[str]) -> str:
+    """Save the live configuration, and return a line that says how to restore it.
+
+    `options` lead outboxctl to the same cluster. Raises Failed if a `folder` is given and cannot be written.
+    """
+    state_folder = local_state.path_of(os.environ, "connectors", target.client.url)
+    try:
+        path = registration.save_copy(folder or state_folder, plan.name, plan.live or {}, datetime.now(UTC))
+    except Failed as error:
+        if folder is not None:
+            raise
+        # A container often has no home, and its files come from version control.
+        return f"{error.where}: {error.problem}; to keep a copy next time, give --backup-dir"
+
+    consent = ["--accept-change"] if plan.undo_needs_consent else []
+    undo = shell.command("outboxctl {} connectors register --file {} {}", options, path.absolute(), consent)
+    return f"the previous configuration is saved; to restore it: {undo}"
+
+
+def create(target: Target, plan: Registration, options: Sequence[str]) -> Finding | None:
+    """Create the connector, and return a finding if it inherits the offset of a deleted namesake.
+
+    Connect shows an offset only for a connector that exists, so it is created STOPPED. It stays so if the
+    finding is critical.
+    """
+    client, view = target.client, View(plan.config)
+    if not view.reads_postgres or view.get("snapshot.mode") == "always":
+        client.put_config(plan.name, plan.config)
+        return None
+
+    version = client.connect_version()
+    if version is None or version < CHANGES_OFFSETS or "topic.prefix" in view.references:
+        client.put_config(plan.name, plan.config)
+        cause = "whether a deleted connector of this name has left an offset was not checked"
+        return Finding("not_checked", Severity.OK, cause)
+
+    client.create(plan.name, plan.config, "STOPPED")
+    finding = None
+    if client.offsets(plan.name) is not None:
+        finding = _judge_inherited_offset(target, plan, options)
+    if finding is None or finding.severity is not Severity.CRITICAL:
+        client.resume(plan.name)
+    return finding
+
+
+def _judge_inherited_offset(target: Target, plan: Registration, options: Sequence[str]) -> Finding:
+    cause = "it inherits the stored offset of a deleted connector of this name, and so takes no snapshot"
+    if doubt := _doubt_offset(target, plan):
+        step = _start_afresh(target, options)
+        return Finding(
+            "inherited_offset", Severity.CRITICAL, f"{cause}; {doubt}, so it was left stopped", step
+        )
+
+    cause += "; its slot has kept the changes since then, and it resumes there"
+    if plan.config.get("snapshot.mode") in ("no_data", "never") or target.pipeline is not None:
+        return Finding("inherited_offset", Severity.OK, cause)
+
+    commands = (
+        shell.command("outboxctl {} connectors stop {}", options, plan.name),
+        shell.command("outboxctl {} connectors offsets reset {} --yes", options, plan.name),
+        shell.command("outboxctl {} connectors resume {}", options, plan.name),
+    )
+    step = NextStep("only if you want all rows to be sent again", commands)
+    return Finding("inherited_offset", Severity.WARNING, cause, step)
+
+
+def explain_stopped(target: Target, plan: Registration, options: Sequence[str]) -> Finding:
+    """Return the finding for a connector that was stopped already, perhaps by an earlier `create`."""
+    has_offset = View(plan.config).reads_postgres and target.client.offsets(plan.name) is not None
+    if has_offset and (doubt := _doubt_offset(target, plan)):
+        cause = f"it is stopped and has a stored offset; {doubt}"
+        return Finding("left_stopped", Severity.CRITICAL, cause, _start_afresh(target, options))
+
+    resume = shell.command("outboxctl {} connectors resume {}", options, plan.name)
+    return Finding("left_stopped", Severity.WARNING, "it stays stopped", NextStep(commands=(resume,)))
+
+
+def _doubt_offset(target: Target, plan: Registration) -> str | None:
+    """Return why the connector may skip changes if it resumes at its stored offset; None if it will not."""
+    if plan.login is not None:
+        with suppress(OutboxError, psycopg.Error):
+            positions = _with_login(target, plan).positions(plan.config)
+            if positions.slot is None:
+                return f"slot {positions.slot_name} is gone, and with it the changes since that offset"
+            worst = offsets.verdicts(positions)[0]
+            return worst.cause if worst.severity is Severity.CRITICAL else None
+    return "whether its slot has kept the changes since that offset could not be checked"
+
+
+def _start_afresh(target: Target, options: Sequence[str]) -> NextStep:
+    if target.pipeline is not None:
+        recover = shell.command("outboxctl {} recover", target.pipeline.selected_by)
+        return NextStep("publish the missing events", (recover,))
+
+    commands = (
+        shell.command("outboxctl {} connectors offsets reset {} --accept-loss --yes", options, target.name),
+        shell.command("outboxctl {} connectors resume {} --force", options, target.name),
+    )
+    advice = (
+        "delete the offset, so that it starts as a new connector does, with a snapshot unless snapshot.mode "
+        "forbids one. If its slot is lost, drop that first"
+    )
+    return NextStep(advice, commands)

@@ -186,7 +186,7 @@ def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
         why=f"works, but was not created from this definition: changing {keys[0]}{others} would change "
         "its source or its records",
         remedy=f"compare: {shell.command('outboxctl connectors register {} --dry-run', planned.name)}; "
-        "to replace the configuration, use --force instead of --dry-run (the old one is saved in a file)",
+        "to replace the configuration, use --accept-change instead of --dry-run (the old one is saved)",
         guarded=True,
     )
 

@@ -97,10 +97,11 @@ def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence
     `not_checked` is what that `status` could not check. On a copy of the database only its verdict remains,
     because the steps of the other findings could do harm there.
     """
+    causes = {finding.cause for finding in report.findings if finding.kind is not None}
     faults = [
         replace(finding, next_step=_after_doctor(finding.next_step), source=finding.source or _STATUS_SOURCE)
         for finding in status
-        if finding.severity is not Severity.OK
+        if finding.severity is not Severity.OK and not (finding.kind and finding.cause in causes)
     ]
     codes = {fault.code for fault in faults}
     if "other_database" in codes:
@@ -216,6 +217,7 @@ def _of_tables(definition: Definition) -> Iterator[Finding]:
         yield from debezium_connector.version_findings(client, definition)
         with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
             yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
+            yield from captured_table.check_router(conn, config)
             yield from captured_table.findings(captured_tables.read(conn, config))
             positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=())
     yield from _position_findings(positions)

@@ -13,7 +13,7 @@ from outbox_connectors.connector.profile import pattern
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.text.masking import holds_reference, shown
-from outbox_pipeline.connect import registration
+from outbox_pipeline.connect import connector_files
 
 CASES = Path(__file__).parent / "cases"
 CORRECTED = {"event.converting.failure.handling.mode", "message.prefix.exclude.list"}
@@ -33,7 +33,7 @@ def test_only_what_loses_events_is_changed(
     existing: ExistingOutbox, case: str, topic: str, type_and_time: tuple[str, str], limit: str
 ) -> None:
     existing.sql((CASES / f"{case}.sql").read_text("utf-8"))
-    _, config = registration.read_file(CASES / f"{case}.json", None)
+    _, config = connector_files.read_file(CASES / f"{case}.json", None)
     config = {key: value.replace("@DB@", "serial") for key, value in config.items()}
     here = existing.config({"table.include.list": "public.outboxevent"})
     config |= {

@@ -20,7 +20,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_consumers import RecordLayout
 from outbox_consumers.identity import USUAL
 from outbox_consumers.records.mapped_event import read_event
-from outbox_pipeline.connect import registration
+from outbox_pipeline.connect import connector_files
 from outbox_pipeline.servers.kafka.topic_reader import Arrival
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
@@ -43,7 +43,7 @@ def test_looking_needs_only_name_and_address(
     assert (status["slot"]["name"], status["severity"] == "critical") == (existing.name, False)
     assert existing.name in existing.run(*look, "slots", exits=None).out
     assert "RUNNING" in existing.run(*look, "connectors", "status").out
-    doctor = existing.run(*look, "doctor", exits=ExitCode.CRITICAL).out
+    doctor = existing.run(*look, "doctor", exits=ExitCode.WARNING).out
     assert "no_row_trigger" in doctor
     assert "literal_secret" in doctor
     assert not re.search(r"\b(connector_|task_failed)", doctor)
@@ -205,14 +205,14 @@ def test_an_operator_keeps_its_connector(
     existing.sql(f"CREATE ROLE {role}_app; ALTER TABLE outboxevent OWNER TO {role}_app")
     before, file = existing.client.config(existing.name) or {}, Path("connector.yaml")
     file.write_text(strimzi.as_yaml(strimzi.resource(existing.name, before, "connect")), "utf-8")
-    existing.run("connectors", "validate", "--file", str(file), exits=ExitCode.CRITICAL)
+    existing.run("connectors", "validate", "--file", str(file), exits=ExitCode.WARNING)
 
     assert f"marks role {role}_app as trusted" in existing.run("adopt", "--file", str(file)).err
     applied = existing.run("apply", exits=ExitCode.DIFFERENT)
     assert existing.client.config(existing.name) == before
     assert "outboxctl render --format kafkaconnector" in applied.out
     file.write_text(existing.run("render", "--format", "kafkaconnector").out, "utf-8")
-    existing.client.put_config(*registration.read_file(file, None))  # as the operator would
+    existing.client.put_config(*connector_files.read_file(file, None))  # as the operator would
     until(lambda: existing.run("plan", exits=None).code == 0, "an empty plan", pause_seconds=1)
     assert (
         "a Kubernetes operator manages" in existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err

@@ -196,13 +196,15 @@ def _registered(ward: Ward, case: str, number: int) -> Seen:
     name, config = ward.prefix(number), ward.config(case, number)
     if case == SOUND or CASES[case].slot:
         ward.create_slot(name)
-    plan = registration.prepare(ward.client, name, config, postgres_major=ward.major)
+    errors = registration.validate(ward.client, name, config)
     verdicts = {
         v.code for v in offsets.verdicts(offsets.read(ward.pipeline.conn, config, lambda: None, diverged=()))
     }
     ward.client.put_config(name, config)
-    findings = {finding.code for finding in plan.findings}
-    return Seen(config, len(plan.errors), ConnectorStatus(name, "", "", ()), findings, verdicts, set())
+    findings = {
+        finding.code for finding in checks.check(config, debezium=ward.version, postgres_major=ward.major)
+    }
+    return Seen(config, len(errors), ConnectorStatus(name, "", "", ()), findings, verdicts, set())
 
 
 def _settled(ward: Ward, number: int, case: str, *, after: bool = False) -> bool:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
-import stat
 from dataclasses import replace
 from pathlib import Path
 
@@ -43,7 +41,7 @@ def test_the_life_of_a_connector(pipeline: Pipeline) -> None:
     assert looked.code == 0, looked.text
     assert "task 0: RUNNING" in looked.out
     again = pipeline.outboxctl("register")
-    assert (again.code, again.out) == (0, f"{name}: nothing to change\n")
+    assert (again.code, again.out) == (0, f"{name}: nothing to change; its task is running\n")
 
     paused = pipeline.outboxctl("pause")
     assert paused.code == 0, paused.text
@@ -281,35 +279,9 @@ def test_a_class_that_connect_does_not_have(pipeline: Pipeline, tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_a_connector_that_works_is_not_replaced_by_what_may_not(pipeline: Pipeline, tmp_path: Path) -> None:
-    """The table is blocked: nothing changes without --force; with it the old one can be put back."""
-    text = pipeline.file.read_text()
-    pipeline.register()
-    pipeline.file.write_text(text.replace("connect:\n", "connect:\n  config: {poll.interval.ms: 20}\n"))
-    before = pipeline.client.config(pipeline.connector)
-    pipeline.conn.execute("ALTER TABLE outbox ALTER COLUMN traceparent TYPE varchar(9)")
-    refused = pipeline.outboxctl("register")
-    assert refused.code == 7, refused.text
-    assert "works, but the new configuration could break it: plan: table" in refused.err
-    assert f"{pipeline.connector}: updated" not in refused.text
-    assert pipeline.client.config(pipeline.connector) == before
-    assert pipeline.outboxctl("register", "--dry-run").code == 7
-    forced = pipeline.outboxctl("register", "--force", "--wait", "0", "--backup-dir", str(tmp_path))
-    assert forced.code == 0, forced.text
-    assert (pipeline.client.config(pipeline.connector) or {})["poll.interval.ms"] == "20"
-    (kept,) = tmp_path.glob(f"{pipeline.connector}.*.json")
-    assert stat.S_IMODE(kept.stat().st_mode) == 0o600
-    assert str(kept) in forced.err
-    command = forced.err.partition("to restore it: ")[2].splitlines()[0]
-    program, group, *arguments = shlex.split(command)
-    assert (program, group) == ("outboxctl", "connectors")
-    back = pipeline.outboxctl(*arguments, "--wait", "0", "--backup-dir", str(tmp_path))
-    assert back.code == 0, back.text
-    assert pipeline.client.config(pipeline.connector) == before
-
-
-@pytest.mark.slow
-def test_a_connector_of_another_form_is_replaced_only_by_force(pipeline: Pipeline, tmp_path: Path) -> None:
+def test_a_connector_of_another_form_is_replaced_only_with_consent(
+    pipeline: Pipeline, tmp_path: Path
+) -> None:
     """Somebody's own connector with a literal secret: kept in the file, shown nowhere."""
     pipeline.register()
     live = pipeline.client.config(pipeline.connector) or {}
@@ -318,8 +290,8 @@ def test_a_connector_of_another_form_is_replaced_only_by_force(pipeline: Pipelin
     pipeline.wait_until_running()
     refused = pipeline.outboxctl("register")
     assert refused.code == 7, refused.text
-    assert "was not created from this configuration (extended.headers.enabled)" in refused.err
-    force = ("register", "--force", "--wait", "0", "--backup-dir", str(tmp_path), "--replaces")
+    assert "change the format of its records (extended.headers.enabled)" in refused.err
+    force = ("register", "--accept-change", "--wait", "0", "--backup-dir", str(tmp_path), "--replaces")
     assert pipeline.outboxctl(*force, fingerprint(live)).code == 7
     forced = pipeline.outboxctl(*force, fingerprint(pipeline.client.config(pipeline.connector) or {}))
     assert forced.code == 0, forced.text

@@ -33,7 +33,7 @@ OF_A_CONNECTOR = (
     ("connectors", "resume"),
     ("connectors", "stop", "--force"),
     ("connectors", "restart", "--force"),
-    ("connectors", "register", "--force"),
+    ("connectors", "register", "--accept-change", "--force"),
     ("connectors", "delete", "--yes"),
     ("connectors", "offsets", "reset", "--yes", "--accept-loss"),
     ("connectors", "offsets", "set", "0/1", "--yes", "--accept-loss"),

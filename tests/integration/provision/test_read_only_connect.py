@@ -14,7 +14,7 @@ import requests
 from fixtures.provision import Pipeline
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.connect import registration
+from outbox_pipeline.connect import connector_files
 from support.waiting import PATIENCE_SECONDS, until
 
 
@@ -50,7 +50,7 @@ def test_commands_work_or_refer_to_the_resource(
     assert managed.run("apply").code == ExitCode.DIFFERENT
     file = tmp_path / "resources.yaml"
     file.write_text(managed.run("render", "--format", "strimzi").out)
-    name, config = registration.read_file(file, None)
+    name, config = connector_files.read_file(file, None)
     with own_pipeline.client() as operator:
         operator.put_config(name, config)
         until(lambda: managed.run("connectors", "status").code == 0, "the task runs", pause_seconds=0.5)

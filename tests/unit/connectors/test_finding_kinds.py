@@ -202,9 +202,8 @@ def test_nine_references_are_one_line() -> None:
 
 
 OLD_NAMES: Final = [
-    ({"database.server.name": "x"}, "topic.prefix"),
     ({"slot.drop_on_stop": "false"}, "slot.drop.on.stop"),
-    ({"table.whitelist": "public.outbox"}, "table.include.list"),
+    ({"schema.whitelist": "public"}, "schema.include.list=public"),
     ({"snapshot.mode": "never"}, "snapshot.mode=no_data"),
     ({"plugin.name": "wal2json"}, "plugin.name=pgoutput"),
     ({f"{ROUTER}debezium.expand.json.payload": "true"}, f"{ROUTER}table.expand.json.payload"),
@@ -219,3 +218,31 @@ def test_an_old_name_is_named_with_its_new_one_and_nothing_else(change: dict[str
     sound = {**BYTES, **EVERY_EVENT_ARRIVES}
     found = mentioned(check({**sound, **change}, debezium=V370, postgres_major=18))
     assert [(one.code, now in str(one.next_step)) for one in found] == [("renamed_option", True)]
+
+
+def test_the_connector_of_a_tutorial_has_only_warnings() -> None:
+    findings = mentioned(check({**MIXED_CASE, "topic.prefix": "shop"}, debezium=V370))
+    assert worst(list(findings)) is Severity.WARNING
+    assert not [finding for finding in findings if "database.server.name" in finding.cause]
+    assert all("=" in finding.next_step.advice for finding in findings)
+
+
+def test_a_connector_that_excludes_every_table_needs_no_include_list() -> None:
+    assert "table_include_list" not in codes({**BASE, "table.exclude.list": ".*"})
+
+
+@pytest.mark.parametrize(
+    ("option", "sql_type", "fails"),
+    [
+        ("route.by.field", "integer", True),
+        ("route.by.field", "public.kind_of_event", False),
+        ("table.field.event.timestamp", "timestamp(3) with time zone", True),
+        ("table.field.event.timestamp", "bigint", True),
+        ("table.field.event.timestamp", "timestamp(6) without time zone", False),
+    ],
+)
+def test_the_types_that_the_router_needs(option: str, sql_type: str, fails: bool) -> None:
+    usual = [TableColumn(name, "text", False) for name in ("id", "aggregatetype", "aggregateid", "payload")]
+    table = CapturedTable((*usual, TableColumn("other", sql_type, False)), name="public.outbox")
+    findings = check({**BASE, "topic.prefix": "shop", ROUTER + option: "other"}, table=table)
+    assert (worst(findings) is Severity.CRITICAL) == fails

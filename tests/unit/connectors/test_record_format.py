@@ -112,7 +112,7 @@ def test_a_kafkaconnector_is_found_among_other_resources() -> None:
     text = "---\n".join(
         ["kind: Secret\n", *(strimzi.as_yaml(strimzi.resource(n, config, "c")) for n in "ab")]
     )
-    assert strimzi.read_connector(text, "x.yaml", "b") == {"name": "b", "config": config}
-    for broken in (text, "", "{", "- 1"):
-        with pytest.raises(UsageError):
-            strimzi.read_connector(broken, "x.yaml", None)
+    assert strimzi.read_connectors(text, "x.yaml") == [{"name": name, "config": config} for name in "ab"]
+    assert strimzi.read_connectors("- 1", "x.yaml") == []
+    with pytest.raises(UsageError):
+        strimzi.read_connectors("{", "x.yaml")

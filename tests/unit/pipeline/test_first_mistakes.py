@@ -53,7 +53,7 @@ def test_a_finding_has_one_severity(capsys: Capture) -> None:
     Path("connector.json").write_text(json.dumps({"name": "shop", "config": config}))
     assert outboxctl("connectors validate --file connector.json") == 5
     said = capsys.readouterr().err
-    assert any(line.startswith("critical") for line in said.splitlines())
+    assert any(line.startswith("  critical") for line in said.splitlines())
     assert "warning: critical" not in said
 
 

@@ -8,16 +8,19 @@ from pathlib import Path
 
 import pytest
 
+from outbox_connectors import checks
+from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, JSON_CONVERTER, ROUTER
+from outbox_connectors.connector.table_topics import heartbeat_bypass
 from outbox_connectors.errors import Failed, UsageError
-from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.connect.client import ConnectorStatus, TaskStatus
+from outbox_pipeline.connect.connector_files import read_file
 from outbox_pipeline.connect.registration import (
+    CheckedConfig,
     Difference,
     differences,
     explain,
     literal_secrets,
-    read_file,
-    reasons_to_keep,
+    objections,
     save_copy,
 )
 
@@ -77,30 +80,83 @@ def test_a_state_is_explained(seen: ConnectorStatus, text: str) -> None:
 
 
 SOURCE = {"slot.name": "s", "topic.prefix": "p", "poll.interval.ms": "10"}
-TRAP = Finding("x", Severity.CRITICAL, "the trap", NextStep("mend it"), "here")
-HINT = Finding("x", Severity.WARNING, "the hint", NextStep("mend it"), "here")
+LIVE = {
+    **SOURCE,
+    "connector.class": DEBEZIUM_POSTGRES,
+    "plugin.name": "pgoutput",
+    "database.password": "old",
+    "errors.tolerance": "all",  # critical, but nothing that an update adds
+    "table.include.list": "public.orders",
+    "transforms": "route,key",
+    "transforms.route.type": "org.apache.kafka.connect.transforms.RegexRouter",
+    "transforms.route.regex": "p.public.(orders)",
+    "transforms.route.replacement": "$1",
+    "transforms.key.type": "org.apache.kafka.connect.transforms.ExtractField$Key",
+    "transforms.key.field": "id",
+}
+WITH_ITEMS = {"table.include.list": "public.orders,public.items"}
+
+
+def checked(config: dict[str, str], table: checks.CapturedTable | None = None) -> CheckedConfig:
+    return CheckedConfig(config, tuple(checks.check(config, table=table, own_format=True)))
 
 
 @pytest.mark.parametrize(
-    ("wanted", "findings", "blocked", "reasons"),
+    "change",
     [
-        ({**SOURCE, "poll.interval.ms": "20"}, [HINT], [], ()),
-        (SOURCE, [TRAP], [], ("the trap",)),
-        (SOURCE, [], ["table t: is odd"], ("plan: table t: is odd",)),
-        ({**SOURCE, "slot.name": "t"}, [], [], ("it was not created from this configuration (slot.name)",)),
+        {"max.batch.size": "1000", "producer.override.compression.type": "zstd"},
+        {"database.password": "new", "value.converter.basic.auth.user.info": "ann:new"},
+        {"decimal.handling.mode": "precise", "publication.name": "dbz_publication"},
+        {"connector.class": "PostgresConnector"},
+        WITH_ITEMS,
+        WITH_ITEMS | {"column.exclude.list": "public.items.cost", "message.key.columns": "public.items:sku"},
+        WITH_ITEMS | {"transforms.route.regex": "p.public.(orders|items)"},
+        heartbeat_bypass(LIVE, "public.debezium_heartbeat_s"),
     ],
 )
-def test_what_speaks_against_a_new_configuration(
-    wanted: dict[str, str], findings: list[Finding], blocked: list[str], reasons: tuple[str, ...]
-) -> None:
-    assert reasons_to_keep(SOURCE, wanted, findings, None, blocked) == reasons
+def test_an_everyday_update_and_its_undoing_need_no_consent(change: dict[str, str]) -> None:
+    assert objections(checked(LIVE), checked(LIVE | change)) == ()
+    assert objections(checked(LIVE | change), checked(LIVE)) == ()
 
 
-@pytest.mark.parametrize(("added", "refused"), [("debezium_heartbeat_s", False), ("customers", True)])
-def test_the_advised_heartbeat_table_may_be_added_to_the_list(added: str, refused: bool) -> None:
-    live = {**SOURCE, "table.include.list": "public.orders"}
-    wanted = {**SOURCE, "table.include.list": f"public.orders,public.{added}"}
-    assert bool(reasons_to_keep(live, wanted, [], None, [])) == refused
+@pytest.mark.parametrize(
+    ("key", "value", "reason"),
+    [
+        ("slot.name", "t", "another source"),
+        ("database.dbname", "staging", "another source"),
+        ("topic.prefix", "q", "another source"),
+        ("publication.name", "other", "WAL from before"),
+        ("value.converter", JSON_CONVERTER, "format"),
+        ("key.converter.schemas.enable", "false", "format"),
+        ("decimal.handling.mode", "string", "format"),
+        ("column.exclude.list", "public.orders.total", "format"),
+        ("transforms", "route", "format"),
+        ("transforms.key.field", "number", "format"),
+        ("transforms.route.replacement", "new.$1", "format"),
+        ("slot.drop.on.stop", "true", "add a finding"),
+        ("producer.override.acks", "1", "add a finding"),
+    ],
+)
+def test_an_objection_names_the_risk_and_the_property(key: str, value: str, reason: str) -> None:
+    first, *_ = objections(checked(LIVE), checked(LIVE | {key: value}))
+    assert reason in first
+    assert key in first
+
+
+def test_another_server_matters_once_the_connector_has_run() -> None:
+    live, moved = checked(LIVE), checked(LIVE | {"database.hostname": "staging"})
+    assert "staging:5432" in objections(live, moved, is_other_server=True)[0]
+    assert objections(live, moved, is_other_server=True, has_run=False) == ()
+
+
+def test_correcting_the_routers_column_is_no_new_format() -> None:
+    names = ("id", "aggregatetype", "aggregate_id", "payload")
+    table = checks.CapturedTable(tuple(checks.TableColumn(name, "text", False) for name in names))
+    broken = LIVE | {"transforms": "o", "transforms.o.type": ROUTER}
+    mended = broken | {"transforms.o.table.field.event.key": "aggregate_id"}
+
+    assert objections(checked(broken, table), checked(mended, table)) == ()
+    assert len(objections(checked(mended, table), checked(broken, table))) == 2
 
 
 def test_a_configuration_is_kept_for_its_owner_alone_and_never_overwrites(tmp_path: Path) -> None:

@@ -49,7 +49,7 @@ def test_a_changed_include_list_is_critical_and_the_way_back_is_named() -> None:
     assert answer.severity is Severity.CRITICAL
     assert r"table.include.list is public\.other, but should be public\.outbox" in answer.cause
     register, recover = answer.next_step.commands
-    assert register.startswith("outboxctl connectors register shop --force --replaces ")
+    assert register.startswith("outboxctl connectors register shop --accept-change --replaces ")
     assert recover == "outboxctl recover"
 
 

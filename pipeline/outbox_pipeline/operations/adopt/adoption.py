@@ -9,7 +9,7 @@ from pathlib import Path
 from outbox_connectors.definition import ManagedBy, TableName
 from outbox_connectors.errors import Refused, Unreachable, UsageError
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.connect import registration
+from outbox_pipeline.connect import connector_files
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations.adopt import corrections, polled_table, report, survey
 from outbox_pipeline.operations.adopt.description import (
@@ -40,7 +40,7 @@ def of_connector(
     if file is None:
         with ConnectClient(access.connect) as client:
             return _of_existing(access, choices, client, _registered(client, name, resolved), table)
-    connector = survey.existing_connector(*registration.read_file(file, name), resolved)
+    connector = survey.existing_connector(*connector_files.read_file(file, name), resolved)
     if choices.managed_by is ManagedBy.EXTERNAL:
         return _of_existing(access, choices, None, connector, table)
     with ConnectClient(access.connect) as client:

@@ -13,6 +13,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.servers.postgres import logins
 
 # The commands of outboxctl that work with --connector instead of a definition file.
@@ -85,23 +86,29 @@ class CommandTarget:
     @classmethod
     def of(cls, definition: Definition) -> Self:
         """Return the target of a definition. It contains no password."""
+        return replace(
+            cls.of_login(
+                definition.postgres.admin, definition.postgres.database, is_foreign=definition.observed
+            ),
+            options=definition.selected_by,
+            capture=definition.ownership.capture,
+            external=not definition.connect.has_api,
+        )
+
+    @classmethod
+    def of_login(cls, login: Secret, database: str, *, is_foreign: bool) -> Self:
+        """Return a target for psql alone. It contains no password."""
         try:
-            admin = conninfo_to_dict(definition.postgres.admin.value)
+            admin = conninfo_to_dict(login.value)
         except ProgrammingError:  # the attempt to connect reports it
             admin = {}
         server_named = not logins.is_connectors_own(admin)
         address: dict[str, str | int | None] = {
             key: admin[key] for key in _ADDRESS if key in admin and server_named
         }
-        if definition.observed:  # the database may be a stranger's, with functions named like PostgreSQL's
+        if is_foreign:  # the database may be a stranger's, with functions named like PostgreSQL's
             address["options"] = "-csearch_path=pg_catalog"
-        return cls(
-            definition.selected_by,
-            make_conninfo("", **address, dbname=definition.postgres.database or None),
-            definition.ownership.capture,
-            external=not definition.connect.has_api,
-            server_named=server_named,
-        )
+        return cls(conninfo=make_conninfo("", **address, dbname=database or None), server_named=server_named)
 
     @property
     def has_file(self) -> bool:

@@ -310,13 +310,13 @@ def restore(facts: Facts, *, lost: bool) -> NextStep:
 
     The usual command is `outboxctl apply`. However, `apply` refuses to change a connector that seems
     to belong to someone else, such as one that reads another database. In that case, the command is
-    `outboxctl connectors register --force`, for the configuration that was seen.
+    `outboxctl connectors register --accept-change`, for the configuration that was seen.
     """
     first = APPLY
     if facts.sample.drift_guarded:
         shown = fingerprint((facts.connect.config if facts.connect else None) or {})
         first = shell.command(
-            "outboxctl connectors register {} --force --replaces {}", facts.names.connector, shown
+            "outboxctl connectors register {} --accept-change --replaces {}", facts.names.connector, shown
         )
     advice = "give the connector the configuration of the definition again"
     if lost:

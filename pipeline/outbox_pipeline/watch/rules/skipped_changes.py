@@ -120,6 +120,16 @@ def _rows_are_routed(facts: Facts, topic_prefix: str) -> bool:
     return any(own.get(topic) for topic in used)
 
 
+@rule_of("configuration_drift", Setup.CONNECTOR)
+def _router_does_not_fit(facts: Facts) -> Finding | None:
+    """Report a column on which the next event will fail the task. From then on, `task_failed` says why."""
+    if facts.postgres is None or facts.connect is None or facts.sample.drift:
+        return None
+    if any(task.state == "FAILED" for task in facts.connect.tasks):
+        return None
+    return next(iter(facts.postgres.router_mistakes), None)
+
+
 @lru_cache(maxsize=1024)  # a watch asks again at every sample, for each of its connectors
 def _predicate_mistake(config: tuple[tuple[str, str], ...]) -> Finding | None:
     findings = checks.check(dict(config), own_format=True)

@@ -16,7 +16,7 @@ from confluent_kafka import KafkaException
 
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 from outbox_pipeline.servers.postgres import lsn
@@ -59,6 +59,8 @@ def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
 def _skips(facts: Facts, finding: Finding) -> bool:
     if finding.code == "offset_behind_slot" and reader_passed_offset(facts):
         return False
+    if finding.kind is FindingKind.STOPS:
+        return False  # the task fails, and the slot keeps the rows
     return bool(declared()[finding.code].gap)
 
 

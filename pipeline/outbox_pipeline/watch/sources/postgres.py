@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from math import inf
@@ -78,6 +79,22 @@ class _ConnectedSource:
     """The connection of a source; None until its first look, and after a failure."""
 
     _conn: psycopg.Connection[Any] | None = None
+    live_config: Mapping[str, str] | None = None  # of the connector, as the sampler has last seen it
+    _fitting_config: Mapping[str, str] | None = None
+    _router_due_at = -inf
+
+    def _check_router(self, conn: psycopg.Connection[Any]) -> tuple[Finding, ...]:
+        """Compare the Event Router with its table: rarely while they fit, and at every look otherwise."""
+        config = self.live_config
+        if config is None or (config == self._fitting_config and time.monotonic() < self._router_due_at):
+            return ()
+
+        mistakes: tuple[Finding, ...] = ()
+        with suppress(*HARMLESS, Refused):
+            mistakes = captured_table.check_router(conn, config)
+        self._fitting_config = None if mistakes else config
+        self._router_due_at = time.monotonic() + LISTING_SECONDS[1]
+        return mistakes
 
     @property
     def answered_at(self) -> float:
@@ -147,7 +164,7 @@ class PostgresSource(_ConnectedSource):
                 self._has_events = self._read_shape(self._conn)  # `relay --init` may have added a column
                 self._trusted = not trust.find_untrusted_of_outbox(self._conn, self._table, self._policy)
                 sample = self._look(self._conn)
-            return sample
+            return replace(sample, router_mistakes=self._check_router(self._conn))
         except psycopg.Error as error:
             self.close()
             kind = AccessDenied if isinstance(error, errors.InsufficientPrivilege) else Unreachable
@@ -410,6 +427,7 @@ class TablesSource(_ConnectedSource):
             listing=self._listing,
             counts=counts,
             privileges=self._privileges(conn, sample),
+            router_mistakes=self._check_router(conn),
         )
 
     def _privileges(

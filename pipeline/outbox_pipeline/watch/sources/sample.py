@@ -244,6 +244,7 @@ class PostgresSample:
     # By oid, of the outbox or of the tables in `listing`.
     counts: Mapping[int, TableStatistics] = field(default_factory=dict)
     no_heartbeat: Finding | None = None  # without an outbox: that finding of `doctor`
+    router_mistakes: tuple[Finding, ...] = ()  # the columns that the Event Router needs in vain
     written_tables: tuple[str, ...] = ()  # without an outbox: the captured tables with rows, as sent
     privileges: ConnectorPrivileges | None = None  # without an outbox, and only while nobody reads the slot
     gap_table: GapTable | None = None  # None: no such table

@@ -14,6 +14,7 @@ from confluent_kafka import KafkaException
 from psycopg.rows import TupleRow
 
 from outbox_connectors.connector import drift, ownership, profile
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.connector.versions import PROVISIONING, WATCHING
 from outbox_connectors.definition import Connect, Definition, Partitioning
@@ -295,7 +296,8 @@ class Sampler:
             self._disk.begin()
         deadline = self._ask_all(deadline, longest_seconds)
         connect, seen = answer("connect", ConnectSample), answer("postgres", PostgresSample)
-        if isinstance(seen, PostgresSample) and _offset_seems_ahead(connect, seen):
+        has_new_router = self._pass_on_config(connect)
+        if isinstance(seen, PostgresSample) and (has_new_router or _offset_seems_ahead(connect, seen)):
             self._ask("postgres")
             seen = answer("postgres", PostgresSample)
         if self._offset_seems_behind(connect, seen):
@@ -329,6 +331,16 @@ class Sampler:
             left = min(RECONCILIATION_SECONDS, deadline - time.monotonic())
             sample = replace(sample, reconciliation=self.reconciliation.result(left))
         return sample
+
+    def _pass_on_config(self, connect: ConnectSample | UnreachableSource | None) -> bool:
+        """Give PostgreSQL's source the live configuration. Return whether it is new, and has a router."""
+        source = self._sources.get("postgres")
+        if not isinstance(source, PostgresSource | TablesSource) or not isinstance(connect, ConnectSample):
+            return False
+
+        is_new = connect.config != source.live_config
+        source.live_config = connect.config
+        return is_new and bool(View(connect.config or {}).routers)
 
     def _ask_all(self, deadline: float, seconds: float) -> float:
         """Ask every server and wait for PostgreSQL. Returns the deadline, which may have been extended."""

@@ -1,0 +1,370 @@
+"""`outboxctl connectors validate | register`: check connectors, and create or update them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import click
+
+from outbox_connectors import checks
+from outbox_connectors.checks.finding_kinds import mentioned
+from outbox_connectors.errors import ExitCode, Failed, OutboxError, UsageError
+from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline.cli import output
+from outbox_pipeline.cli.connect_target import (
+    ConnectTarget,
+    dry_run_option,
+    each_shard,
+    name_argument,
+    pass_connect_target,
+    status_document,
+)
+from outbox_pipeline.cli.options import FiniteRange, all_findings_option
+from outbox_pipeline.cli.output import CommandResult, Lines
+from outbox_pipeline.connect import connector_files, registration
+from outbox_pipeline.connect.client import ConnectorStatus
+from outbox_pipeline.connect.connector_files import ConnectorFile
+from outbox_pipeline.connect.control import Target
+from outbox_pipeline.connect.registration import Registration
+from outbox_pipeline.connect.transport import NoConnectApi, ReadOnlyConnect
+from outbox_pipeline.provision import connector_review, connector_update
+
+files_option = click.option(
+    "--file",
+    "files",
+    multiple=True,
+    type=click.Path(path_type=Path, readable=False),
+    help="Read connectors from this file or folder, or with - from standard input, instead of the "
+    "definition. A file holds Connect's JSON, Java properties or KafkaConnector resources. Repeatable.",
+)
+
+
+@click.command()
+@name_argument
+@files_option
+@all_findings_option
+@pass_connect_target
+@each_shard
+def validate(
+    connect: ConnectTarget, name: str | None, files: tuple[Path, ...], everything: bool
+) -> CommandResult:
+    """Validate connector configurations.
+
+    Asks Kafka Connect to validate each configuration, checks it for mistakes that Connect misses, and
+    compares it with its tables if the database can be reached. Without --url or a definition file, Connect's
+    own validation is skipped.
+
+    Exits 1 if Connect rejects a configuration, 5 if a connector would stop or lose events in ordinary
+    operation, and 4 on a warning.
+    """
+    if not files:
+        return _validate(connect, name, None, everything)
+
+    entries = connector_files.read_all(files, name, output.progress)
+    results = []
+    for entry in entries:
+        if isinstance(entry, UsageError):
+            results.append(output.failure(entry))
+            continue
+        if len(entries) > 1 and not connect.invocation.json:
+            output.progress(f"{entry.name} ({entry.source})")
+        results.append(_validate(connect, entry.name, entry.config, everything))
+    return _combined(results, files)
+
+
+def _validate(
+    connect: ConnectTarget, name: str | None, config: dict[str, str] | None, everything: bool
+) -> CommandResult:
+    """Print the findings of one connector, and return its closing line."""
+    if name and config and connect.url is None and not connect.invocation.file.exists():
+        plan = connector_review.review_without_connect(name, config)
+        by_connect = "not validated by Kafka Connect; for that, give --url, or a definition with -f"
+    else:
+        with connect.target(name) as target:
+            config = config or connector_update.wanted(target, output.warning)
+            try:
+                plan = connector_review.review(target, config)
+                by_connect = f"Connect found no errors in the {len(config)} properties"
+            except (NoConnectApi, ReadOnlyConnect) as error:  # validation is a PUT request
+                plan = connector_review.review_without_connect(target.name, config, target.definition)
+                api = "read-only" if isinstance(error, ReadOnlyConnect) else "not available"
+                by_connect = f"not validated by Kafka Connect, whose REST API is {api}"
+
+    connect.invocation.show(CommandResult(None, _problem_lines(plan, everything=everything)))
+    if plan.errors:
+        return CommandResult(_problems(plan), [f"{plan.name}: Connect rejects it"], ExitCode.FAILED)
+
+    severity = checks.worst(list(plan.findings))
+    return CommandResult(_problems(plan), [f"{plan.name}: {severity}; {by_connect}"], severity.exit_code)
+
+
+@dataclass(slots=True)
+class _Deployment:
+    """One connector on its way through `register`."""
+
+    target: Target
+    plan: Registration
+    error: OutboxError | None = None
+    is_stored: bool = False
+    finding: Finding | None = None  # about its start
+    status: ConnectorStatus | None = None
+
+
+@click.command()
+@name_argument
+@files_option
+@dry_run_option
+@click.option(
+    "--accept-change",
+    is_flag=True,
+    help="Accept another source, another format of records, or a finding that stops or loses events.",
+)
+@click.option("--force", is_flag=True, help="Restart the task even at a moment when that could lose rows.")
+@click.option(
+    "--replaces",
+    metavar="FINGERPRINT",
+    help="Refuse if the configuration is no longer the one that outboxctl status has shown.",
+)
+@click.option(
+    "--backup-dir",
+    type=click.Path(path_type=Path, file_okay=False, exists=True, writable=True),
+    help="Folder to save the replaced configuration in. [default: under $XDG_STATE_HOME/outboxctl]",
+)
+@click.option(
+    "--wait",
+    "wait_seconds",
+    type=FiniteRange(min=0),
+    default=60,
+    show_default=True,
+    metavar="SECONDS",
+    help="Wait at most this long for a worker that is starting, and again for the tasks to have been "
+    "running for 15 seconds.",
+)
+@pass_connect_target
+@each_shard
+def register(
+    connect: ConnectTarget,
+    name: str | None,
+    files: tuple[Path, ...],
+    dry_run: bool,
+    accept_change: bool,
+    force: bool,
+    replaces: str | None,
+    backup_dir: Path | None,
+    wait_seconds: float,
+) -> CommandResult:
+    """Create or update connectors.
+
+    Validates all configurations before it changes any, shows the differences, and watches the tasks
+    afterwards. Tuning, a new password, and adding or removing tables need no option.
+
+    \b
+    Without --accept-change, it refuses (exit code 7) to:
+      - point a stored offset at another class, server, database, slot, publication or topic prefix
+      - change the format of records
+      - add a finding that stops the connector or loses events
+
+    An update restarts the task. Without --force, it is refused while a restart could lose rows.
+
+    Exits 1 if Connect rejects a configuration or a task has failed, and 4 if a connector is not running. A
+    new connector that inherits the offset of a deleted one exits 4, or 5 if it would skip changes.
+    """
+    entries = connector_files.read_all(files, name, output.progress)
+    if unusable := [output.failure(entry) for entry in entries if isinstance(entry, UsageError)]:
+        return _combined(unusable, files)
+    configs = _by_name([entry for entry in entries if isinstance(entry, ConnectorFile)])
+
+    def check(target: Target, plan: Registration) -> None:
+        if plan.errors:
+            fields = ", ".join(dict.fromkeys(error.field for error in plan.errors))
+            raise Failed(f"Connect refuses {fields} of {plan.name}", remedy="nothing was changed")
+        if replaces is not None and plan.action != "none":
+            connector_update.refuse_other(target, replaces)
+        if not accept_change:
+            connector_update.refuse_change(target, plan, configs)
+        if not force:
+            connector_update.refuse_restart(target, plan)
+
+    with ExitStack() as stack:
+        targets = [stack.enter_context(connect.target(chosen)) for chosen in configs or [name]]
+        registration.await_worker(targets[0].client, targets[0].name, wait_seconds, output.progress)
+        deployments = [_prepare(connect, target, configs.get(target.name), check) for target in targets]
+
+        if not dry_run and not any(deployment.error for deployment in deployments):
+            _store_all(deployments, connect.options(), backup_dir, force=force)
+            _watch(deployments, wait_seconds)
+
+    return _combined([_outcome(deployment, dry_run, wait_seconds) for deployment in deployments], files)
+
+
+def _by_name(files: Sequence[ConnectorFile]) -> dict[str, dict[str, str]]:
+    first_of: dict[str, ConnectorFile] = {}
+    for file in files:
+        first = first_of.setdefault(file.name, file)
+        if first.config != file.config:
+            problem = f"connector {file.name} is also in {first.source}"
+            raise UsageError(problem, where=file.source, remedy="give only one of them")
+    return {name: file.config for name, file in first_of.items()}
+
+
+def _prepare(
+    connect: ConnectTarget,
+    target: Target,
+    config: dict[str, str] | None,
+    check: Callable[[Target, Registration], None],
+) -> _Deployment:
+    """Print what would change for one connector, and find out whether it may."""
+    config = config or connector_update.wanted(target, output.warning)
+    target.refuse_copy()
+    plan = connector_review.review(target, config)
+    connect.invocation.show(CommandResult(None, _plan_lines(plan)))
+
+    try:
+        check(target, plan)
+    except OutboxError as error:
+        return _Deployment(target, plan, error)
+    return _Deployment(target, plan)
+
+
+def _store_all(
+    deployments: Sequence[_Deployment], options: Sequence[str], backup_dir: Path | None, *, force: bool
+) -> None:
+    """Give Connect each configuration, and stop at the first that fails."""
+    for deployment in deployments:
+        target, plan = deployment.target, deployment.plan
+        try:
+            if plan.action == "create":
+                deployment.finding = connector_update.create(target, plan, options)
+                deployment.is_stored = True
+                continue
+
+            before = target.status()
+            if plan.action == "update":
+                if not force and len(deployments) > 1:  # the offset may have moved while the others were due
+                    connector_update.refuse_restart(target, plan)
+                undo = connector_update.save_previous(target, plan, backup_dir, options)
+                output.progress(f"{plan.name}: {undo}")
+                target.client.put_config(plan.name, plan.config)
+                deployment.is_stored = True
+
+            if before.stopped:
+                deployment.finding = connector_update.explain_stopped(target, plan, options)
+            elif before.failed and deployment.is_stored:
+                registration.await_restart(target.client, plan.name, registration.SETTLED_SECONDS)
+        except OutboxError as error:
+            deployment.error = error
+            return
+
+
+def _watch(deployments: Sequence[_Deployment], seconds: float) -> None:
+    """Watch the tasks that were restarted, or that a starting worker has not begun yet."""
+    starting = {}
+    for deployment in deployments:
+        if deployment.is_stored or deployment.plan.action == "none":
+            deployment.status = deployment.target.status()
+            if deployment.is_stored or not registration.is_working(deployment.status):
+                starting[deployment.plan.name] = deployment
+
+    if starting and seconds:
+        output.progress(f"watching the tasks of {', '.join(starting)}")
+        for name, status in registration.watch_start(
+            deployments[0].target.client, [*starting], seconds
+        ).items():
+            starting[name].status = status
+
+
+def _outcome(deployment: _Deployment, dry_run: bool, wait_seconds: float) -> CommandResult:
+    """Return the closing line, the document and the exit code of one connector."""
+    plan, status, finding = deployment.plan, deployment.status, deployment.finding
+    if finding is not None:
+        plan = replace(plan, findings=(finding, *plan.findings))
+    changes = [asdict(change) for change in plan.changes]
+    document = _problems(plan) | {"action": plan.action, "dry_run": dry_run, "changes": changes}
+    document["applied"] = deployment.is_stored
+
+    if deployment.error is not None:
+        failure = output.failure(deployment.error)
+        assert isinstance(failure.document, dict)
+        return replace(failure, document=document | failure.document)
+
+    if plan.action == "none":
+        line = f"{plan.name}: nothing to change"
+    elif deployment.is_stored:
+        line = f"{plan.name}: {plan.action}d"
+    elif dry_run:
+        line = f"{plan.name}: would be {plan.action}d"
+    else:
+        line = f"{plan.name}: not {plan.action}d, because of another connector's error"
+
+    codes = [finding.severity.exit_code] if finding else []
+    if status is not None:
+        document["status"] = status_document(status)
+        if status.failed:
+            codes.append(ExitCode.FAILED)
+            line += f"; FAILED: {registration.explain(status)}"
+        elif registration.is_working(status):
+            line += "; its task is running"
+        elif wait_seconds >= registration.SETTLED_SECONDS or status.state in ("PAUSED", "STOPPED"):
+            codes.append(ExitCode.WARNING)
+            line += f"; {status.state}: {registration.explain(status)}"
+        else:
+            line += "; its task has not started yet"
+
+    lines = [line, *_finding_lines([finding] if finding else [])]
+    return CommandResult(document, lines, output.most_important(codes))
+
+
+def _combined(results: Sequence[CommandResult], files: Sequence[Path]) -> CommandResult:
+    """Join the results. A folder gives an array even if it holds one connector, so scripts can rely on it."""
+    if len(results) == 1 and len(files) <= 1 and not any(map(os.path.isdir, files)):
+        return results[0]
+
+    return CommandResult(
+        [result.document for result in results],
+        [line for result in results for line in result.lines or ()],
+        output.most_important(result.exit_code for result in results),
+        [note for result in results for note in result.notes],
+    )
+
+
+def _plan_lines(plan: Registration) -> Lines:
+    problems = list(_problem_lines(plan))
+    if plan.changes or problems:
+        yield plan.name
+
+    for change in plan.changes:
+        if change.have is None:
+            yield f"  + {change.field} = {change.want}"
+        elif change.want is None:
+            yield f"  - {change.field} = {change.have}"
+        else:
+            yield f"  ~ {change.field} = {change.have} -> {change.want}"
+    yield from problems
+
+
+def _problem_lines(plan: Registration, *, everything: bool = False) -> Lines:
+    yield from _finding_lines(mentioned(plan.findings, everything=everything))
+    for error in plan.errors:
+        yield f"  {error.field}: {error.message}"
+
+
+def _finding_lines(findings: Sequence[Finding]) -> Lines:
+    for finding in findings:
+        word = "note" if finding.severity is Severity.OK else str(finding.severity)
+        kind = f", {finding.kind.replace('_', ' ')}" if finding.kind is not None else ""
+        yield output.hint(f"  {word}{kind}: {finding.cause}")
+        for label, text in finding.next_step.labelled():
+            yield output.hint(f"    {label}: {text}")
+
+
+def _problems(plan: Registration) -> dict[str, Any]:
+    return {
+        "connector": plan.name,
+        "errors": [asdict(error) for error in plan.errors],
+        "findings": [finding.document() for finding in plan.findings],
+    }

@@ -1,0 +1,223 @@
+"""Read connectors from files: Kafka Connect's JSON, Java properties, or Strimzi's KafkaConnector."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import javaproperties
+
+from outbox_connectors.connector import strimzi
+from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.text import shell
+from outbox_pipeline.servers import OnProgress
+
+STANDARD_INPUT: Final = Path("-")
+_SUFFIXES: Final = (".json", ".properties", ".yaml", ".yml")
+_MAX_CHARACTERS: Final = 1_000_000
+# ${NAME}, ${NAME:-default}, and a value that is only $SOME_NAME. ${provider:key} is the worker's business.
+_VARIABLE: Final = re.compile(r"\$\{([A-Za-z_]\w*+)(?:\}|:[-?])|^\$([A-Z][A-Z0-9]*+_[A-Z0-9_]++)$")
+# Other properties may have placeholders of their own, such as ${routedByValue} and ${topic}.
+_WITHOUT_PLACEHOLDERS: Final = (
+    "name",
+    "database.",
+    "slot.",
+    "publication.",
+    "topic.prefix",
+    "table.include.",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectorFile:
+    """A connector as a file describes it. All values are text, as in Connect, and `config` has no name."""
+
+    source: str
+    name: str
+    config: dict[str, str] = field(repr=False)
+
+
+class _NoConnector(UsageError):
+    """The file is well-formed, but describes something else."""
+
+
+def read_all(paths: Sequence[Path], name: str | None, warn: OnProgress) -> list[ConnectorFile | UsageError]:
+    """Read files, folders and standard input. A file that cannot be used is represented by its error.
+
+    Raises UsageError if a folder has no connector, or if `name` is given for several.
+    """
+    entries: list[ConnectorFile | UsageError] = []
+    for path in dict.fromkeys(paths):
+        entries += _read_folder(path, name, warn) if os.path.isdir(path) else _read_expanded(path, name)
+
+    if name and len(entries) > 1:
+        raise UsageError(f"NAME is for one connector, and there are {len(entries)}", remedy="leave it out")
+    return entries
+
+
+def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
+    """Return the name and the properties of the one connector in a file. Raises UsageError."""
+    first, *others = _read(path, name)
+    if others:
+        raise UsageError("holds several connectors", where=first.source, remedy="give the name of one")
+    return first.name, first.config
+
+
+def is_resource(path: Path) -> bool:
+    """Return whether the file's suffix indicates a Kubernetes resource."""
+    return path.suffix.lower() in (".yaml", ".yml")
+
+
+def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[ConnectorFile | UsageError]:
+    try:
+        paths = sorted(path for path in folder.iterdir() if not path.name.startswith("."))
+    except OSError as error:
+        raise UsageError(f"cannot be read: {error.strerror}", where=str(folder)) from error
+
+    entries: list[ConnectorFile | UsageError] = []
+    skipped = []
+    for path in paths:
+        # Another suffix often marks a file that must not be deployed, as in orders.json.disabled.
+        of_file = _read_expanded(path, name) if path.suffix.lower() in _SUFFIXES else []
+        if of_file and not isinstance(of_file[0], _NoConnector):
+            entries += of_file
+        else:
+            skipped.append(path.name)
+
+    kinds = ", ".join(_SUFFIXES)
+    if not entries:
+        raise UsageError(f"has no connector file ({kinds})", where=str(folder), remedy="name the file itself")
+    if skipped:
+        warn(f"{folder}: skipped what is not a connector file ({kinds}): {', '.join(skipped)}")
+    return entries
+
+
+def _read_expanded(path: Path, name: str | None) -> Sequence[ConnectorFile | UsageError]:
+    try:
+        connectors = _read(path, name)
+        properties = []
+        for connector in connectors:
+            properties += [("name", connector.name), *connector.config.items()]
+        _refuse_variables(path, properties)
+    except UsageError as error:
+        return [error]
+    return connectors
+
+
+def _refuse_variables(path: Path, properties: Iterable[tuple[str, str]]) -> None:
+    variables, certain = set(), set()
+    placeholders = {"routedByValue", "topic", "timestamp"}
+    has_default = False
+    for key, value in properties:
+        placeholders.update(re.findall(r"\(\?<(\w+)>", value))  # named groups
+        for match in _VARIABLE.finditer(value):
+            variable = match[1] or match[2]
+            variables.add(variable)
+            has_default = has_default or ":" in match[0]
+            if variable.isupper() or key.startswith(_WITHOUT_PLACEHOLDERS):
+                certain.add(variable)
+
+    if not certain - placeholders:
+        return
+
+    names = " ".join(f"${{{variable}}}" for variable in sorted(variables - placeholders))
+    expand = shell.command("envsubst {}", names)
+    if path != STANDARD_INPUT:
+        expand = shell.command("envsubst {} < {}", names, path)
+    remedy = (
+        f"expand only these, so that ${{routedByValue}} survives, and pipe the result to --file -: {expand}"
+    )
+    if has_default:
+        remedy = f"remove what follows their colons, which envsubst does not understand; then {remedy}"
+    raise UsageError(f"has unexpanded variables: {names}", where=_source(path), remedy=remedy)
+
+
+def _read(path: Path, name: str | None) -> list[ConnectorFile]:
+    documents = _parse(_read_text(path), path)
+    if name and len(documents) > 1:
+        documents = [document for document in documents if document["name"] == name]
+    if not documents:
+        raise _NoConnector(f"holds no {strimzi.KIND} {name or 'resource'}", where=_source(path))
+    return [_connector(document, _source(path), name) for document in documents]
+
+
+def _source(path: Path) -> str:
+    return "standard input" if path == STANDARD_INPUT else str(path)
+
+
+def _read_text(path: Path) -> str:
+    try:
+        if path == STANDARD_INPUT:
+            text = sys.stdin.read(_MAX_CHARACTERS + 1)
+        else:
+            with path.open(encoding="utf-8") as file:
+                text = file.read(_MAX_CHARACTERS + 1)
+    except OSError as error:
+        raise UsageError(f"cannot be read: {error.strerror}", where=_source(path)) from error
+    except UnicodeDecodeError as error:
+        raise UsageError("is not UTF-8 text", where=_source(path)) from error
+
+    if len(text) > _MAX_CHARACTERS:
+        raise UsageError("is too large for the configuration of a connector", where=_source(path))
+    if not text.strip():
+        raise UsageError("is empty", where=_source(path))
+    return text.removeprefix("\N{BYTE ORDER MARK}")
+
+
+def _parse(text: str, path: Path) -> list[dict[str, Any]]:
+    """Tell the format by the content first, because standard input and templates have no telling suffix."""
+    if text.lstrip().startswith("{"):
+        return [_parse_json(text, path)]
+    if is_resource(path) or re.search(r"^kind:", text, re.MULTILINE):
+        return strimzi.read_connectors(text, _source(path))
+    if path.suffix == ".properties" or re.search(r"^[ \t]*connector\.class\b", text, re.MULTILINE):
+        try:
+            return [javaproperties.loads(text)]
+        except javaproperties.InvalidUEscapeError:
+            raise UsageError("has an invalid \\u escape", where=_source(path)) from None
+    return [_parse_json(text, path)]
+
+
+def _parse_json(text: str, path: Path) -> dict[str, Any]:
+    source = _source(path)
+    try:
+        document = json.loads(text)
+    except json.JSONDecodeError as error:
+        if text[error.pos :].startswith("$"):  # a variable in the place of a number
+            _refuse_variables(path, [("", text)])
+        raise UsageError(f"is not JSON: {error.msg}", where=f"{source}:{error.lineno}") from error
+    except (ValueError, RecursionError) as error:
+        raise UsageError("is nested too deeply, or has a number that is too long", where=source) from error
+
+    if not isinstance(document, dict):
+        raise UsageError("is not a JSON object", where=source)
+    return strimzi.connector_of(document) if document.get("kind") == strimzi.KIND else document
+
+
+def _connector(document: Mapping[str, Any], source: str, name: str | None) -> ConnectorFile:
+    nested = document.get("config")
+    properties = nested if isinstance(nested, dict) else document
+    if "debezium.source.connector.class" in properties:
+        raise _NoConnector("configures Debezium Server, not a connector of Kafka Connect", where=source)
+    if not properties.get("connector.class"):
+        is_meant = "config" in document or "database.hostname" in document
+        raise (UsageError if is_meant else _NoConnector)("connector.class is missing", where=source)
+
+    chosen = name or document.get("name") or properties.get("name")
+    if not isinstance(chosen, str) or not chosen.strip():
+        remedy = "give it as the argument NAME, or add a name to the file"
+        raise UsageError("the connector has no name", where=source, remedy=remedy)
+
+    config = {}
+    for key, value in properties.items():
+        if isinstance(value, dict | list):
+            raise UsageError(f"{key} is neither text, number nor boolean", where=source)
+        if key != "name" and value is not None:
+            config[str(key)] = str(value).lower() if isinstance(value, bool) else str(value)
+    return ConnectorFile(source, chosen.strip(), config)

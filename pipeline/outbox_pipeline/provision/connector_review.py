@@ -1,0 +1,276 @@
+"""Find out what registering a configuration would do, and what speaks against it. Changes nothing."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Final
+from urllib.parse import urlsplit
+
+import psycopg
+
+from outbox_connectors import checks
+from outbox_connectors.checks import CapturedTable, value_rules
+from outbox_connectors.connector import changes
+from outbox_connectors.connector.config_view import (
+    ADVISED_HEARTBEAT,
+    View,
+    passes_filters,
+    understands_filters,
+)
+from outbox_connectors.connector.table_topics import router_of
+from outbox_connectors.connector.versions import Version
+from outbox_connectors.definition import HEARTBEAT_SUFFIX, Definition
+from outbox_connectors.errors import OutboxError
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.shared.text.quantities import some_of
+from outbox_pipeline.connect import identity, registration, source_server
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect.control import Target
+from outbox_pipeline.connect.identity import LoginPlace
+from outbox_pipeline.connect.registration import CheckedConfig, Registration
+from outbox_pipeline.connect.transport import NotOffered
+from outbox_pipeline.provision import captured_table
+from outbox_pipeline.servers import Connection, postgres, time_limits
+from outbox_pipeline.servers.postgres import captured_tables, logins
+from outbox_pipeline.servers.postgres.captured_tables import CapturedTables
+from outbox_pipeline.servers.postgres.logins import Login, LoginSource
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
+
+GUIDE: Final = "docs/how-to/register-connectors.md"
+
+
+@dataclass(frozen=True, slots=True)
+class _Database:
+    """What a configuration finds in its database. Everything is None if that cannot be reached."""
+
+    login: Secret | None = None
+    major: int | None = None
+    outbox: CapturedTable | None = None
+    tables: CapturedTables | None = field(default=None, repr=False)
+
+
+def review(target: Target, config: Mapping[str, str]) -> Registration:
+    """Have Connect validate `config`, compare it with its database, and judge what it changes.
+
+    Raises Failed if it needs Debezium's connector for PostgreSQL, and the worker lacks that.
+    """
+    client = target.client
+    debezium = registration.require_debezium(client) if View(config).reads_postgres else None
+    live = client.stored_config(target.name)
+    if errors := registration.validate(client, target.name, config):
+        rejected = _check(config, _Database(), debezium, target.pipeline)
+        return Registration(target.name, config, live, errors, rejected.findings)
+
+    login = _find_login(config, client, target.definition)
+    database = _read_database(login, config)
+    wanted = _check(config, database, debezium, target.pipeline)
+    findings = (*wanted.findings, *_table_findings(config, database))
+    plan = Registration(target.name, config, live, (), findings, login=login)
+    if live is None or not plan.changes:
+        return plan
+
+    is_readdressed = changes.server_of(live) != changes.server_of(config)
+    is_other_server = is_readdressed and not _leads_to(login, config, live, client)
+    live_login = login
+    if is_other_server or live.get("database.dbname") != config.get("database.dbname"):
+        live_login = _find_login(live, client, target.definition)
+    before = _check(live, _read_database(live_login, live), debezium, target.pipeline)
+
+    tables = [table.name for table in database.tables.tables] if database.tables else None
+    return replace(
+        plan,
+        findings=(*findings, *_added_tables(live, config, database.tables)),
+        login=live_login,
+        objections=registration.objections(
+            before, wanted, tables, is_other_server=is_other_server, has_run=_has_run(target)
+        ),
+        undo_needs_consent=bool(
+            registration.objections(wanted, before, tables, is_other_server=is_other_server)
+        ),
+    )
+
+
+def review_without_connect(
+    name: str, config: Mapping[str, str], definition: Definition | None = None
+) -> Registration:
+    """Check a configuration by itself, and against its database if the operator has a login for that."""
+    database = _read_database(_find_login(config, None, definition), config)
+    findings = _check(config, database, None, None).findings
+    return Registration(name, config, None, (), (*findings, *_table_findings(config, database)))
+
+
+def _check(
+    config: Mapping[str, str], database: _Database, debezium: Version | None, pipeline: Definition | None
+) -> CheckedConfig:
+    view = View(config)
+    if not view.reads_postgres:
+        return CheckedConfig(config, tuple(value_rules.literal_secrets(view)))
+
+    own_format = pipeline is None or not pipeline.ownership.all_ours
+    findings = checks.check(
+        config, debezium=debezium, postgres_major=database.major, table=database.outbox, own_format=own_format
+    )
+    return CheckedConfig(config, tuple(findings))
+
+
+def _has_run(target: Target) -> bool:
+    """Return False only for a connector that has failed before it stored an offset or wrote a record."""
+    if not target.status().failed or target.client.used_topics(target.name):
+        return True
+    try:
+        return target.client.offsets(target.name) is not None
+    except NotOffered:
+        return True
+    except OutboxError:
+        return False  # what has failed the task, such as a wrong login for Kafka, fails this request too
+
+
+def _find_login(
+    config: Mapping[str, str], client: ConnectClient | None, definition: Definition | None
+) -> Secret | None:
+    """Return a login that is shown to lead to the connector's database, or None."""
+    view = View({"database.port": "5432", **config})
+    if not view.reads_postgres or not view.get("database.dbname"):
+        return None
+
+    connect_host = urlsplit(client.url).hostname if client else None
+    candidates = logins.candidates(view, os.environ, connect_host or "", one_server=True)
+    if client is None:  # checking a file alone must not contact a server that only the file names
+        candidates = [login for login in candidates if not login.is_connectors_own]
+    if definition is not None and definition.has_kafka:
+        server = definition.postgres.connector
+        if changes.server_of(config) == f"{server.host}:{server.port}":
+            return definition.postgres.admin
+        candidates.append(Login(definition.postgres.admin, LoginSource.ENVIRONMENT))
+
+    for login in candidates:
+        if login.source is LoginSource.FOR_SERVER or _leads_to(login.conninfo, config, config, client):
+            return login.conninfo
+    return None
+
+
+def _leads_to(
+    login: Secret | None, config: Mapping[str, str], address: Mapping[str, str], client: ConnectClient | None
+) -> bool:
+    """Return whether `login` reaches the server that `config` would reach at the host of `address`."""
+    if login is None:
+        return False
+
+    host, _, port = changes.server_of(address).rpartition(":")
+    addressed = {**config, "database.hostname": host, "database.port": port}
+    with suppress(OutboxError, psycopg.Error), _open_session(login, config) as conn:
+        if source_server.has_address(conn, View(addressed), client.url if client else "http://localhost"):
+            return True
+        # A name such as postgres:5432 means something only to the worker, so watch the worker log in.
+        return client is not None and identity.probe_config(conn, client, addressed) is LoginPlace.HERE
+    return False
+
+
+def _open_session(login: Secret, config: Mapping[str, str]) -> Connection:
+    database = View(config).get("database.dbname")
+    return postgres.admin_session(login, database, answer_seconds=time_limits.POSTGRES_FIRST_ANSWER)
+
+
+def _read_database(login: Secret | None, config: Mapping[str, str]) -> _Database:
+    if login is not None:
+        with suppress(OutboxError, psycopg.Error), _open_session(login, config) as conn:
+            outbox = captured_table.read(conn, config) if View(config).routers else None
+            return _Database(login, postgres.server_major(conn), outbox, captured_tables.read(conn, config))
+    return _Database()
+
+
+def _table_findings(config: Mapping[str, str], database: _Database) -> Iterator[Finding]:
+    """Yield the tables whose changes would not arrive, and a note about what could not be checked."""
+    view = View(config)
+    if not view.reads_postgres:
+        yield _note(
+            "not_checked", "its other properties were not checked: it is not Debezium's for PostgreSQL"
+        )
+        return
+
+    if database.login is None or database.tables is None:
+        what = "the Event Router's columns" if view.routers else "its tables"
+        cause = f"{what} and its publication were not checked, because its database was not reached"
+        yield _note("not_checked", cause, logins.remedy(view) if view.get("database.dbname") else "")
+        return
+
+    if view.routers and not (database.outbox and router_of(view, database.outbox.name)):
+        cause = "the Event Router's columns were not checked, because no table is known to reach it unchanged"
+        yield _note("not_checked", cause)
+
+    commands = CommandTarget.of_login(database.login, view.get("database.dbname"), is_foreign=True)
+    for skipped in captured_table.skipped(database.tables):
+        finding = skipped.finding
+        if not (_publishes_by_itself(view) and finding.code in ("not_published", "nothing_captured")):
+            yield replace(finding, next_step=commands.address(finding.next_step))
+
+
+def _publishes_by_itself(view: View) -> bool:
+    return view.get("publication.autocreate.mode") == "filtered"
+
+
+def _added_tables(
+    live: Mapping[str, str], wanted: Mapping[str, str], database: CapturedTables | None
+) -> Iterator[Finding]:
+    """Yield notes about the tables that an update adds: whether they are published, and their old rows."""
+    view = View(wanted)
+    if not (view.reads_postgres and understands_filters(live) and understands_filters(wanted)):
+        return
+
+    by_state: dict[str, list[str]] = {}
+    for name, state in _publication_states(view, database).items():
+        is_heartbeat = name.startswith(ADVISED_HEARTBEAT) or name.endswith(HEARTBEAT_SUFFIX)
+        has_data = not is_heartbeat and name != view.get("signal.data.collection")
+        if has_data and not passes_filters(live, name):
+            by_state.setdefault(state, []).append(name)
+
+    for state, names in by_state.items():
+        yield _note(
+            "table_added", f"the update adds {some_of(names)}: {state}", _snapshot_advice(view, names)
+        )
+
+
+def _publication_states(view: View, database: CapturedTables | None) -> dict[str, str]:
+    """Say for each table that the connector asks for whether PostgreSQL sends its changes."""
+    if database is None:
+        entries = [entry.replace("\\.", ".") for entry in view.names("table.include.list")]
+        return dict.fromkeys(entries, "whether the publication has it was not checked")
+
+    states = {}
+    for table in database.tables:
+        if not table.holds_rows or not database.is_wanted(table):
+            continue
+
+        if database.publication is None:
+            state = "the slot's plug-in needs no publication"
+        elif table.published:
+            state = f"publication {database.publication} has it"
+        elif _publishes_by_itself(view):
+            state = f"Debezium adds it to publication {database.publication}, if its role owns both"
+            if not table.has_identity:
+                state += "; without a replica identity, every UPDATE and DELETE on it then fails"
+        else:
+            state = f"publication {database.publication} does not have it"
+        states[table.root if database.via_root else table.name] = state
+    return states
+
+
+def _snapshot_advice(view: View, tables: Sequence[str]) -> str:
+    if view.get("snapshot.mode") == "always":
+        return "its existing rows arrive with the snapshot that snapshot.mode=always takes"
+
+    how = "set signal.data.collection to a signal table and insert an execute-snapshot signal"
+    if signal_table := view.get("signal.data.collection"):
+        how = f"insert an execute-snapshot signal for {some_of(list(tables))} into {signal_table}"
+    return (
+        f"its existing rows need a snapshot: {how}, or send all tables again with connectors stop, "
+        f"offsets reset and resume ({GUIDE})"
+    )
+
+
+def _note(code: str, cause: str, advice: str = "") -> Finding:
+    return Finding(code, Severity.OK, cause, NextStep(advice))

@@ -1,0 +1,77 @@
+"""`connectors register --file`: what it says before the first event, and which option answers which risk."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox, tables_connector
+from fixtures.stack import Stack
+from outbox_connectors.errors import ExitCode
+
+REGISTER = ("connectors", "register", "--wait", "0")
+
+
+def save(name: str, config: dict[str, str]) -> tuple[str, str]:
+    Path(f"{name}.json").write_text(json.dumps({"name": name, "config": config}), "utf-8")
+    return "--file", f"{name}.json"
+
+
+def test_no_connector_is_changed_unless_all_can_be(existing: ExistingOutbox) -> None:
+    names, config = [existing.name + "a", existing.name + "b"], existing.config(tables_connector())
+    files = (*save(names[0], config), *save(names[1], config))
+    assert "share its slot" in existing.run(*REGISTER, *files, exits=ExitCode.REFUSED).err
+
+    save(names[1], config | {"slot.name": "Not-A-Slot"})
+    assert f"{names[0]}: not created" in existing.run(*REGISTER, *files, exits=ExitCode.FAILED).out
+    assert not set(names) & set(existing.client.names())
+
+    save(names[1], config | {"slot.name": names[1], "topic.prefix": names[1]})
+    lines = existing.run(*REGISTER, "--file", ".", "--dry-run").out.splitlines()
+    assert lines[-2:] == [f"{name}: would be created" for name in names]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("option", "column"), [("table.field.event.key", "aggregate_id"), ("table.field.event.timestamp", "type")]
+)
+def test_every_command_names_the_column(existing: ExistingOutbox, option: str, column: str) -> None:
+    properties = {"table.include.list": "public.outboxevent", f"transforms.outbox.{option}": column}
+    file, named = save(existing.name, existing.config(properties)), f"column {column} ({option})"
+    existing.sql(DEBEZIUM_DEFAULT.create)
+    assert named in existing.run("connectors", "validate", *file, exits=ExitCode.CRITICAL).err
+    assert named in existing.run(*REGISTER, *file, exits=ExitCode.REFUSED).err
+
+    existing.start_tables("SELECT", properties)
+    for command in ("status", "doctor"):
+        answer = existing.run("--json", "--connector", existing.name, command, exits=ExitCode.CRITICAL)
+        assert named in answer.out
+
+    # The correction needs no option, and nothing is remembered as lost.
+    save(existing.name, existing.config({"table.include.list": "public.outboxevent"}))
+    existing.run(*REGISTER, *file)
+    existing.write(1)
+    existing.await_delivery()
+    status = existing.run("--json", "--connector", existing.name, "status", exits=None)
+    assert status.document()["severity"] != "critical"
+
+
+@pytest.mark.slow
+def test_each_risk_has_its_own_option(
+    existing: ExistingOutbox, postgres_server: Callable[[int], Stack]
+) -> None:
+    properties = tables_connector(**{"slot.drop.on.stop": "true"})  # so that every restart loses rows
+    existing.start_tables("CREATE TABLE orders (id int PRIMARY KEY)", properties)
+    other = postgres_server(17).environ
+    elsewhere = {"database.port": other["PGPORT"], "database.password": other["PGPASSWORD"]}
+    config = existing.config({**properties, **elsewhere, "database.dbname": "postgres"})
+    update = (*REGISTER, *save(existing.name, config), "--dry-run")
+
+    refusal = existing.run(*update, "--force", exits=ExitCode.REFUSED).err.splitlines()[-1]
+    assert "not shown to be the same server" in refusal
+    assert "--accept-change" in refusal
+    assert "--force" in existing.run(*update, "--accept-change", exits=ExitCode.REFUSED).err
+    existing.run(*update, "--accept-change", "--force")
