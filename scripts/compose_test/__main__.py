@@ -77,6 +77,7 @@ def run_checks(project: Project, log: Log) -> None:
     project.up(demo=False)
     log(checks.events_survive_restart(project, before))
     log(checks.sent_events_arrive(project, 1))
+    log(checks.example_connectors_deliver(project))
 
 
 def print_diagnostics(project: Project) -> None:

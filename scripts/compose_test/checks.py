@@ -99,6 +99,23 @@ def sent_events_arrive(project: Project, count: int) -> str:
     return f"{count} events sent, all arrived in Kafka"
 
 
+def example_connectors_deliver(project: Project) -> str:
+    """Run the commands of connectors/README.md, and check that each example writes to its topic."""
+    for line in (ROOT / "connectors/README.md").read_text("utf-8").splitlines():
+        if line.startswith("docker compose "):
+            command, _, file = line.removeprefix("docker compose ").partition(" < ")
+            project.compose(*shlex.split(command), stdin=(ROOT / file).read_text("utf-8"))
+
+    def has_written(name: str, topic: str) -> bool:
+        url = f"http://127.0.0.1:{project.ports['OUTBOX_CONNECT_PORT']}/connectors/{name}/topics"
+        with urllib.request.urlopen(url, timeout=10) as answer:
+            return topic in json.load(answer)[name]["topics"]
+
+    for name, topic in (("inventory", "inventory.public.inventory"), ("shipping", "shipping.event.parcel")):
+        require(until(partial(has_written, name, topic), WAIT_SECONDS), f"nothing has arrived in {topic}")
+    return "both example connectors are registered and deliver"
+
+
 def events_in_kafka(project: Project) -> set[str]:
     """Read from Kafka the ids of all events that this test sent."""
     text = project.compose(

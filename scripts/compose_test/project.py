@@ -56,14 +56,22 @@ class Project:
         ports = {variable: str(port) for variable, port in self.ports.items()}
         self._environ: Mapping[str, str] = {**os.environ, **given, **ports}
 
-    def compose(self, *words: str, seconds: float = 120, check: bool = True, demo: bool = True) -> str:
+    def compose(
+        self, *words: str, seconds: float = 120, check: bool = True, demo: bool = True, stdin: str = ""
+    ) -> str:
         """Run one `docker compose` command and return its stdout. Raises CheckFailed."""
         # With only a project name, `down` would ignore the file and its profiles, unlike a user's command.
         command = ["docker", "compose", "--file", "compose.yaml", "--project-name", self.name]
         command += [*(["--profile", DEMO] if demo else []), *words]
         try:
             done = subprocess.run(
-                command, cwd=ROOT, env=self._environ, capture_output=True, text=True, timeout=seconds
+                command,
+                cwd=ROOT,
+                env=self._environ,
+                input=stdin,
+                capture_output=True,
+                text=True,
+                timeout=seconds,
             )
         except subprocess.TimeoutExpired:
             raise CheckFailed(f"docker compose {' '.join(words)}: timed out after {seconds:.0f} s") from None

@@ -119,10 +119,12 @@ class Instance:
         """Fill a template of connectors/runtime into the stack's own configuration folder.
 
         For a secured stack, NAME-secured.SUFFIX is appended to the template NAME.SUFFIX. For a stack of
-        tests, NAME-tests.SUFFIX is appended if it exists, and on request NAME-retention.SUFFIX.
+        tests, NAME-tests.SUFFIX is appended if it exists, and on request NAME-retention.SUFFIX and
+        NAME-defaults.SUFFIX.
         """
         variants = {".": True, "-secured.": self.secured, "-tests.": tuning.is_for_tests()}
         variants["-retention."] = tuning.has_quick_retention()
+        variants["-defaults."] = tuning.has_connect_defaults()
         parts = [self.layout.runtime / template.replace(".", end) for end, used in variants.items() if used]
         text = Template("\n".join(part.read_text() for part in parts if part.exists()))
         path = self.config(target)

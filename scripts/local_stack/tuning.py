@@ -18,6 +18,7 @@ from local_stack.releases import USUAL_DEBEZIUM
 
 VARIABLE = "OUTBOX_STACK_FOR_TESTS"
 QUICK_RETENTION = "OUTBOX_STACK_QUICK_RETENTION"  # not for all tests: some write records with old timestamps
+CONNECT_DEFAULTS = "OUTBOX_STACK_CONNECT_DEFAULTS"
 # The JVM's optimizing compiler pays off only for servers that run longer.
 JAVA_FLAGS = (
     "-XX:TieredStopAtLevel=1",
@@ -38,6 +39,11 @@ def is_for_tests() -> bool:
 def has_quick_retention() -> bool:
     """Return whether a broker that is started now removes expired segments at once."""
     return bool(os.environ.get(QUICK_RETENTION))
+
+
+def has_connect_defaults() -> bool:
+    """Return whether a worker that is started now has Kafka Connect's default intervals."""
+    return bool(os.environ.get(CONNECT_DEFAULTS))
 
 
 def initdb_options(major: int, debezium: str) -> list[str]:

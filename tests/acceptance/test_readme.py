@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import psycopg
 import pytest
 
-from fixtures.provision import PROGRAM, run_outboxctl
-from fixtures.stack import running_stack
 from support import pages
-from support.kafka_admin import administrator
 from support.pages import ROOT
 from support.run_length import LONG
-from support.waiting import PATIENCE_SECONDS, until
+from support.waiting import PATIENCE_SECONDS
 
 STACK = "test-readme"
 STOPS_THE_STACK = "scripts/stack down"  # the fixture does that, after the last page
@@ -79,30 +74,6 @@ def test_commands_run_as_written(shell_environment: dict[str, str], tmp_path: Pa
         check=False,
     )
     assert run.returncode == 0, f"{run.stdout[-1500:]}\n{run.stderr[-3000:]}"
-
-
-@pytest.mark.postgres
-@pytest.mark.kafka
-@pytest.mark.connect
-@pytest.mark.usefixtures("shell_environment")
-def test_the_example_connector_captures_its_table(tmp_path: Path) -> None:
-    stack, file = running_stack(STACK), tmp_path / "inventory.json"
-    (example,) = map(json.loads, pages.code("how-to/provision", "json"))
-    example["config"]["database.hostname"] = stack.environ["OUTBOX_CDC_HOST"]
-    example["config"]["database.port"] = stack.environ["OUTBOX_CDC_PORT"]
-    file.write_text(json.dumps(example), "utf-8")
-    apply = [str(PROGRAM), "-f", str(ROOT / "connectors/outbox.yaml"), "apply"]  # as the quick start does
-    subprocess.run(apply, env={**os.environ, **stack.environ}, check=True, capture_output=True)
-    with psycopg.connect(stack.conninfo("shop"), autocommit=True) as conn:
-        conn.execute("CREATE TABLE inventory AS SELECT 1 AS id")
-        conn.execute("CREATE PUBLICATION inventory FOR TABLE inventory")
-        conn.execute("GRANT SELECT ON inventory TO shop_cdc")
-    registered = run_outboxctl(
-        ["connectors", "--url", stack.connect_url, "register", "--file", str(file)], ()
-    )
-    assert registered.code == 0, registered
-    admin = administrator({"bootstrap.servers": stack.kafka})
-    until(lambda: "inventory.public.inventory" in admin.list_topics().topics, "the table's topic")
 
 
 def test_the_case_is_made_in_a_screen_and_a_half() -> None:

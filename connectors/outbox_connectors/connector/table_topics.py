@@ -107,7 +107,7 @@ def _may_drop(view: View, kinds: Mapping[str, str]) -> bool:
         return True
     if any(key.startswith(("transforms", "skip", "publication.")) for key in view.references):
         return True
-    return not set(kinds.values()) <= {*_RESHAPING, *_ROUTERS, ROUTER}
+    return not set(kinds.values()) <= {*_RESHAPING, *TOPIC_ROUTERS, ROUTER}
 
 
 def _heartbeat_topic(view: View, routes: tuple[tuple[str, str], ...]) -> str:

@@ -1,0 +1,82 @@
+"""Connector files as people have them, and options that are given twice."""
+
+from __future__ import annotations
+
+import json
+from io import StringIO
+from pathlib import Path
+
+import pytest
+
+from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.service.signals import Interruption
+from outbox_pipeline import cli
+from outbox_pipeline.connect.connector_files import ConnectorFile, read_all
+from support import pages
+
+CONFIG = {"connector.class": "c", "table.include.list": r"public\.a,public.b"}
+JSON = json.dumps({"name": "shop", "config": CONFIG})
+PROPERTIES = "# a comment\nname=shop\nconnector.class : c\ntable.include.list=public\\\\.a,\\\n  public.b\n"
+RESOURCE = f"kind: KafkaConnector\nmetadata: {{name: shop}}\nspec: {{config: {json.dumps(CONFIG)}}}\n"
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("text", [JSON, "\ufeff" + JSON, PROPERTIES, RESOURCE])
+def test_the_content_decides_the_format(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("shop.conf").write_text(text, "utf-8")
+    monkeypatch.setattr("sys.stdin", StringIO(text))
+
+    assert read_all([Path("shop.conf"), Path("-")], None, print) == [
+        ConnectorFile("shop.conf", "shop", CONFIG),
+        ConnectorFile("standard input", "shop", CONFIG),
+    ]
+
+
+def test_a_folder_names_what_it_skips_and_keeps_what_is_broken() -> None:
+    files = {
+        "a.yaml": JSON,
+        "a.json.bak": JSON,
+        "b.json": "{",
+        "c.json": json.dumps(CONFIG),
+        "d.properties": "x=y",
+    }
+    for name, text in files.items():
+        Path(name).write_text(text, "utf-8")
+    warnings: list[str] = []
+
+    sound, broken, nameless = read_all([Path()], None, warnings.append)
+    assert sound == ConnectorFile("a.yaml", "shop", CONFIG)
+    assert "b.json:1: is not JSON" in str(broken)
+    assert "the argument NAME" in str(nameless)
+    assert warnings[0].endswith(": a.json.bak, d.properties")
+
+
+@pytest.mark.parametrize("port", ['"${PORT}"', "${PORT}", '"${PORT:-5432}"'])
+def test_only_the_users_variables_are_to_be_expanded(port: str) -> None:
+    config = CONFIG | {"name": "${APP}", "a": "${routedByValue}", "b": "${env:SECRET}", "database.port": "?"}
+    Path("c.json").write_text(json.dumps(config).replace('"?"', port), "utf-8")
+
+    (error,) = read_all([Path("c.json")], None, print)
+    assert str(error).endswith("envsubst '${APP} ${PORT}' < c.json")
+
+
+def test_the_examples_have_no_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    folder = pages.ROOT / "connectors/examples"
+    assert cli.run(["--json", "connectors", "validate", "--file", str(folder)], Interruption()) == ExitCode.OK
+    assert [entry["connector"] for entry in json.loads(capsys.readouterr().out)] == ["shipping", "inventory"]
+    assert pages.code("how-to/register-connectors", "json") == [
+        (folder / "inventory.json").read_text("utf-8")
+    ]
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["--slot a --slot b status", "dead-letters discard --yes --key a --key=b", "adopt --file a --file b"],
+)
+def test_no_value_of_a_repeated_option_is_dropped(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.run(line.split(), Interruption()) == ExitCode.USAGE
+    assert "takes one value here" in capsys.readouterr().err
