@@ -117,7 +117,7 @@ def test_no_page_for_users_needs_a_clone() -> None:
         ("README.md", ["CDC", "Outbox Event Router", "slot lag", "max_slot_wal_keep_size"]),
         ("docs/how-to/consume-in-your-own-loop.md", ["idempotent", "deduplicate"]),
         ("docs/how-to/handle-failures.md", ["backoff", "DLQ"]),
-        ("docs/how-to/provision.md", ["Register a connector"]),
+        ("docs/how-to/register-connectors.md", ["Register and update connectors"]),
     ],
 )
 def test_pages_have_the_terms_that_readers_search_for(page: str, terms: list[str]) -> None:

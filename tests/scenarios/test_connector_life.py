@@ -174,7 +174,7 @@ def add_a_table(life: Life) -> None:
 
 
 def deploy_again(life: Life) -> None:
-    assert "nothing to change" in run_shell(f"mkdir connectors; cp inventory.json connectors\n{FROM_CI}")
+    assert "nothing to change" in run_shell(f"mkdir debezium; cp inventory.json debezium\n{FROM_CI}")
 
     variables = {
         "name": "inventory",

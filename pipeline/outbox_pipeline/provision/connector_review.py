@@ -144,8 +144,10 @@ def _find_login(
     if definition is not None and definition.has_kafka:
         server = definition.postgres.connector
         if changes.server_of(config) == f"{server.host}:{server.port}":
-            return definition.postgres.admin
-        candidates.append(Login(definition.postgres.admin, LoginSource.ENVIRONMENT))
+            with suppress(OutboxError), _open_session(definition.postgres.admin, config):
+                return definition.postgres.admin
+        else:
+            candidates.append(Login(definition.postgres.admin, LoginSource.ENVIRONMENT))
 
     for login in candidates:
         if login.source is LoginSource.FOR_SERVER or _leads_to(login.conninfo, config, config, client):
