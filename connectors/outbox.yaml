@@ -34,6 +34,7 @@ outbox:
   writers: [shop_app]         # roles that get INSERT
   payload: jsonb              # or bytea, for Avro, Protobuf and other binary payloads
   partition: none             # or daily: old rows are then removed with DROP TABLE, not DELETE
+  rows: kept                  # or deleted, if your application deletes rows: a loss can then go unnoticed
   retention: 7 days           # longer than the longest outage you want to recover from
 
 kafka:

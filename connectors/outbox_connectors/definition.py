@@ -54,6 +54,13 @@ class Partitioning(StrEnum):
     DAILY = "daily"
 
 
+class RowPolicy(StrEnum):
+    """Whether the application may delete rows of the outbox."""
+
+    KEPT = "kept"
+    DELETED = "deleted"
+
+
 class Encoding(StrEnum):
     """How Kafka Connect's converter writes the key or the value of a record."""
 
@@ -260,6 +267,10 @@ class Outbox:
         "Type of the payload column: jsonb or bytea. For an existing json or text column write jsonb.")
     partition: Partitioning = key(types.one_of(Partitioning), "none",
         "Partitioning of the table: none or daily. With daily, `outboxctl prune` drops old partitions.")
+    rows: RowPolicy = key(types.one_of(RowPolicy), "kept",
+        "With kept, a trigger refuses any DELETE but those of outboxctl, so that a lost event can be found. "
+        "Write deleted if your application deletes rows; the best verdict is then unverified. With "
+        "outbox.columns or connect.adopted, the default is deleted.")
     retention: timedelta = key(types.SOME_TIME, "7 days",
         "How long rows are kept. Choose a time longer than the longest outage that you want to recover from "
         "and shorter than the topics' retention.ms.")

@@ -230,8 +230,8 @@ def add(
     own does not make a retry safe: the table need not reject a second one.
 
     With `keep=False`, the row is inserted and then deleted in the same transaction. Debezium still
-    reads the event from the WAL. The option is ignored if the outbox is set up for the relay, this
-    project's own publisher, which reads the table instead of the WAL.
+    reads the event from the WAL. This needs `outbox.rows: deleted` in the definition; otherwise PostgreSQL
+    refuses the DELETE. The option is ignored if the outbox is set up for the relay, which reads the table.
 
     `table` is the name of the outbox table. If the table has custom columns, pass an OutboxTable. If
     the table generates its own ids, the returned id is not the id of the row.

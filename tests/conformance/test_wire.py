@@ -28,6 +28,7 @@ from outbox_connectors.definition import Kafka
 from outbox_connectors.event import jsonb_text
 from outbox_connectors.record import HEADERS, Row, partition_of, row_record
 from outbox_pipeline import outbox
+from outbox_pipeline.servers.postgres import delete_trigger
 from support.waiting import until
 
 pytestmark = pytest.mark.core
@@ -126,7 +127,7 @@ def compare(debezium: Sequence[Arrived], relayed: Sequence[Arrived]) -> None:
 
 def add_without_keeping(conn: psycopg.Connection[TupleRow]) -> Row:
     """Write an event whose row never stays; only the log has it."""
-    with conn.transaction():
+    with delete_trigger.allow_deletes(conn):
         event_id = outbox.add(
             conn,
             aggregate_type=AGGREGATE_TYPES[0],

@@ -49,6 +49,8 @@ def write(count: int, *, transient: bool) -> None:
         ((start,),) = conn.execute("SELECT count(*) FROM written")
         for n in range(start, start + count):
             key = f"k{n % 10}" if n else "first"
+            if transient:
+                conn.execute("SET LOCAL outbox.allow_delete = on")
             made = outbox.add(
                 conn,
                 aggregate_type="order",

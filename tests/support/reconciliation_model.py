@@ -27,6 +27,7 @@ from outbox_pipeline.reconciliation.records import (
 )
 from outbox_pipeline.reconciliation.rows import RowGroup, Rows, ServerState
 from outbox_pipeline.servers.kafka.offset_reader import Partition
+from outbox_pipeline.servers.postgres.delete_trigger import DeleteTrigger
 
 DEFINITION: Final = loads(
     """
@@ -40,6 +41,9 @@ DEFINITION: Final = loads(
 TOPIC: Final = "orders"
 PARTITIONS: Final = 2
 RETENTION: Final = 1_000_000.0
+ORIGINAL_TRIGGER: Final = DeleteTrigger(
+    enabled=True, unaltered=True, created_with_table=True, version="0", table_version="0"
+)
 
 
 @dataclass(eq=False, slots=True)
@@ -52,6 +56,7 @@ class Event:
     reached_kafka: bool = False
     harmed: bool = False  # it was skipped, or its record was lost otherwise than by retention
     written_off: bool = False
+    deleted: bool = False  # by the application
 
     @property
     def partition(self) -> int:
@@ -82,6 +87,7 @@ class Servers:
     confirmed: int = 0
     by_size: bool = False  # whether retention.bytes is set
     topic_id: int = 1
+    trigger: DeleteTrigger = ORIGINAL_TRIGGER
     logs: list[Log] = field(default_factory=lambda: [Log() for _ in range(PARTITIONS)])
 
     def publish(self, event: Event) -> None:
@@ -116,9 +122,8 @@ class ModelRows(Rows):
             writable=[],
             leaves=[1],
             ids_indexed=True,
-            deleted=0,
             inserted=0 if servers.partitioned else servers.inserted,
-            live=len(servers.rows),
+            trigger=servers.trigger,
             sequence="positions",
             cached_sequence=None,
             always=True,

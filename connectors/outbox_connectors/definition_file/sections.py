@@ -23,6 +23,7 @@ from outbox_connectors.definition import (
     Postgres,
     RabbitMQ,
     RecordFormat,
+    RowPolicy,
     TopicSpec,
     WatchSection,
 )
@@ -63,7 +64,7 @@ def definition_of(tree: Members, source: str) -> Definition:
         pipeline=pipeline,
         source=source,
         postgres=postgres.read(Postgres, database=_database(postgres), login=login),
-        captured=_outbox(root.section("outbox")),
+        captured=_outbox(root.section("outbox"), adopted),
         destination=other or _kafka(root.section("kafka"), adopted or root.section("outbox").has("columns")),
         connect=_connect(connect),
         watch=_watch(root.section("watch")),
@@ -175,10 +176,15 @@ def _login(postgres: Section, adopted: bool) -> ConnectorLogin:
     return section.read(ConnectorLogin, password=password)
 
 
-def _outbox(section: Section) -> Outbox:
+def _outbox(section: Section, adopted: bool) -> Outbox:
     outbox = section.read(Outbox)
     if outbox.columns == OutboxColumns():
         outbox = replace(outbox, columns=None)
+
+    # The writers of somebody else's table may delete rows, and the trigger would fail their transactions.
+    if not section.has("rows") and (adopted or outbox.columns is not None):
+        outbox = replace(outbox, rows=RowPolicy.DELETED)
+
     names = outbox.header_columns
     if names and outbox.columns is not None:
         problem = "is for the table that apply creates"

@@ -8,18 +8,18 @@ of `outboxctl apply`. `outbox_consumers.inbox_script` does the same for an inbox
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from psycopg import sql
 
-from outbox_connectors.definition import Definition, Outbox
+from outbox_connectors.definition import Definition, Outbox, RowPolicy
 from outbox_connectors.shared.clients.migration_script import name_literal, script, when, when_missing
 from outbox_consumers import sql as inbox_statements
 from outbox_consumers.migration import inbox_steps
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import dotted_types, header_columns, indexes, tables
 from outbox_pipeline.servers.plan import text_of
-from outbox_pipeline.servers.postgres import auxiliary_tables
+from outbox_pipeline.servers.postgres import auxiliary_tables, delete_trigger
 
 
 def outbox_script(definition: Definition) -> str:
@@ -33,6 +33,7 @@ def outbox_script(definition: Definition) -> str:
         created = (*tables.ddl(outbox, None), *dotted_types.first_check(definition), *indexed)
         parts.append(when_missing(table, text_of(created)))
         parts += _header_column_upgrades(outbox)
+    parts += _delete_trigger_changes(outbox)
     for suffix in auxiliary_tables.CREATED:
         name = tables.identifier(auxiliary_tables.name(outbox.table, suffix))
         parts.append(when_missing(name, text_of(auxiliary_tables.ddl(outbox.table, suffix))))
@@ -63,12 +64,27 @@ def inbox_names(table: str) -> re.Pattern[str]:
 
 
 def _header_column_upgrades(outbox: Outbox) -> Iterator[str]:
-    template = statements.get("migration_of_header_column")
     table = name_literal(tables.identifier(outbox.table))
     for column in (*header_columns.STANDARD, *header_columns.declared(outbox)):
         if column in header_columns.STANDARD:
             upgrade = [header_columns.set_default(outbox.table, column)]
         else:
             upgrade = header_columns.add(outbox.table, column)
-        block = template.format(name=table, column=sql.quote(column.name), statements=text_of(upgrade))
-        yield f"{block.strip()};"
+        with_default = f"attrelid = to_regclass({table}) AND attname = {sql.quote(column.name)} AND atthasdef"
+        yield _change_when(f"NOT EXISTS (SELECT FROM pg_attribute WHERE {with_default})", upgrade)
+
+
+def _delete_trigger_changes(outbox: Outbox) -> Iterator[str]:
+    table = f"to_regclass({name_literal(tables.identifier(outbox.table))})"
+    trigger = f"SELECT FROM pg_trigger WHERE tgrelid = {table} AND tgname = '{delete_trigger.NAME}'"
+    enabled = f"EXISTS ({trigger} AND tgenabled IN ('O', 'A'))"
+    if outbox.rows is RowPolicy.KEPT:
+        yield _change_when(f"NOT EXISTS ({trigger})", delete_trigger.ddl(outbox.table))
+        yield _change_when(f"NOT {enabled}", [delete_trigger.statement("enable_row_trigger", outbox.table)])
+    else:
+        yield _change_when(enabled, [delete_trigger.statement("delete_trigger_disable", outbox.table)])
+
+
+def _change_when(condition: str, changes: Sequence[sql.Composed]) -> str:
+    block = statements.get("migration_of_live_table").format(condition=condition, statements=text_of(changes))
+    return f"{block.strip()};"

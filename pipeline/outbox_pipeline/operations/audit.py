@@ -25,7 +25,7 @@ from outbox_pipeline.operations import delivery, spool
 from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, temporary_spool
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.provision.tables import identifier
-from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, compare
+from outbox_pipeline.reconciliation import Comparison, Outcome, ReasonCode, Reconciler, compare
 from outbox_pipeline.reconciliation.records import RecordIds
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.servers import Connection
@@ -44,7 +44,10 @@ _LIMITS = (
     "the audit does not read {title}'s {holder}s: an event counts as delivered once {title} has confirmed "
     "and routed it, and duplicates are not detected; rows that the relay has deleted are not counted"
 )
-_SOME_UNKEPT = "some rows are deleted early (keep=False), and lost events without a row cannot be found"
+_NOT_KEPT = (
+    "rows could be deleted at that time (outbox.rows), and a lost event without a row cannot be found; to "
+    "accept that, run outboxctl write-off"
+)
 _ARCHIVE = "run outboxctl relay --init --archive, then the relay with --mode archive"
 
 
@@ -155,9 +158,7 @@ def audit(
             other_topics=records.topics,
             lock_holder=holder,
         ) as comparison:
-            report, unavailable = _report(comparison), comparison.status.unavailable
-            if checked and complete and not unavailable and records.show_unkept_rows(comparison):
-                unavailable = _SOME_UNKEPT
+            report = _report(comparison)
         with suppress(*_MAY_NOT_WRITE):
             _remember(pipeline, comparison, report, complete=complete)
         records.count(report)
@@ -165,22 +166,27 @@ def audit(
             if shape.id_kind is IdKind.NUMBER and comparison.earliest is not None:
                 inbox = replace(inbox, since=comparison.earliest - INBOX_SKEW_SECONDS)
             _await_applied(conn, shape, report, inbox, expected, settle_seconds)
-    report.why_open = _why_gaps_stay_open(report, unavailable, complete=complete)
-    with suppress(*_MAY_NOT_WRITE):
-        if not report.why_open:
-            gap_table.close(conn, definition, (gap for gap in checked if not gap.needs_repair), by)
+
+    report.why_open = _why_gaps_stay_open(report, complete=complete)
+    if not report.why_open:
+        decided = [gap for gap in checked if comparison.status.had_rows_at(gap.seen_at)]
+        with suppress(*_MAY_NOT_WRITE):
+            gap_table.close(conn, definition, (gap for gap in decided if not gap.needs_repair), by)
+        if len(decided) < len(checked):
+            report.why_open = _NOT_KEPT
+
     with suppress(psycopg.errors.InsufficientPrivilege):
         report.dead_letters = dead_letters.count(conn, definition)
     report.gaps = gap_table.open_gaps(conn, definition)
     return report
 
 
-def _why_gaps_stay_open(report: AuditReport, unavailable: str, *, complete: bool) -> str:
+def _why_gaps_stay_open(report: AuditReport, *, complete: bool) -> str:
     if report.missing:  # unknown events are named, and have a warning of their own
         return "not every event was found"
     if not complete:
         return "only a part of the rows was compared"
-    return f"{unavailable}; to accept the loss, run outboxctl write-off" if unavailable else ""
+    return ""
 
 
 def _report(found: Comparison) -> AuditReport:
@@ -201,7 +207,7 @@ def _report(found: Comparison) -> AuditReport:
 
 
 def _remember(pipeline: Pipeline, found: Comparison, report: AuditReport, *, complete: bool) -> None:
-    """Correct the checkpoint, and add its missing events without a row to the report of a complete audit.
+    """Correct the checkpoint, and add its events without a row to the report of a complete audit.
 
     What the checkpoint cannot hold becomes a gap.
     """
@@ -209,6 +215,12 @@ def _remember(pipeline: Pipeline, found: Comparison, report: AuditReport, *, com
     with Reconciler(definition, lock_holder=conn.info.backend_pid) as reconciler:
         remembered = found.update_checkpoint(reconciler)
         rowless = reconciler.count_without_row(reconciler.losses(Outcome.MISSING)) if complete else 0
+        unknown = reconciler.losses(Outcome.UNKNOWN) if complete else []
+
+    for group in unknown:
+        if group.reason is ReasonCode.TOPIC_DELETED_WITHOUT_ROWS:
+            report.unknown += group.unlisted
+            report.reasons += (f"{group.unlisted:,} unknown: {group.counted().why}",)
     if rowless:
         report.missing += rowless
         report.reasons += (f"{rowless:,} missing events have no row any more: see outboxctl write-off",)
@@ -239,7 +251,6 @@ class _Records:
         self.kept_since_text = time_text(kept_since).encode()
         self.lookups = [shape.statement("ids_find", table=names.qualified(table)) for table in tables]
         self.rows_kept = live.history or not live.settings  # False: a relay deletes what it has published
-        self.last_without_row: float | None = None  # the time of the newest such record that is not old
         self.topics = frozenset[str]()  # to be read although no row is routed to them
         if not (self.rows_kept or definition.kafka.only_aggregates):
             existing = preflight.existing_topics(administrator(definition.kafka), definition)
@@ -264,9 +275,6 @@ class _Records:
         self.pruned.add(map(packed, old))
         young = [at for at in others if at not in old]
         self.rowless.add(map(packed, young))
-        if young:
-            newest = max(records.times[at] for at in young) / 1000
-            self.last_without_row = max(newest, self.last_without_row or newest)
         if self.expected:
             self.expected.add([(records.messages[at], packed(at)) for at in (*others, *with_row)])
 
@@ -277,9 +285,6 @@ class _Records:
         return date is not None and outbox_shape.occurred_before(
             [date], self.header_names, self.kept_since_text
         )
-
-    def show_unkept_rows(self, comparison: Comparison) -> bool:
-        return comparison.shows_unkept_rows(self.kept_since_ms / 1000, self.last_without_row)
 
     def count(self, report: AuditReport) -> None:
         distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())

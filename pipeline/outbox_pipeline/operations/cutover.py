@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 
 import psycopg
+from psycopg import sql
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.connector.profile import render_for_oldest
@@ -22,17 +23,26 @@ from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.transport import NoConnectApi
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import record_sample
+from outbox_pipeline.operations import delivery, record_sample
 from outbox_pipeline.provision import captured_table, delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.worker_session import highest_position
 from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
 from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
-from outbox_pipeline.servers.postgres import catalog, open_writers, outbox_shape, row_format, slots
+from outbox_pipeline.servers.postgres import (
+    catalog,
+    open_writers,
+    outbox_shape,
+    row_format,
+    slot_events,
+    slots,
+)
+from outbox_pipeline.servers.postgres.positions import PLUGIN
 from outbox_pipeline.servers.state.relay_names import relay_names
 
 POLL_SECONDS = 0.1
+BATCH_ROWS = 5000
 
 
 def await_writers(pipeline: Pipeline, *, new_slot: bool) -> None:
@@ -228,11 +238,11 @@ def why_table_is_not_enough(pipeline: Pipeline) -> str | None:
     captured = captured_table.captured_by(pipeline.conn, render_for_oldest(definition))
     if others := [table for table in captured if table != definition.outbox.table]:
         return f"the connector also captures table {others[0]}"
-    return _why_records_have_no_rows(pipeline)
+    return _why_records_differ(pipeline)
 
 
-def _why_records_have_no_rows(pipeline: Pipeline) -> str | None:
-    """Compare the newest records with the table; an application that deletes its rows at once fails this."""
+def _why_records_differ(pipeline: Pipeline) -> str | None:
+    """Compare the newest records with those that we would make of their rows."""
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     used = filter(topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(pipeline.connector))
     sample = record_sample.newest(
@@ -240,43 +250,41 @@ def _why_records_have_no_rows(pipeline: Pipeline) -> str | None:
     )
     if not sample:
         return "the connector's topics are empty, so its record format cannot be checked against a row"
-    names = relay_names(definition)
-    kept = [names.outbox, names.history] if relay_objects.read(conn, names).history else [names.outbox]
     rows = row_format.read(conn, definition)
-    comparison = record_sample.compare(conn, rows, sample, [names.qualified(table) for table in kept])
-    return comparison.problem or None
+    return record_sample.compare(conn, rows, sample, _read_row_tables(conn, definition)).problem or None
 
 
-def why_rows_are_missing(pipeline: Pipeline) -> str | None:
-    """Return why an idle slot may hold an event that has no row, as with `outbox.add(keep=False)`, or None.
-
-    Decodes the slot without advancing it. That needs the id in the first column, as in the standard table.
-    Any other table is judged by the connector's newest records.
-    """
-    conn, definition = pipeline.conn, pipeline.definition
-    live = tables.read(conn, definition.outbox.table)
-    if live is not None and not _has_id_first(conn, definition):
-        return _why_records_have_no_rows(pipeline)
-    return why_slot_has_more(conn, definition)
-
-
-def _has_id_first(conn: Connection, definition: Definition) -> bool:
-    live = tables.read(conn, definition.outbox.table)
-    return live is not None and definition.ownership.our_table and live.columns[0]["name"] == "id"
+def _read_row_tables(conn: Connection, definition: Definition) -> list[sql.Identifier]:
+    """Return the outbox, and the relay's history if there is one."""
+    names = relay_names(definition)
+    history = [names.history] if relay_objects.read(conn, names).history else []
+    return [names.qualified(table) for table in (names.outbox, *history)]
 
 
 def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
-    """Name an event in the idle slot of a standard table that has no row, or return None."""
-    if not _has_id_first(conn, definition):
+    """Return why an idle slot may hold an event that has no row, as with `outbox.add(keep=False)`, or None.
+
+    Decodes the slot without advancing it.
+    """
+    slot = catalog.read_slot(conn, definition.postgres.slot)
+    if slot is None or tables.read(conn, definition.outbox.table) is None:
         return None
-    table = tables.identifier(definition.outbox.table)
-    query = statements.compose("peek_removed_event", table=table)
-    slot, publication = definition.postgres.slot, definition.postgres.publication
-    values = {"slot": slot, "publication": publication, "table": table.as_string(conn)}
+    if slot.plugin != PLUGIN and not delivery.are_rows_kept(definition):
+        return f"rows may have been deleted, and the events in a slot of {slot.plugin} cannot be listed"
+
     try:
-        row = conn.execute(query, values).fetchone()
+        held = list(slot_events.held_ids(conn, definition))
     except psycopg.errors.ObjectInUse:
         return "the slot is still in use, so its events cannot be compared with the table"
     except psycopg.errors.UndefinedObject:
         return None  # changes from a time without the publication can never be decoded
-    return f"event {row[0]} is in the slot, and its row was deleted" if row else None
+
+    shape = outbox_shape.read(conn, definition.outbox)
+    lookups = [shape.statement("ids_find", table=table) for table in _read_row_tables(conn, definition)]
+    for start in range(0, len(held), BATCH_ROWS):
+        without_row = set(held[start : start + BATCH_ROWS])
+        for query in lookups:
+            without_row -= {event_id for (event_id,) in conn.execute(query, {"ids": list(without_row)})}
+        if without_row:
+            return f"event {min(map(str, without_row))} is in the slot, and its row was deleted"
+    return None

@@ -77,6 +77,12 @@ def catch_up(
         previous = status
 
 
+def are_rows_kept(definition: Definition) -> bool:
+    """Read whether every event that may be undelivered is known to have a row."""
+    with Reconciler(definition, store=False) as reconciler:
+        return reconciler.status().kept_since is not None
+
+
 def reasons(status: ReconciliationStatus) -> tuple[str, ...]:
     """Return a line for each reason that is known for missing and unknown rows."""
     return tuple(

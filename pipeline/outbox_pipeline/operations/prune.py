@@ -29,7 +29,7 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import catalog, outbox_shape, shard_layout
+from outbox_pipeline.servers.postgres import catalog, delete_trigger, outbox_shape, shard_layout
 from outbox_pipeline.servers.postgres.outbox_shape import EVERY_ROW, OutboxShape
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher
@@ -119,10 +119,9 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
         _prune_outbox(run)
     done = run.done
     done.expired = min(done.expired, done.unverified)  # a daily partition is not looked at before its end
-    if done.rows and not dry_run:
+    if done.rows and not dry_run and deletable.rows.state.sequence is not None:
         with Reconciler(definition) as reconciler:
-            by_position = deletable.rows.state.sequence is not None
-            reconciler.note_pruned(done.rows, deletable.numbers if by_position else PositionSet())
+            reconciler.note_pruned(deletable.numbers)
     if done.unverified and not (done.rows or done.partitions or done.stopped):
         raise _nothing_verified(done, f"table {definition.outbox.table}")
     return done
@@ -275,7 +274,8 @@ def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
             _check_snapshots(run)
         if run.done.stopped:
             return
-        rows, size = run.over_old("prune_delete", name, moment, pages, deletable=condition)
+        with delete_trigger.allow_deletes(run.pipeline.conn):
+            rows, size = run.over_old("prune_delete", name, moment, pages, deletable=condition)
         run.done.rows += rows
         if rows < old:  # counted again, since another prune may have deleted the others
             run.done.unverified += run.select(name, moment, pages)[0]

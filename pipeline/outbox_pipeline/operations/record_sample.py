@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Final
 
 from psycopg import sql
@@ -27,7 +27,6 @@ from outbox_pipeline.servers.postgres.row_format import RowFormat
 PER_PARTITION: Final = 5
 MAX_RECORDS: Final = 100
 READ_SECONDS: Final = 10.0
-PRUNED_AFTER: Final = timedelta(hours=1)  # an older record may have lost its row to a cleanup job
 _UNSET: Final = {column.unset.encode() for column in COLUMNS if column.unset is not None}
 
 
@@ -70,14 +69,10 @@ def compare(
     """
     by_id = _rows_of(conn, rows, sample, tables)
     pairs = [(arrived, row) for arrived in sample if (row := by_id.get(arrived.header("id") or ""))]
-    now = datetime.now(UTC)
-    without_row = [arrived for arrived in sample if arrived.header("id") not in by_id]
-    if without_row and (not pairs or any(now - _written_at(one) < PRUNED_AFTER for one in without_row)):
-        return SampleComparison(
-            0,
-            f"{len(without_row)} of the newest records have no row in {rows.shape.table}: if the "
-            "application deletes its rows right after inserting them, only the connector can publish them",
-        )
+    if sample and not pairs:
+        problem = f"the newest records have no row in {rows.shape.table}, so their format cannot be checked"
+        return SampleComparison(0, problem)
+
     for equal, (arrived, row) in enumerate(pairs):
         if part := _differing_part(arrived, row, rows):
             place = f"offset {arrived.offset} of {arrived.topic}, partition {arrived.partition}"

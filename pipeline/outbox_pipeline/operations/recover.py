@@ -25,14 +25,14 @@ from typing import Any
 import psycopg
 
 from outbox_connectors.connector.ownership import why_no_heartbeat
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import provision
 from outbox_pipeline.connect import identity, offsets, registration, restart_guard
 from outbox_pipeline.connect.answers import ConnectorStatus, SourceOffset
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit, cutover, missing_rows, recover_external, switch
+from outbox_pipeline.operations import audit, cutover, delivery, missing_rows, recover_external, switch
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.operations.identity import refuse_copy
@@ -42,7 +42,14 @@ from outbox_pipeline.reconciliation import OutboxRow, compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan
-from outbox_pipeline.servers.postgres import lsn, outbox_shape, row_format, shard_layout, slot_events, slots
+from outbox_pipeline.servers.postgres import (
+    lsn,
+    outbox_shape,
+    row_format,
+    shard_layout,
+    slot_events,
+    slots,
+)
 from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
 from outbox_pipeline.servers.postgres.outbox_shape import EventId
 from outbox_pipeline.servers.postgres.positions import RECOVERABLE, UNFINISHED_OFFSET
@@ -234,13 +241,15 @@ def _connector_fault(
     """
     if status is not None and status.failed:
         fault = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
-        risk = cutover.why_rows_are_missing(pipeline) or cutover.why_table_is_not_enough(pipeline)
+        risk = cutover.why_slot_has_more(pipeline.conn, pipeline.definition)
     elif restart_guard.drops_slot(config):
         fault = Finding("slot_drop_on_stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
-        risk = cutover.why_table_is_not_enough(pipeline)
+        risk = None
+        if pipeline.definition.outbox.rows is RowPolicy.DELETED:  # the slot is gone before it can be decoded
+            risk = "the application may delete rows; if it does not, set outbox.rows: kept"
     else:
         return None
-    if risk:
+    if risk := risk or cutover.why_table_is_not_enough(pipeline):
         raise _refusal_to_skip_slot(pipeline.definition, fault.cause, risk)
     return fault
 
@@ -427,6 +436,9 @@ def _publish_beside_publisher(
     pipeline.on_progress("comparing the rows with the topics")
     cause = recovery.cause if recovery.code == EVENTS_MISSING else "not delivered"
     rows = missing.find(pipeline, wait=settle_seconds)
+    if rows and not missing.relayed:
+        _record_unseen_fault(pipeline)
+
     with missing_rows.not_overtaken(pipeline, rows, include_unknown=missing.include_unknown) as still_missing:
         missing.publish(pipeline, cause, still_missing)
 
@@ -534,6 +546,22 @@ def _record_unread_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
             _record_gap(shard, Gap(recovery.code, f"slot {shard.slot} was lost or missing"))
         elif shard.definition not in recovery.readable_shards and pipeline.definition.connect.has_api:
             _record_gap(shard, Gap(_NOT_RESUMED, f"the connector could not resume from slot {shard.slot}"))
+        elif recovery.code == "slot_drop_on_stop":
+            _record_gap(shard, Gap(recovery.code, f"the connector dropped slot {shard.slot} when it stopped"))
+
+
+def _record_unseen_fault(pipeline: Pipeline) -> None:
+    """Record a gap for a fault that has skipped rows before the trigger counted, unless one is open.
+
+    It may have skipped events without a row too, and `healthy` would follow once the rows are published.
+    """
+    definition = pipeline.definition
+    if definition.outbox.rows is RowPolicy.DELETED or delivery.are_rows_kept(definition):
+        return
+    if not gap_table.open_gaps(pipeline.conn, definition):
+        _record_gap(
+            pipeline.shards[0], Gap(EVENTS_MISSING, "events were skipped while rows could be deleted")
+        )
 
 
 def _record_gap(shard: Pipeline, gap: Gap) -> None:

@@ -52,7 +52,8 @@ def diagnose(shard: Pipeline) -> Finding:
         shard.on_progress(f"waiting up to {READER_SECONDS:.0f} s for the connector to read slot {name}")
     if any(external_connector.is_reading(shard) for _ in backoff.attempts(READER_SECONDS, POLL_SECONDS)):
         return Finding(PositionCode.RESUMES, Severity.OK, f"the connector reads slot {name}")
-    _refuse_to_skip(shard, cutover.why_rows_are_missing(shard) or cutover.why_table_is_not_enough(shard))
+    risk = cutover.why_slot_has_more(shard.conn, shard.definition)
+    _refuse_to_skip(shard, risk or cutover.why_table_is_not_enough(shard))
     return Finding(NOT_READ, Severity.CRITICAL, f"nothing reads slot {name}")
 
 

@@ -44,6 +44,7 @@ from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import (
     catalog,
+    delete_trigger,
     outbox_shape,
     row_format,
     shard_layout,
@@ -86,6 +87,7 @@ def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> int:
             for shard in pipeline.shards:
                 detach(shard, shard.client.reset_offsets, again="switch")
                 on_progress(f"connector {shard.connector} is stopped")
+                _record_events_without_rows(shard)
             moved += _archive_published(pipeline, refuses=False)  # the connector publishes nothing any more
             on_progress(
                 f"{moved:,} delivered, superseded or written-off rows in all; the relay publishes the others"
@@ -99,6 +101,16 @@ def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> int:
         with suppress(psycopg.errors.InsufficientPrivilege):
             gap_table.mark_repaired(conn, definition)
     return moved
+
+
+def _record_events_without_rows(shard: Pipeline) -> None:
+    """Record a gap if the slot, which is about to be dropped, may have held events that have no row."""
+    conn, definition = shard.conn, shard.definition
+    if delivery.are_rows_kept(definition):
+        return
+    if _lost_slots(shard) or cutover.why_slot_has_more(conn, definition):
+        cause = f"slot {shard.slot} was given up while it may have held events without a row"
+        gap_table.record(conn, definition, gap_table.Gap(gap_table.EVENTS_MISSING, cause))
 
 
 def check_to_relay(pipeline: Pipeline) -> None:
@@ -122,6 +134,12 @@ def check_to_relay(pipeline: Pipeline) -> None:
             f"a relay cannot replace this connector: {reason}",
             where=f"connector {definition.connect.connector}",
             remedy="nothing was changed; keep the connector",
+        )
+    if replaces and not delete_trigger.is_enabled(pipeline.conn, definition.outbox.table):
+        raise Refused(
+            "the application may delete rows, and a relay cannot publish a row that is gone",
+            where=f"table {definition.outbox.table}",
+            remedy=f"nothing was changed; {delete_trigger.OPT_IN}",
         )
 
 
@@ -247,7 +265,8 @@ def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -
 def _archive(pipeline: Pipeline, shape: OutboxShape, ids: list[EventId]) -> int:
     names, columns = relay_names(pipeline.definition), outbox_shape.column_list(shape.names)
     query = shape.statement("switch_archive", history=names.qualified(names.history), columns=columns)
-    return pipeline.conn.execute(query, {"ids": ids}).rowcount
+    with delete_trigger.allow_deletes(pipeline.conn):
+        return pipeline.conn.execute(query, {"ids": ids}).rowcount
 
 
 def to_cdc(pipeline: Pipeline) -> int:

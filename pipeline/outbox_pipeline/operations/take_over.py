@@ -23,7 +23,7 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.settings import LAST_POSITION
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import on_one_line
-from outbox_pipeline.servers.postgres import outbox_shape, trust, wide_publications
+from outbox_pipeline.servers.postgres import delete_trigger, outbox_shape, trust, wide_publications
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher, Why
@@ -163,4 +163,5 @@ def _move(conn: Connection, definition: Definition, shape: OutboxShape, conditio
     with conn.cursor("published", withhold=True) as ids:
         ids.execute(shape.statement("take_over_read_ids", condition=_condition(condition)), {"last": last})
         while batch := ids.fetchmany(BATCH_ROWS):
-            conn.execute(move, {"ids": [one for (one,) in batch]})
+            with delete_trigger.allow_deletes(conn):
+                conn.execute(move, {"ids": [one for (one,) in batch]})

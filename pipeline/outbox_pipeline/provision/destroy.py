@@ -35,7 +35,7 @@ from outbox_pipeline.provision import (
 )
 from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
-from outbox_pipeline.servers.postgres import catalog, shard_layout, slots, wide_publications
+from outbox_pipeline.servers.postgres import catalog, delete_trigger, shard_layout, slots, wide_publications
 from outbox_pipeline.servers.postgres.positions import PLUGIN
 from outbox_pipeline.servers.state import origin, publisher
 from outbox_pipeline.servers.state.relay_names import relay_names
@@ -346,5 +346,6 @@ def _remove_table(conn: Connection, definition: Definition, name: TableName) -> 
         if name == definition.outbox.table:
             notify = names.qualified(names.notify)
             conn.execute(statements.compose("relay_drop_notify", notify=notify))
+            conn.execute(delete_trigger.statement("delete_trigger_drop_function", name))
 
     table_locks.run(conn, [table], drop)

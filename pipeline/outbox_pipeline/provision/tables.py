@@ -3,7 +3,7 @@
 A change is safe if it does not affect applications that write to the table:
 
 - adding the column of an optional header, or its default;
-- adding the outbox's row trigger;
+- adding the outbox's triggers, as the definition asks;
 - setting storage parameters;
 - adding a partition.
 
@@ -22,14 +22,14 @@ from typing import Any
 from psycopg import sql
 
 from outbox_connectors import record
-from outbox_connectors.definition import Definition, Outbox, Partitioning, Payload, TableName
+from outbox_connectors.definition import Definition, Outbox, Partitioning, Payload, RowPolicy, TableName
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import header_columns
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of
-from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.postgres import delete_trigger, read_rows
 from outbox_pipeline.servers.postgres.catalog import Publication, Rights
 from outbox_pipeline.servers.postgres.trust import Untrusted
 from outbox_pipeline.servers.state.relay_names import relay_names
@@ -67,12 +67,13 @@ class LiveTable:
     row_triggers: Mapping[str, bool]  # BEFORE INSERT FOR EACH ROW: name -> enabled
     partitions: Mapping[str, Mapping[str, Any]]
     unique_columns: Sequence[str] = ()  # columns that are unique on their own
+    keep_rows: delete_trigger.DeleteTrigger | None = None
 
 
 def read(conn: Connection, table: TableName) -> LiveTable | None:
-    """Read the structure of a table; None if it does not exist. One query on catalogs."""
+    """Read the structure of a table; None if it does not exist. Reads only catalogs."""
     found = read_rows(conn, LiveTable, "read_outbox_table", schema=table.schema, name=table.name)
-    return found[0] if found else None
+    return replace(found[0], keep_rows=delete_trigger.read(conn, table)) if found else None
 
 
 def identifier(table: TableName) -> sql.Identifier:
@@ -188,25 +189,29 @@ def block_untrusted(outbox: Outbox, found: Untrusted) -> ObjectPlan:
 
 
 def ddl(outbox: Outbox, today: date | None) -> tuple[sql.Composed, ...]:
-    """Return the statements that create the table, its trigger, parameters and partitions.
+    """Return the statements that create the table, its triggers, parameters and partitions.
 
     Without `today`, the server chooses the days of the partitions when it runs the statements.
     """
     created = _create(outbox)
-    trigger = statements.compose("create_copy_trigger", table=outbox.table)
+    triggers = [statements.compose("create_copy_trigger", table=outbox.table)]
+    if outbox.rows is RowPolicy.KEPT:
+        triggers += delete_trigger.ddl(outbox.table)
+        triggers.append(delete_trigger.statement("delete_trigger_mark_original", outbox.table))
+
     declared = [
         statement
         for column in header_columns.declared(outbox)
         for statement in header_columns.add(outbox.table, column)
     ]
     if outbox.partition is Partitioning.NONE:
-        return created, *declared, trigger, _autovacuum(outbox.table)
+        return created, *declared, *triggers, _autovacuum(outbox.table)
     partitions = [
         statement
         for name in (expected_partitions(outbox, today) if today else [f"{outbox.table.name}_default"])
         for statement in (_partition(outbox, name), _autovacuum(TableName(outbox.table.schema, name)))
     ]
-    return created, *declared, trigger, *partitions, *(() if today else [_coming_days(outbox)])
+    return created, *declared, *triggers, *partitions, *(() if today else [_coming_days(outbox)])
 
 
 def _coming_days(outbox: Outbox) -> sql.Composed:
@@ -255,9 +260,8 @@ def _plan_missing(outbox: Outbox, rights: Rights, today: date) -> ObjectPlan:
 
 def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> ObjectPlan:
     if live is not None:
-        return plan_changes(
-            KIND, str(outbox.table), live, rights, [*_trigger(live, outbox), *_requested(live, outbox)]
-        )
+        changes = [*_trigger(live, outbox), *_delete_trigger(live, outbox), *_requested(live, outbox)]
+        return plan_changes(KIND, str(outbox.table), live, rights, changes)
     why = "does not exist, and apply does not create the table if outbox.columns is set"
     return blocked(KIND, str(outbox.table), why, "correct outbox.table, or leave out outbox.columns")
 
@@ -337,6 +341,7 @@ def _checks(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]
 def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset[str]) -> Iterator[Change]:
     yield from _header_columns(live, outbox)
     yield from _trigger(live, outbox)
+    yield from _delete_trigger(live, outbox)
     if outbox.partition is Partitioning.NONE:
         yield from _options(live.options, outbox.table)
         return
@@ -403,6 +408,21 @@ def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
         return
     statement = statements.compose("create_copy_trigger", table=table)
     yield FieldChange(f"trigger {TRIGGER}", "missing", "BEFORE INSERT FOR EACH ROW"), statement
+
+
+def _delete_trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
+    field, wanted = f"trigger {delete_trigger.NAME}", outbox.rows is RowPolicy.KEPT
+    enabled = live.keep_rows is not None and live.keep_rows.enabled
+    if wanted and live.keep_rows is None:
+        create_function, create_trigger = delete_trigger.ddl(outbox.table)
+        yield FieldChange(f"function of {field}", "unused or missing", "present"), create_function
+        yield FieldChange(field, "missing", "AFTER DELETE FOR EACH ROW"), create_trigger
+    elif wanted and not enabled:
+        statement = delete_trigger.statement("enable_row_trigger", outbox.table)
+        yield FieldChange(field, "disabled", "enabled"), statement
+    elif enabled and not wanted:
+        statement = delete_trigger.statement("delete_trigger_disable", outbox.table)
+        yield FieldChange(field, "enabled", "disabled"), statement
 
 
 def _options(options: Sequence[str], table: TableName) -> Iterator[Change]:

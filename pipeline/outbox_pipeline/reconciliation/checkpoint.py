@@ -12,7 +12,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from outbox_pipeline.reconciliation.deletions import DeletionCounts
 from outbox_pipeline.reconciliation.expiry import PartitionProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import (
@@ -72,12 +71,13 @@ class OutcomeGroup:
     unlisted: int = 0
     extended_at: float = 0.0  # when rows were last added
     detail: str = ""  # see `ReasonCode`
-    copies_before: float = 0.0  # for a deleted topic: older records in its successor can only be copies
 
     @property
     def survives_start_over(self) -> bool:
         """Whether the group is remembered when the checkpoint compares again from the start."""
-        return self.outcome in (Outcome.MISSING, Outcome.WRITTEN_OFF) or self.reason in ONCE_DELIVERED
+        if self.outcome in (Outcome.MISSING, Outcome.WRITTEN_OFF):
+            return True
+        return self.reason in (*ONCE_DELIVERED, ReasonCode.ROW_DELETED)
 
     @property
     def judged_at(self) -> float:
@@ -102,6 +102,17 @@ class RowDigest:
     fingerprint: str
 
 
+@dataclass(frozen=True, slots=True)
+class LateTrigger:
+    """A trigger that was created or enabled after its table, as first seen. See the module `kept_rows`."""
+
+    version: str
+    table_version: str
+    position: int  # no event from before the trigger has a higher position
+    lsn: int  # or a later commit
+    passed_at: float | None = None  # when the publisher was seen to have passed those events
+
+
 @dataclass(slots=True)
 class Checkpoint:
     """Every row up to `position` was found on Kafka, except those in `in_flight` and in `groups`."""
@@ -118,7 +129,7 @@ class Checkpoint:
     relayed: bool = False
     template: str = ""  # the `kafka.topic` of the definition
     renamed_after: int = 0  # rows up to this position may have been found under a former template
-    deletions: DeletionCounts = field(default_factory=DeletionCounts)
+    late_trigger: LateTrigger | None = None
     # If writers may take a position long before their INSERT: the recent positions that have no row, and for
     # each row in flight that has filled one, its position and an LSN after its commit.
     holes: PositionSet = field(default_factory=PositionSet)
@@ -175,45 +186,43 @@ class Checkpoint:
         self.marks = []
         self.late = []
         self.compared_until = self.last_row = None
-        self.deletions = DeletionCounts(unkept_at=self.deletions.unkept_at)
         for topic in self.topics.values():
             topic.partitions = [PartitionProgress(partition.start) for partition in topic.partitions]
         self.started_over = why
 
-    def note_deleted_topic(self, name: str, numbers: PositionSet, at: float) -> None:
-        """Call missing what a deleted topic had. `numbers` are those of its rows that still exist."""
+    def note_deleted_topic(self, name: str, by_topic: Mapping[str, PositionSet], at: float) -> None:
+        """Call the rows of a deleted topic missing, and its events without a row unknown.
+
+        `by_topic` has all rows up to the checkpoint's position.
+        """
         before = self.topics[name]
+        numbers = by_topic.get(name, PositionSet())
         delivered = self.delivered_among(numbers)
         self.delivered = max(0, self.delivered - len(delivered))
         self.topics[name] = TopicProgress(routed=before.routed)
         for mark in self.marks:
             mark.ends.pop(name, None)
         self.set_outcome(Outcome.MISSING, name, ReasonCode.TOPIC_DELETED, delivered, at)
-        records = sum(max(0, partition.offset - partition.start) for partition in before.partitions)
-        has_rows = bool(numbers - self.in_flight)
+
         is_comparison = not self.numbering
-        if records and not (has_rows or is_comparison or before.former_template):
+        if is_comparison or before.former_template:
+            return
+
+        # Both counts are upper bounds: transaction markers take offsets, and rollbacks take positions.
+        offsets = sum(max(0, partition.offset - partition.start) for partition in before.partitions)
+        without_row = offsets - len(delivered)
+        if delivered and not self.restarted_at:
+            without_row = min(without_row, self.position - sum(map(len, by_topic.values())))
+        if without_row > 0:
             reason = ReasonCode.TOPIC_DELETED_WITHOUT_ROWS
-            lost = OutcomeGroup(Outcome.MISSING, name, reason, at, unlisted=records)
-            lost.copies_before = self.compared_until or 0.0
-            self.groups.append(lost)
+            self.groups.append(OutcomeGroup(Outcome.UNKNOWN, name, reason, at, unlisted=without_row))
 
-    def awaiting_copies(self, name: str) -> list[OutcomeGroup]:
-        """Return the events without rows that a deleted topic had, and that its successor may have too."""
-        open_groups = (group for group in self.groups if group.outcome in UNRESOLVED)
-        return [group for group in open_groups if group.topic == name and group.copies_before]
-
-    def note_copies(self, group: OutcomeGroup, copies: int) -> None:
-        """Note how many records of a deleted topic its successor has, as after mirroring to a new cluster.
-
-        Fewer copies do not prove a loss: `unlisted` counts offsets, which transaction markers and compacted
-        records take as well.
-        """
-        if copies >= group.unlisted:
-            self.groups.remove(group)
-        elif copies:
-            group.outcome = Outcome.UNKNOWN
-            group.reason = ReasonCode.TOPIC_COPIED
+    def needs_step_before(self, compared: Checkpoint, found: PositionSet) -> bool:
+        """Return whether a comparison has seen records, or a deleted topic, that no step has seen yet."""
+        for name, topic in self.topics.items():
+            if topic.id and compared.topics.get(name, topic).id != topic.id:
+                return True
+        return bool(found & self.unresolved)
 
     def track_topic(self, name: str, topic_id: str, starts: Sequence[int]) -> None:
         """Note a topic's id and where its partitions start. New ones are read from their beginning."""
@@ -288,8 +297,6 @@ class Checkpoint:
         for name in by_topic:
             self.topics.setdefault(name, TopicProgress()).former_template = ""
         new = PositionSet.union(by_topic.values())
-        self.deletions.positions += position - self.position
-        self.deletions.rows += len(new)
         self.in_flight |= new - self.positions(*Outcome)
         self.position = position
 
@@ -321,7 +328,6 @@ class Checkpoint:
         new = numbers & self.unresolved
         count = len(new.up_to(self.position))  # the others are found again once they are added
         self.delivered += count
-        self.deletions.found += count
         self.clear_outcome(new)
         return new
 
@@ -335,7 +341,6 @@ class Checkpoint:
     def advance(self, name: str, index: int, offset: int) -> None:
         """Note that a partition has been read up to `offset`."""
         partition = self.topics[name].partitions[index]
-        self.deletions.offsets += max(0, offset - partition.offset)
         partition.offset = max(offset, partition.offset)
 
     def has_read(self, name: str, mark: Mark) -> bool:

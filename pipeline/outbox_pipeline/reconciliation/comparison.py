@@ -21,10 +21,10 @@ from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import Failed
 from outbox_connectors.record import time_text
 from outbox_pipeline import sql as statements
-from outbox_pipeline.reconciliation import deletions, expiry
+from outbox_pipeline.reconciliation import expiry, kept_rows
 from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint, Mark, TopicProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Reconciler
+from outbox_pipeline.reconciliation.reconciler import APPLICATION, Reconciler
 from outbox_pipeline.reconciliation.records import OnRecords, RecordIds, Topics
 from outbox_pipeline.reconciliation.rounds import Round, Routing, attempts_until, kafka_lender
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
@@ -89,32 +89,6 @@ class Comparison:
             self.checkpoint.set_outcome(
                 Outcome.WRITTEN_OFF, group.topic, ReasonCode.OPERATOR, of_group, self._rows.state.at, why
             )
-
-    def shows_unkept_rows(self, kept_since: float, last_without_row: float | None) -> bool:
-        """Return whether some rows were deleted while older ones were kept, as with `keep=False`.
-
-        Unlike a step, this notices a few such rows among many that are kept, and those that were never
-        delivered. Both arguments are epoch seconds: pruning deletes no row from `kept_since` on, and
-        `last_without_row` is the time of the newest record since then that has no row. All rows must have
-        been compared, and they are read once more.
-        """
-        rows, state = self._rows, self._rows.state
-        if self.checkpoint.relayed or not state.deleted:
-            return False
-        oldest = self.earliest if self._all else -inf
-        if last_without_row is not None and oldest is not None and last_without_row > oldest + MARGIN_SECONDS:
-            return True
-        if state.sequence is None or state.last is None:
-            return False
-        in_outbox = self._all
-        if "history" in state.present:
-            groups = rows.groups(-MAX_BIGINT, MAX_BIGINT, archived_before=state.at)
-            in_outbox -= PositionSet.union(group.numbers for group in groups if group.archived)
-        groups = rows.groups(-MAX_BIGINT, MAX_BIGINT, before=kept_since)
-        old = PositionSet.union(group.numbers for group in groups)
-        return deletions.exceeds_pruning(
-            state.deleted, rows=in_outbox, old=old, dead_letters=rows.dead_letters(), last=state.last
-        )
 
     def update_checkpoint(self, reconciler: Reconciler) -> bool:
         """Bring the stored checkpoint into line with this result. Returns whether that is possible."""
@@ -444,12 +418,6 @@ class ComparisonRun:
             groups.append((name, ReasonCode.REMOVED_AFTER_DELIVERY, removed))
         return groups
 
-    def _rows_are_unkept(self) -> bool:
-        """Return whether the application deletes its rows as it writes them (`keep=False`)."""
-        if self._stored.position:
-            return bool(self._stored.deletions.unkept_at)
-        return bool(self._rows.state.deleted) and not self._all and not self._rows.is_relayed()
-
     def _result(self) -> Comparison:
         checkpoint, rows = self._checkpoint, self._rows
         duplicated = max(0, self._matched - checkpoint.delivered)
@@ -467,8 +435,8 @@ class ComparisonRun:
             )
         status = checkpoint.status(rows.state.at)
         status = replace(status, missing_ids=rows.first_ids(checkpoint.positions(Outcome.MISSING)))
-        if self._rows_are_unkept():
-            status = replace(status, unavailable=UNKEPT.cause, remedy=UNKEPT.remedy)
+        kept_since = kept_rows.kept_since(rows.state.trigger, self._stored.late_trigger)
+        status = replace(status, rows_kept=rows.state.rows_kept, kept_since=kept_since)
         return Comparison(
             rows, self._wanted, checkpoint, delivered, delivered_earlier, status, duplicated, self._earliest
         )

@@ -19,19 +19,20 @@ import psycopg
 from psycopg import sql
 from psycopg.types.json import Jsonb
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
-from outbox_pipeline.reconciliation import doubt, stored_form
-from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint, OutcomeGroup
+from outbox_pipeline.reconciliation import doubt, kept_rows, stored_form
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint, OutcomeGroup
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rounds import Round, Routing, attempts_until, kafka_lender
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
 from outbox_pipeline.reconciliation.status import PUBLISHER, OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
 from outbox_pipeline.servers import Connection, postgres
-from outbox_pipeline.servers.postgres import auxiliary_tables
+from outbox_pipeline.servers.postgres import auxiliary_tables, delete_trigger
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
+from outbox_pipeline.servers.postgres.positions import APPLY
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.servers.state.scope import LossKind, ScopePart
 
@@ -49,12 +50,7 @@ class Blocker:
     cause: str
     remedy: str
     repair: tuple[str, ...] = ()
-
-
-UNKEPT: Final = Blocker(
-    "rows are deleted before they can be compared with Kafka (keep=False)",
-    "keep the rows, and let outboxctl prune delete them",
-)
+    denied: bool = False  # the role lacks a privilege
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +82,7 @@ def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -
         return Blocker(why, "connect to the primary")
     if hidden := unreadable(state, definition):
         remedy = f"grant it SELECT on {hidden}, and BYPASSRLS if that table has row-level security"
-        return Blocker(f"role {state.role} may not read table {hidden}", remedy)
+        return Blocker(f"role {state.role} may not read table {hidden}", remedy, denied=True)
     if "id" not in shape.columns:
         return Blocker(f"the rows of {table} have no id", "set outbox.columns.id")
     if state.cached_sequence:
@@ -106,8 +102,36 @@ def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -
         return Blocker(why, f"{remedy}; until then {_AUDIT}")
     if state.last is None:
         why = f"role {state.role} may not read sequence {state.sequence}"
-        return Blocker(why, f"grant it SELECT on {state.sequence}")
+        return Blocker(why, f"grant it SELECT on {state.sequence}", denied=True)
     return None
+
+
+def with_limits(
+    status: ReconciliationStatus, state: ServerState, definition: Definition, blocker: Blocker | None
+) -> ReconciliationStatus:
+    """Add to a status what keeps it from covering every event, and whether that is a fault. Pure."""
+    status = replace(status, rows_kept=state.rows_kept)
+    promised = definition.outbox.rows is RowPolicy.KEPT and not definition.observed
+
+    if blocker is not None:
+        status = replace(status, unavailable=blocker.cause, remedy=blocker.remedy, repair=blocker.repair)
+        if blocker.repair or (promised and blocker.denied):
+            return replace(status, fault=f"events are not compared with Kafka: {blocker.cause}")
+    if state.rows_kept or "" not in state.present:
+        return status
+
+    if promised:
+        problem = "missing" if state.trigger is None else "disabled"
+        fault = (
+            f"trigger {delete_trigger.NAME} of table {definition.outbox.table} is {problem}, so a lost event "
+            "whose row is deleted would go unnoticed"
+        )
+        remedy = "restore the trigger; if your application deletes rows, set outbox.rows: deleted instead"
+        return replace(status, fault=fault, remedy=remedy, repair=(APPLY,))
+    if definition.observed:
+        remedy = f"write a definition with outboxctl adopt; {delete_trigger.OPT_IN}"
+        return replace(status, remedy=status.remedy or remedy)
+    return replace(status, remedy=status.remedy or delete_trigger.OPT_IN)
 
 
 def stored_missing(conn: Connection, definition: Definition) -> int:
@@ -222,7 +246,7 @@ class Reconciler:
     def apply_comparison(self, compared: Checkpoint, found: PositionSet) -> bool:
         """Store the result of a comparison in the checkpoint. Returns whether that is possible."""
         stored = self.stored_checkpoint()
-        if stored and self._store and found & stored.unresolved:
+        if stored and self._store and stored.needs_step_before(compared, found):
             self.step()
         while True:  # again if another process has stored a checkpoint first
             with self._loaded() as rows:
@@ -232,14 +256,11 @@ class Reconciler:
                 if self._save(rows):
                     return self._stores(rows.state)
 
-    def note_pruned(self, count: int, verified: PositionSet) -> None:
-        """Store that `count` rows were deleted, out of the positions that a comparison had `verified`."""
+    def note_pruned(self, verified: PositionSet) -> None:
+        """Store that a comparison had `verified` these positions, whose rows may be gone now."""
         while True:  # again if another process has stored a checkpoint first
             with self._loaded() as rows:
                 self._checkpoint.note_found(verified)
-                self._checkpoint.deletions.note_pruned(
-                    count, rows.state.deleted, rows.state.live, rows.state.at
-                )
                 if self._blocker or self._save(rows):
                     return
 
@@ -261,7 +282,7 @@ class Reconciler:
     def losses_in(self, part: ScopePart) -> list[OutcomeGroup]:
         """Return the events that a part of a scope names; none if they are no longer as they were shown."""
         with self._loaded():
-            losses = self._reported(Outcome(part.kind), up_to=part.number)
+            losses = self._checkpoint.losses(Outcome(part.kind), up_to=part.number)
             return losses if self._checkpoint.scope_of(part.kind, losses) == part else []
 
     def count_without_row(self, losses: Sequence[OutcomeGroup]) -> int:
@@ -416,15 +437,8 @@ class Reconciler:
         query = statements.compose(name, table=rows.names.qualified(table.name))
         return rows.conn.execute(query, values).fetchone()
 
-    def _reported(self, outcome: Outcome, up_to: int = MAX_BIGINT) -> list[OutcomeGroup]:
-        """Return the losses that a status shows. Where rows are not compared, some vanish as expected."""
-        losses = self._checkpoint.losses(outcome, up_to=up_to)
-        if outcome is Outcome.UNKNOWN and (self._blocker or self._checkpoint.deletions.unkept_at):
-            return [group for group in losses if group.topic]
-        return losses
-
     def _scope(self, kind: LossKind) -> str:
-        losses = self._reported(Outcome(kind))
+        losses = self._checkpoint.losses(Outcome(kind))
         return str(self._checkpoint.scope_of(kind, losses)) if losses else ""
 
     def _status(self, rows: Rows) -> ReconciliationStatus:
@@ -438,16 +452,13 @@ class Reconciler:
         if checkpoint.started_over:
             self._started_over = checkpoint.started_over, state.at
             checkpoint.started_over = ""
-        blocker = self._blocker
-        if blocker is None and checkpoint.deletions.unkept_at:
-            blocker = UNKEPT
-        if blocker is not None:
-            status = replace(status, unavailable=blocker.cause, remedy=blocker.remedy, repair=blocker.repair)
+        status = with_limits(status, state, self._definition, self._blocker)
         with_row = self._missing.existing if missing == self._missing.positions else len(missing)
         why, when = self._started_over
         unarchived = checkpoint.relayed and "history" not in state.present
         return replace(
             status,
+            kept_since=kept_rows.kept_since(state.trigger, checkpoint.late_trigger),
             missing_without_row=status.missing - with_row,
             missing_ids=self._missing.first_ids if missing else (),
             by_batch_numbers=not self._definition.has_kafka or unarchived,

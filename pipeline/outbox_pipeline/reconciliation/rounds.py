@@ -16,9 +16,9 @@ from confluent_kafka import KafkaException
 
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import why_topics_unknown
-from outbox_connectors.definition import Definition, Encoding, Kafka
+from outbox_connectors.definition import Definition, Encoding, Kafka, RowPolicy
 from outbox_connectors.errors import Unreachable
-from outbox_pipeline.reconciliation import doubt, expiry
+from outbox_pipeline.reconciliation import doubt, expiry, kept_rows
 from outbox_pipeline.reconciliation.checkpoint import (
     MAX_BIGINT,
     Checkpoint,
@@ -194,7 +194,7 @@ class Round:
             return  # the time is up
         self.read(target)
         self.judge(target)
-        checkpoint.deletions.note_counters(state.deleted, state.live, state.at, relayed=checkpoint.relayed)
+        kept_rows.follow_trigger(checkpoint, rows, target)
         checkpoint.advance_compared_until()
 
     def is_relayed(self) -> bool:
@@ -220,26 +220,18 @@ class Round:
         grown: list[Partition] = []
         for name, state in described.items():
             if checkpoint.topics[name].id not in ("", state.id):
-                numbers = self.rows.by_topic(-MAX_BIGINT, checkpoint.position).get(name, PositionSet())
-                checkpoint.note_deleted_topic(name, numbers, self.rows.state.at)
+                by_topic = self.rows.by_topic(-MAX_BIGINT, checkpoint.position)
+                checkpoint.note_deleted_topic(name, by_topic, self.rows.state.at)
             if shortened := doubt.shortened_partition(checkpoint, name, state.ends):
                 self._start_over(shortened)
                 del checkpoint.topics[name].partitions[len(state.ends) :]
             checkpoint.track_topic(name, state.id, state.starts)
-            for group in checkpoint.awaiting_copies(name):
-                checkpoint.note_copies(group, self._count_older(name, state, group.copies_before))
             for index, progress in enumerate(checkpoint.topics[name].partitions):
                 if progress.offset < state.ends[index]:
                     grown.append((name, index))
         self._start_over_if_truncated(grown)
         self._present_ends = {name: list(state.ends) for name, state in described.items()}
         return dict(self._present_ends)
-
-    def _count_older(self, name: str, state: TopicOffsets, before: float) -> int:
-        """Count the offsets with which a topic's partitions begin, up to the first record since `before`."""
-        newer = self.kafka.offsets_at([(name, index) for index in range(len(state.ends))], before)
-        offsets = enumerate(zip(state.starts, state.ends, strict=True))
-        return sum(max(0, newer.get((name, index), end) - start) for index, (start, end) in offsets)
 
     def _start_over_if_truncated(self, partitions: Collection[Partition]) -> bool:
         """Start over if one of the partitions was truncated and has grown again. Returns whether it did."""
@@ -484,6 +476,8 @@ class Round:
                 self._decide(name, numbers)
             if checkpoint.relayed:
                 checkpoint.note_found(gone)  # the relay deletes a row once the broker has confirmed it
+            elif self.definition.outbox.rows is RowPolicy.DELETED and not self.rows.state.rows_kept:
+                checkpoint.clear_outcome(gone)  # like the rows that were deleted before a step saw them
             else:
                 checkpoint.set_outcome(Outcome.UNKNOWN, "", ReasonCode.ROW_DELETED, gone, now)
             decided_none = len(checkpoint.in_flight) == in_flight_before

@@ -25,7 +25,7 @@ from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import OutboxRow
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, outbox_shape
+from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, delete_trigger, outbox_shape
 from outbox_pipeline.servers.postgres.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.state.relay_names import relay_names
 
@@ -56,14 +56,18 @@ class ServerState:
     writable: Sequence[str]
     leaves: Sequence[int]
     ids_indexed: bool
-    deleted: int
     inserted: int
-    live: int
     sequence: str | None  # None unless a sequence numbers the rows in the order of their INSERTs
     cached_sequence: str | None  # one that would do so but for its CACHE
     always: bool  # writers cannot choose the position
     last: int | None  # the sequence's value; None without the privilege
     numbering: Sequence[int]
+    trigger: delete_trigger.DeleteTrigger | None
+
+    @property
+    def rows_kept(self) -> bool:
+        """Whether PostgreSQL refuses to delete rows of the outbox."""
+        return self.trigger is not None and self.trigger.enabled
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +83,7 @@ class RowGroup:
 
 
 def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> ServerState:
-    """Read the server's state. Two queries, on catalogs."""
+    """Read the server's state. Three queries, on catalogs."""
     outbox = definition.outbox.table
     suffixes = ("history", "publisher", "relay", "dead_letter", "checkpoint", "write_off")
     names = [outbox, *(auxiliary_tables.name(outbox, suffix) for suffix in suffixes)]
@@ -96,7 +100,7 @@ def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> 
     with conn.cursor(row_factory=dict_row) as cursor:
         state_row = cursor.execute(statements.get("reconcile_read_state"), values).fetchone()
     assert state_row is not None  # a SELECT of aggregates
-    return ServerState(**state_row, slots=slots)
+    return ServerState(**state_row, slots=slots, trigger=delete_trigger.read(conn, outbox))
 
 
 def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, int]:

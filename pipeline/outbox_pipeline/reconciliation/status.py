@@ -31,7 +31,6 @@ class ReasonCode(StrEnum):
     OTHER = "other"  # stored by a release that knows more reasons; the detail is what it has stored
     TOPIC_DELETED = "topic_deleted"
     TOPIC_DELETED_WITHOUT_ROWS = "topic_deleted_without_rows"
-    TOPIC_COPIED = "topic_copied"
     TOPIC_RENAMED = "topic_renamed"
     BEFORE_FIRST_LOOK = "before_first_look"
     EXPIRED_UNREAD = "expired_unread"
@@ -51,9 +50,8 @@ _SENTENCES: Final = {
     ReasonCode.NONE: "",
     ReasonCode.OTHER: "{detail}",
     ReasonCode.TOPIC_DELETED: "topic {topic} was deleted",
-    ReasonCode.TOPIC_DELETED_WITHOUT_ROWS: "topic {topic} was deleted, and the outbox no longer has its rows",
-    ReasonCode.TOPIC_COPIED: (
-        "topic {topic} was replaced by a copy that may be incomplete, and the outbox no longer has its rows"
+    ReasonCode.TOPIC_DELETED_WITHOUT_ROWS: (
+        "topic {topic} was deleted or replaced, and had up to that many events whose rows are gone"
     ),
     ReasonCode.TOPIC_RENAMED: (
         "kafka.topic was changed, and the checkpoint says that they were delivered under the former name"
@@ -82,7 +80,11 @@ _SENTENCES: Final = {
 # The outcomes whose rows are kept from deletion, and whose records are still looked for.
 UNRESOLVED: Final = (Outcome.MISSING, Outcome.UNKNOWN)
 # Why events are unknown although the checkpoint has seen their records.
-ONCE_DELIVERED: Final = (ReasonCode.REMOVED_AFTER_DELIVERY, ReasonCode.TOPIC_RENAMED, ReasonCode.TOPIC_COPIED)
+ONCE_DELIVERED: Final = (
+    ReasonCode.REMOVED_AFTER_DELIVERY,
+    ReasonCode.TOPIC_RENAMED,
+    ReasonCode.TOPIC_DELETED_WITHOUT_ROWS,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +127,11 @@ class ReconciliationStatus:
     """
 
     unavailable: str = ""  # why rows cannot be compared; the counts of earlier steps still hold
-    remedy: str = ""
-    repair: tuple[str, ...] = ()  # commands that end `unavailable`, if it is a fault
+    rows_kept: bool = True  # PostgreSQL refuses to delete rows; otherwise an event may have none
+    kept_since: float | None = 0.0  # see `kept_rows.kept_since`
+    fault: str = ""  # why an outbox cannot be verified although it is set up for that
+    remedy: str = ""  # for `unavailable`, or else for rows that are not kept
+    repair: tuple[str, ...] = ()  # commands that end the fault
     delivered: int = 0
     in_flight: int = 0
     missing: int = 0
@@ -145,6 +150,15 @@ class ReconciliationStatus:
     started_over: str = ""  # why this process has lately begun to compare again from the start
     missing_scope: str = ""  # names the missing events in `write-off --scope`
     unknown_scope: str = ""  # the same for the unknown ones
+
+    @property
+    def covers_every_event(self) -> bool:
+        """Whether each event that is written now has a row, and that row is compared."""
+        return self.rows_kept and not self.unavailable
+
+    def had_rows_at(self, seen_at: float | None) -> bool:
+        """Return whether all events that a fault, first seen at this time, may have lost still have rows."""
+        return self.kept_since is not None and self.kept_since <= (seen_at or 0.0)
 
     def document(self) -> dict[str, Any]:
         """Return the status as values for JSON."""

@@ -17,27 +17,6 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import Outcome, ReasonCode
 
 FORMAT: Final = 3
-# Formats 1 and 2 had these sentences in place of codes. They are data, and must not be reworded.
-_FORMER_REASONS: Final = {
-    "": ReasonCode.NONE,
-    "topic {} was deleted": ReasonCode.TOPIC_DELETED,
-    "topic {} was deleted, and the outbox no longer has its rows": ReasonCode.TOPIC_DELETED_WITHOUT_ROWS,
-    "they are older than the records with ids that Kafka had at the first comparison": (
-        ReasonCode.BEFORE_FIRST_LOOK
-    ),
-    "Kafka has removed records of their age before they were compared": ReasonCode.EXPIRED_UNREAD,
-    "they are older than their partition's records, but younger than its retention": ReasonCode.REMOVED_EARLY,
-    "their keys were deleted from the compacted topic before they were compared": ReasonCode.KEY_DELETED,
-    "the record with their id may be older than they are: a reused id, or a wrong clock": (
-        ReasonCode.OLDER_RECORD
-    ),
-    "deleted before their records were found": ReasonCode.ROW_DELETED,
-    "they share their positions with other rows; outboxctl audit compares them": ReasonCode.SHARED_POSITION,
-    "topic {} is compacted, and rows have no order": ReasonCode.NO_ORDER,
-    "topic {} is compacted": ReasonCode.COMPACTED,
-}
-_FORMER_OTHER_TOPIC: Final = ("so the topic of a row is not known", "may send records to other topics")
-_FORMER_KEYS: Final = {"proven_at": "compared_until", "tally": "deletions"}
 
 
 class MalformedCheckpoint(ValueError):
@@ -56,13 +35,9 @@ def without_times(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 def parse(text: str) -> Checkpoint:
-    """Read a stored checkpoint, also one of an earlier format. Raises MalformedCheckpoint."""
+    """Read a stored checkpoint. Raises MalformedCheckpoint."""
     try:
         stored = json.loads(text)
-        if stored["format"] == 1:
-            stored = _from_format_1(stored)
-        if stored["format"] == 2:
-            stored = _from_format_2(stored)
         known_format = stored["format"] == FORMAT
         stored["groups"] = [_with_known_reason(group) for group in stored.get("groups", ())]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
@@ -77,36 +52,6 @@ def parse(text: str) -> Checkpoint:
     if any(len(pair) != 2 for pair in checkpoint.late):
         raise MalformedCheckpoint("state.late is not valid")
     return checkpoint
-
-
-def _from_format_1(stored: dict[str, Any]) -> dict[str, Any]:
-    for group in stored["groups"]:
-        if group["outcome"] == "expired":
-            group["outcome"] = Outcome.UNKNOWN.value
-    for topic in stored["topics"].values():
-        topic["partitions"] = [
-            {"offset": offset, "expired_position": trimmed, "expired_before": LATEST_TIME if trimmed else 0}
-            for offset, trimmed in zip(topic["offsets"], topic["trimmed"], strict=True)
-        ]
-    surplus = MAX_BIGINT if stored.get("surplus") is None else stored["surplus"]
-    tally = {**stored["tally"], "unkept_at": stored["unkept_at"]}
-    first_look = stored["proven_at"] is None
-    return {**stored, "surplus": surplus, "tally": tally, "first_look": first_look, "format": 2}
-
-
-def _from_format_2(stored: dict[str, Any]) -> dict[str, Any]:
-    for group in stored.get("groups", ()):
-        sentence = group["reason"]
-        known = {text.format(group["topic"]): reason for text, reason in _FORMER_REASONS.items()}
-        if group["outcome"] == Outcome.WRITTEN_OFF:
-            group.update(reason=ReasonCode.OPERATOR, detail=sentence)
-        elif sentence in known:
-            group.update(reason=known[sentence])
-        elif sentence.endswith(_FORMER_OTHER_TOPIC):
-            group.update(reason=ReasonCode.OTHER_TOPIC, detail=sentence)
-        else:
-            group.update(reason=ReasonCode.OTHER, detail=sentence)
-    return {**{_FORMER_KEYS.get(key, key): value for key, value in stored.items()}, "format": FORMAT}
 
 
 def _with_known_reason(group: dict[str, Any]) -> dict[str, Any]:

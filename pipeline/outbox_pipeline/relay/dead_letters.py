@@ -17,7 +17,7 @@ from outbox_pipeline.provision import tables
 from outbox_pipeline.relay.settings import DEFAULT_STRIPES
 from outbox_pipeline.relay.worker_session import identifiers
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.postgres import delete_trigger, outbox_shape
 from outbox_pipeline.servers.postgres.row_format import RowFormat
 from outbox_pipeline.servers.state.relay_names import relay_names
 
@@ -30,7 +30,7 @@ def add(conn: Connection, definition: Definition, event_id: str, cause: str) -> 
     """
     tables.refuse_referenced(conn, definition.outbox.table)
     variant = outbox_shape.read(conn, definition.outbox).variant
-    with conn.transaction():
+    with delete_trigger.allow_deletes(conn):
         if not _exists(conn, definition):
             for name in (variant("relay_create_dead_letter"), "relay_create_blocking_index"):
                 conn.execute(_statement(conn, definition, name))

@@ -231,8 +231,6 @@ SELECT
                 AND a.atttypid = ANY ('{uuid,int2,int4,int8,text,varchar}'::regtype[])
         )
     ) AS ids_indexed,
-    (SELECT coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::bigint FROM leaves WHERE suffix = '') AS deleted,
-    (SELECT coalesce(sum(pg_stat_get_live_tuples(oid)), 0)::bigint FROM leaves WHERE suffix = '') AS live,
     -- A dead letter that is retried keeps its position, so it does not count.
     (SELECT coalesce(sum(pg_stat_get_tuples_inserted(oid)), 0)::bigint FROM tables WHERE suffix = '')
         - (SELECT coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::bigint FROM tables WHERE suffix = 'dead_letter')

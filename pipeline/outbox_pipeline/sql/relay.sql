@@ -175,8 +175,9 @@ WHERE locktype = 'relation' AND mode = 'RowExclusiveLock'
 SELECT pg_advisory_unlock(hashtext(%(lock)s), %(stripe)s + 1) AS given
 
 -- name: relay_set_session
--- Set up the relay's session: output formats, plans that use the relay's index, synchronous commit, time-outs that end a hung owner's session.
+-- Set up the relay's session: permission to delete rows, output formats, plans that use the relay's index, synchronous commit, time-outs that end a hung owner's session.
 SELECT
+    set_config('outbox.allow_delete', 'on', false),
     set_config('TimeZone', 'UTC', false),
     set_config('DateStyle', 'ISO', false),
     set_config('enable_seqscan', 'off', false),

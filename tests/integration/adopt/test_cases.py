@@ -54,7 +54,9 @@ def test_only_what_loses_events_is_changed(
     definition = loading.load(Path("outbox.yaml"), os.environ)
     assert definition.kafka.topic == topic
     assert (definition.outbox.column("event_type"), definition.outbox.column("occurred_at")) == type_and_time
-    assert limit in report["limits"][0] if limit else report["limits"] == []
+    *limits, opt_in = report["limits"]
+    assert limit in limits[0] if limit else limits == []
+    assert "outbox.rows: kept" in opt_in
     rendered = existing.run("render").document()["config"]
     for_heartbeats = {
         key for key, value in rendered.items() if "heartbeat" in f"{key}={value}".lower()

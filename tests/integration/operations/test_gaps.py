@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, LiteralString
+from typing import Any
 
 import psycopg
 import pytest
@@ -22,6 +22,7 @@ from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers.state import gap_table
 from outbox_pipeline.servers.state.gap_table import Gap
+from support.erasing import DISABLE_TRIGGER
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -197,13 +198,12 @@ def test_a_complete_audit_closes_a_gap(pipeline: Pipeline) -> None:
 
 
 def test_a_lost_slot_with_events_that_have_no_row_stays_until_it_is_written_off(pipeline: Pipeline) -> None:
+    pipeline = with_deleted_rows(pipeline)
     with psycopg.connect(pipeline.site.database.conninfo) as conn:
         add(conn, 1, keep=False)
         until(lambda: books(pipeline).unexpected, "the event arrives")
         assert pipeline.run("connectors", "stop").code == ExitCode.OK
         add(conn, 2, keep=False)
-    deleted: LiteralString = "SELECT 1 FROM pg_stat_user_tables WHERE relname = 'outbox' AND n_tup_del > 0"
-    until(lambda: pipeline.sql(deleted), "the statistics show the deletions")
     until(lambda: dropped(pipeline), "the slot is dropped")
     done = pipeline.run("recover")
     assert (done.code, "outboxctl write-off" in done.err) == (ExitCode.WARNING, True), done.err
@@ -216,47 +216,56 @@ def test_a_lost_slot_with_events_that_have_no_row_stays_until_it_is_written_off(
     assert pipeline.run("audit").code == ExitCode.OK
 
 
-def await_deletions(pipeline: Pipeline, count: int) -> None:
-    deleted: LiteralString = "SELECT n_tup_del FROM pg_stat_user_tables WHERE relname = 'outbox'"
-    until(lambda: pipeline.sql(deleted) == [(count,)], "the statistics show the deletions")
+def with_deleted_rows(pipeline: Pipeline) -> Pipeline:
+    changed = pipeline.changed(outbox={"rows": "deleted"})
+    assert changed.run("apply", "--no-wait").code == ExitCode.OK
+    return changed
+
+
+def lose_slot(pipeline: Pipeline) -> None:
+    assert pipeline.run("connectors", "stop").code == ExitCode.OK
+    until(lambda: dropped(pipeline), "the slot is dropped")
 
 
 @pytest.mark.parametrize("made_anew", [False, True])
 def test_one_lost_event_without_a_row_among_kept_ones_is_a_gap(pipeline: Pipeline, made_anew: bool) -> None:
+    pipeline = with_deleted_rows(pipeline)
+    with psycopg.connect(pipeline.site.database.conninfo) as conn:
+        add(conn, 1)
+        until(lambda: "every remaining row" in status(pipeline)["cause"], "the event arrives")
+        lose_slot(pipeline)
+        add(conn, 2)
+        add(conn, 3, keep=False)
+    if made_anew:
+        pipeline.sql("SELECT pg_create_logical_replication_slot({slot}, 'pgoutput')")
+
+    done = pipeline.run("recover")
+    assert (done.code, "outbox.rows" in done.err) == (ExitCode.WARNING, True), done.err
+    assert pipeline.run("audit").code == ExitCode.WARNING
+    shown = status(pipeline)
+    assert shown["verdict"] == "events_missing"
+
+    follow(pipeline, NextStep(**shown["next_step"]).command_line)
+    assert pipeline.run("audit").code == ExitCode.OK
+    until(lambda: status(pipeline)["verdict"] == "unverified", "the best verdict")
+
+
+def test_a_trigger_that_is_enabled_during_an_outage_counts_only_for_the_next(pipeline: Pipeline) -> None:
     with psycopg.connect(pipeline.site.database.conninfo) as conn:
         add(conn, 1)
         until(lambda: status(pipeline)["verdict"] in ("healthy", "idle"), "the event arrives")
-        assert pipeline.run("connectors", "stop").code == ExitCode.OK
-        add(conn, 2)
-        add(conn, 3, keep=False)
-    await_deletions(pipeline, 1)
-    until(lambda: dropped(pipeline), "the slot is dropped")
-    if made_anew:
-        slot = pipeline.site.definition.postgres.slot
-        with pipeline.site.admin() as conn:
-            conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (slot,))
-    done = pipeline.run("recover")
-    assert (done.code, "keep=False" in done.err) == (ExitCode.WARNING, True), done.err
-    assert pipeline.run("audit").code == ExitCode.WARNING
-    assert status(pipeline)["verdict"] == "events_missing"
-    assert pipeline.run("write-off", "--reason", "sent again by hand", "--yes").code == ExitCode.OK
-    assert pipeline.run("audit").code == ExitCode.OK
+        lose_slot(pipeline)
+        conn.execute(DISABLE_TRIGGER)
+        add(conn, 2, keep=False)
+        conn.execute("ALTER TABLE outbox ENABLE TRIGGER keep_rows")
+        add(conn, 3)
 
+        assert pipeline.run("recover").code == ExitCode.WARNING
+        shown = status(pipeline)
+        assert shown["verdict"] == "events_missing"
+        assert pipeline.run("audit").code == ExitCode.WARNING
+        follow(pipeline, NextStep(**shown["next_step"]).command_line)
 
-@pytest.mark.parametrize("keep", [True, False])
-def test_on_an_aged_outbox_only_unkept_rows_hold_a_gap_open(pipeline: Pipeline, keep: bool) -> None:
-    """Rollbacks have left so many positions empty that the count of deleted rows tells nothing."""
-    with psycopg.connect(pipeline.site.database.conninfo) as conn:
-        conn.execute("SELECT setval('outbox_position_seq', 1000)")
-        for number in range(3):
-            add(conn, number)
-        conn.execute("SELECT nextval('outbox_position_seq')")
-        add(conn, 3, keep=keep)
-        until(lambda: (found := books(pipeline)).delivered + found.unexpected == 4, "the events arrive")
-        conn.execute("DELETE FROM outbox WHERE position = 1001")  # the application's own clean-up
-        if not keep:
-            conn.execute("UPDATE outbox SET occurred_at = now() - interval '1 hour' WHERE position = 1002")
-    await_deletions(pipeline, 1 if keep else 2)
-    with pipeline.site.admin() as conn:
-        gap_table.record(conn, pipeline.site.definition, Gap("slot_lost", "the slot was lost"))
-    assert len(books(pipeline).gaps) == (0 if keep else 1)
+        lose_slot(pipeline)
+        add(conn, 4)
+    assert pipeline.run("recover").code == ExitCode.OK

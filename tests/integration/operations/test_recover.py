@@ -20,6 +20,7 @@ from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support import aged
+from support.erasing import DISABLE_TRIGGER, ON_PURPOSE
 from support.lost_slot import lose_slot
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -164,7 +165,13 @@ def test_a_row_that_stops_the_connector_is_set_aside(pipeline: Pipeline) -> None
     assert (report.written, report.missing) == (37, 0)
 
 
+def with_deleted_rows(pipeline: Pipeline) -> Pipeline:
+    pipeline.sql(DISABLE_TRIGGER)
+    return pipeline.changed(outbox={"rows": "deleted"})
+
+
 def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(pipeline: Pipeline) -> None:
+    pipeline = with_deleted_rows(pipeline)
     bad = fail_on_a_colliding_type(pipeline, keep=False)
     refused = pipeline.run("recover")
     assert (refused.code, f"event {bad} is in the slot" in refused.err) == (ExitCode.REFUSED, True)
@@ -172,6 +179,7 @@ def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(pipeline: Pipeline)
 
 def test_nor_one_that_is_written_after_the_plan(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:
     """Once the cause is removed, the connector delivers that event."""
+    pipeline = with_deleted_rows(pipeline)
     fail_on_a_colliding_type(pipeline)
     late, establish = Aggregates(pipeline), cutover.establish
 
@@ -192,12 +200,12 @@ def test_nor_one_that_is_written_after_the_plan(pipeline: Pipeline, monkeypatch:
 
 
 def test_nor_is_it_skipped_if_the_table_has_custom_columns(pipeline: Pipeline) -> None:
+    pipeline = with_deleted_rows(pipeline)
     fail_on_a_colliding_type(pipeline, keep=False)
-    pipeline.sql("DELETE FROM outbox")
     names = ("id", "aggregate_type", "aggregate_id", "event_type", "payload", "occurred_at", "position")
     custom = pipeline.changed(outbox={"columns": {name: name for name in names}}).site.definition
-    with pipeline.site.admin() as conn, pipeline.client() as client:
-        assert cutover.why_rows_are_missing(handle.Pipeline(conn, custom, get_client=lambda: client))
+    with pipeline.site.admin() as conn:
+        assert cutover.why_slot_has_more(conn, custom)
 
 
 def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
@@ -236,7 +244,7 @@ def test_an_offset_beyond_the_end_of_the_log(pipeline: Pipeline) -> None:
     assert books(pipeline).missing == 0
     stop(pipeline)
     with pipeline.site.database.connect() as conn:
-        conn.execute("DELETE FROM outbox WHERE position <= %s", (aged.PAST_EVENTS + 4,))
+        conn.execute(f"DELETE FROM outbox WHERE {ON_PURPOSE} AND position <= %s", (aged.PAST_EVENTS + 4,))
     written.write(10)
     with pipeline.client() as client:
         client.set_offset(pipeline.site.definition.connect.connector, 2**60)

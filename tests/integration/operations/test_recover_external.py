@@ -14,6 +14,7 @@ from outbox_pipeline import outbox
 from outbox_pipeline.operations import missing_rows, recover_external
 from outbox_pipeline.servers.postgres import catalog, slots
 from support.connector_service import ConnectorService, connector_service
+from support.erasing import DISABLE_TRIGGER
 from support.waiting import until
 
 
@@ -74,6 +75,7 @@ def test_the_slot_is_held_while_rows_are_published(
 
 
 def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(external: Pipeline) -> None:
+    external.sql(DISABLE_TRIGGER)
     write(external, keep=False)
     position = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = {slot}"
     before = external.sql(position)

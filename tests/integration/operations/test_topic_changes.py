@@ -15,6 +15,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.servers.kafka import topics
+from support.erasing import ON_PURPOSE
 from support.group_offsets import expire
 from support.hand_published import HandPublished
 from support.kafka_admin import administrator
@@ -125,9 +126,10 @@ def test_a_mirrored_topic_whose_rows_were_pruned(relayed: Relayed) -> None:
     by_hand.write(10)
     by_hand.publish()
     by_hand.decided()
-    by_hand.run("DELETE FROM outbox")
+    by_hand.run(f"DELETE FROM outbox WHERE {ON_PURPOSE}")
     mirror(relayed)
-    assert by_hand.decided().groups == ()
+    status = by_hand.decided()  # as many records as before do not prove that they are the same events
+    assert (status.missing, status.unknown) == (0, 10)
 
 
 def test_a_mirrored_topic_whose_transaction_markers_are_not_copied(new_relayed: NewRelayed) -> None:
@@ -136,7 +138,7 @@ def test_a_mirrored_topic_whose_transaction_markers_are_not_copied(new_relayed: 
     age_history(relayed)
     assert run(command_line(relayed), "prune")["rows"] == 10
     mirror(relayed)
-    follow_warning(relayed, "was replaced by a copy")
+    follow_warning(relayed, "was deleted or replaced")
 
 
 def test_renamed_topics(new_relayed: NewRelayed) -> None:
@@ -149,7 +151,7 @@ def test_renamed_topics(new_relayed: NewRelayed) -> None:
     *_, lost = former.written
     with former.connect() as conn:
         conn.execute(
-            "WITH gone AS (DELETE FROM outbox RETURNING *)"
+            f"WITH gone AS (DELETE FROM outbox WHERE {ON_PURPOSE} RETURNING *)"
             " INSERT INTO outbox_history SELECT *, now() FROM gone"
         )
     template = former.definition.kafka.topic.replace("{", "v2.{")

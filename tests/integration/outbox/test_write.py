@@ -24,6 +24,7 @@ from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import EventError, UsageError
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import tables
+from support.erasing import DISABLE_TRIGGER
 
 DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
 BINARY = replace(DEFINITION.outbox, table=TableName("public", "Binary outbox"), payload=Payload.BYTEA)
@@ -333,6 +334,7 @@ def test_the_table_refuses_from_anybody_what_add_refuses(
 
 
 def test_what_is_not_kept_is_in_the_log_only(conn: psycopg.Connection) -> None:
+    conn.execute(DISABLE_TRIGGER)
     outbox.add(
         conn, aggregate_type="order", aggregate_id="1", event_type="OrderPlaced", payload={}, keep=False
     )
@@ -350,6 +352,7 @@ def test_where_a_relay_is_set_up_everything_is_kept(conn: psycopg.Connection) ->
 def test_not_keeping_works_on_an_asynchronous_connection(
     conn: psycopg.Connection, database: Database
 ) -> None:
+    conn.execute(DISABLE_TRIGGER)
     conn.commit()
 
     async def write() -> None:
@@ -365,6 +368,7 @@ def test_not_keeping_works_on_an_asynchronous_connection(
 
 def test_a_table_name_may_contain_a_percent_sign(conn: psycopg.Connection) -> None:
     table = TableName("public", "100% outbox")
+    conn.execute(DISABLE_TRIGGER)
     conn.execute('ALTER TABLE outbox RENAME TO "100% outbox"')
     add = partial(outbox.add, conn, aggregate_type="order", aggregate_id="1", event_type="Placed", payload={})
     add(table=table)

@@ -21,6 +21,7 @@ from outbox_pipeline.provision import tables
 from outbox_pipeline.servers.plan import State, text_of
 from outbox_pipeline.servers.postgres import catalog, slots
 from outbox_pipeline.watch.rules import next_steps
+from support.erasing import ON_PURPOSE
 
 pytestmark = pytest.mark.matrix
 
@@ -125,7 +126,7 @@ def test_updates_and_deletes_do_not_come_out_of_the_slot(applied: Site) -> None:
         insert(conn)
     before = peeked(applied)
     with applied.admin() as conn:
-        conn.execute("DELETE FROM outbox")
+        conn.execute(f"DELETE FROM outbox WHERE {ON_PURPOSE}")
     # PostgreSQL 14 sends the empty transaction.
     assert peeked(applied) <= before + 2
 

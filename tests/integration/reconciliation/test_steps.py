@@ -19,6 +19,7 @@ from outbox_pipeline.operations.delivery import DELETABLE
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare, rounds
 from outbox_pipeline.reconciliation.status import OPEN_TRANSACTION, PUBLISHER
 from outbox_pipeline.relay import Mode
+from support.erasing import DISABLE_TRIGGER, ON_PURPOSE
 from support.hand_published import HandPublished
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
@@ -221,7 +222,7 @@ def test_a_restored_or_renumbered_outbox_claims_no_more_than_it_has(by_hand: Han
         by_hand.publish()
         by_hand.decided(reconciler)
         by_hand.run(
-            "DELETE FROM outbox WHERE position > 10; SELECT setval('outbox_position_seq', 10);"
+            f"DELETE FROM outbox WHERE {ON_PURPOSE} AND position > 10; SELECT setval('outbox_position_seq', 10);"
             "DELETE FROM outbox_checkpoint; INSERT INTO outbox_checkpoint SELECT * FROM backup"
         )
         assert by_hand.write(15) == [str(row.id) for row in _missing(by_hand, reconciler)]
@@ -283,14 +284,21 @@ def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> Non
         assert "BYPASSRLS" in reader.step().remedy
 
 
-@pytest.mark.slow
-def test_rows_that_are_not_kept_cannot_be_compared(by_hand: HandPublished) -> None:
-    with Reconciler(by_hand.definition) as reconciler:
-        by_hand.decided(reconciler)
-        by_hand.run("DROP TABLE outbox_relay")  # rows are always kept for a relay
-        with by_hand.relayed.connect() as conn, conn.transaction():
-            outbox.add_many(conn, by_hand.relayed.events(["a", "b"]), keep=False)
-        until(lambda: "keep=False" in reconciler.step().unavailable, "the statistics of the deleted rows")
+def test_rows_that_may_be_deleted_are_still_compared(by_hand: HandPublished) -> None:
+    by_hand.run(DISABLE_TRIGGER)
+    by_hand.write(3)
+    by_hand.publish()
+    status = by_hand.decided()
+    assert (status.delivered, status.rows_kept, status.kept_since) == (3, False, None)
+    assert "trigger keep_rows of table public.outbox is disabled" in status.fault
+
+    by_hand.run("ALTER TABLE outbox ENABLE TRIGGER keep_rows")
+    enabled = by_hand.decided()
+    assert (enabled.fault, enabled.had_rows_at(status.at), enabled.had_rows_at(enabled.at)) == (
+        "",
+        False,
+        True,
+    )
 
 
 @pytest.mark.slow

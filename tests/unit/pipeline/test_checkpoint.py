@@ -21,7 +21,6 @@ from outbox_pipeline.reconciliation.checkpoint import (
     RowDigest,
     TopicProgress,
 )
-from outbox_pipeline.reconciliation.deletions import DeletionCounts, exceeds_pruning
 from outbox_pipeline.reconciliation.expiry import PartitionProgress, RecordDigest
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import confirmed
@@ -88,35 +87,6 @@ def test_another_server_keeps_the_rows_and_drops_the_marks() -> None:
     assert (checkpoint.position, checkpoint.marks) == (5, [])
 
 
-@pytest.mark.parametrize(
-    ("rows", "offsets", "deleted", "live", "unkept"),
-    [
-        (0, 0, 10, 100, True),
-        (5, 10, 5, 105, True),
-        (5, 5, 0, 105, False),
-        (5, 50, 0, 105, False),
-        (5, 50, 40, 65, False),
-        (5, 6, 8, 97, False),
-        (0, 0, 1, 99, False),
-    ],
-    ids=["all", "some", "rollbacks", "and another producer", "and prune", "and a small prune", "a delete"],
-)
-def test_unkept_rows_are_told_from_rollbacks(
-    rows: int, offsets: int, deleted: int, live: int, unkept: bool
-) -> None:
-    counts = DeletionCounts(live_before=100, positions=10, rows=rows, offsets=offsets, found=rows)
-    assert counts.shows_unkept_rows(deleted, live) is unkept
-
-
-def test_pruned_rows_are_not_unkept_rows() -> None:
-    counts = DeletionCounts(since=1, positions=10)
-    counts.note_counters(5, 0, 2, relayed=False)
-    assert counts.unkept_at == 2
-    counts.note_pruned(5, 5, 0, 3)
-    counts.note_counters(5, 0, 4, relayed=False)
-    assert counts.unkept_at is None
-
-
 def stored_example() -> dict[str, Any]:
     partition = PartitionProgress(1, 4, RecordDigest(3, 77))
     checkpoint = Checkpoint(
@@ -152,31 +122,6 @@ def test_a_damaged_checkpoint_is_refused_or_can_be_used(wrong: Any) -> None:
         stored_form.parse(json.dumps({**stored_example(), "position": wrong}))
 
 
-def test_a_checkpoint_of_the_format_before_keeps_its_proofs_and_losses() -> None:
-    group = {"topic": "t", "reason": "", "since": 1.0, "unlisted": 0}
-    document = {
-        "format": 1,
-        "position": 5,
-        "in_flight": PositionSet().encoded(),
-        "groups": [
-            {**group, "outcome": outcome, "positions": PositionSet.of([position]).encoded()}
-            for position, outcome in enumerate(("expired", "missing", "written_off"), 1)
-        ],
-        "topics": {"t": {"id": "id", "offsets": [4], "trimmed": [1], "earlier_life": [], "routed": True}},
-        "marks": [{"at": 1.0, "confirmed": [7], "ends": {"t": [4]}, "position": 5, "writers": [], "lsn": 9}],
-        "proven_at": 1.0,
-        "witness": {"position": 5, "fingerprint": "ab", "at": 1.0},
-        "tally": {"since": 1.0, "deleted_before": 0, "positions": 5, "rows": 5, "offsets": 4},
-        "surplus": None,
-        "stamps": [{"position": 5, "xid": 800, "rows": 5}],
-        "unkept_at": None,
-    }
-    checkpoint = stored_form.parse(json.dumps(document))
-    outcomes = [checkpoint.outcome_of(position) for position in range(1, 5)]
-    assert outcomes == [Outcome.UNKNOWN, Outcome.MISSING, Outcome.WRITTEN_OFF, Outcome.DELIVERED]
-    assert checkpoint.topics["t"].partitions[0].offset == 4
-
-
 def test_what_the_slots_have_confirmed() -> None:
     assert confirmed({CaptureShard(2, 2): 7}, 2) == [MAX_BIGINT, 7]
     assert confirmed({CaptureShard(1, 1): 3, CaptureShard(2, 2): 7}, 2) == [3, 3]
@@ -191,25 +136,8 @@ def test_the_first_step_of_a_relay_keeps_what_an_audit_has_found_missing() -> No
     assert stored.status(2.0).missing == 2
 
 
-@pytest.mark.parametrize(
-    ("deleted", "old", "young", "dead_letters", "unkept"),
-    [
-        (10, [], [11, 12, 14], [], False),  # ten rows were pruned, and one was rolled back
-        (11, [], [11, 12, 14], [], True),
-        (11, [], [11, 12, 13], [], True),  # the last position has no row
-        (11, [], [11, 12, 14], [13], False),
-        (12, [], [11, 14], [13], True),
-        (50, [], [11, 12, 13, 14], [], False),  # deletions were rolled back
-        (9, [1], [11, 12, 14], [], False),  # an old row was not found, and is kept
-        (10, [1], [11, 12, 14], [], True),
-        (10, [11, 12], [], [], False),
-        (12, [11, 12], [], [], True),  # the outage has lasted longer than the retention
-        (14, [], [], [], False),
-    ],
-)
-def test_deletions_that_pruning_does_not_explain(
-    deleted: int, old: list[int], young: list[int], dead_letters: list[int], unkept: bool
-) -> None:
-    rows, set_aside = PositionSet.of(old + young), PositionSet.of(dead_letters)
-    found = exceeds_pruning(deleted, rows=rows, old=PositionSet.of(old), dead_letters=set_aside, last=14)
-    assert found == unkept
+def test_events_with_a_reason_of_a_later_release_are_not_forgotten() -> None:
+    group = {"outcome": "unknown", "topic": "t", "reason": "new_code", "since": 1.0, "unlisted": 2}
+    checkpoint = stored_form.parse(json.dumps({"format": stored_form.FORMAT, "groups": [group]}))
+    (counted,) = checkpoint.status(2.0).groups
+    assert (counted.reason, counted.why, counted.count) == (ReasonCode.OTHER, "new_code", 2)

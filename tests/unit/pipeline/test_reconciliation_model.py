@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final
 
@@ -13,7 +13,7 @@ import pytest
 
 from outbox_connectors.definition import Encoding
 from outbox_pipeline.operations.delivery import DELETABLE
-from outbox_pipeline.reconciliation import Comparison, Outcome, ReasonCode, doubt, stored_form
+from outbox_pipeline.reconciliation import Comparison, Outcome, ReasonCode, doubt, kept_rows, stored_form
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, TopicProgress
 from outbox_pipeline.reconciliation.comparison import ComparisonRun
 from outbox_pipeline.reconciliation.position_set import PositionSet
@@ -85,6 +85,27 @@ class Life:
         self.commit(-1)
         self.show(-1)
 
+    def delete_row(self, pick: int) -> None:
+        """Delete a row as a clean-up job does, unless the trigger refuses."""
+        rows = self.servers.rows
+        if rows and not self.servers.trigger.enabled:
+            rows.pop(sorted(rows)[pick % len(rows)]).deleted = True
+
+    def write_and_delete(self, pick: int) -> None:
+        self.write(pick)
+        self.delete_row(-1)
+
+    def toggle_trigger(self, pick: int) -> None:
+        self._end_transactions()  # ALTER TABLE waits for them
+        trigger, version = self.servers.trigger, str(self.servers.now)
+        self.servers.trigger = replace(trigger, enabled=not trigger.enabled, unaltered=False, version=version)
+
+    def restore_dump(self, pick: int) -> None:
+        trigger, version = self.servers.trigger, str(self.servers.now)
+        self.servers.trigger = replace(
+            trigger, unaltered=trigger.enabled, version=version, table_version=version
+        )
+
     def _unsent(self) -> list[Event]:
         return [event for event in self.servers.wal if not event.sent]
 
@@ -101,10 +122,13 @@ class Life:
     def confirm(self, pick: int) -> None:
         self.servers.confirmed = len(self.servers.wal) - len(self._unsent())
 
-    def drain(self, pick: int) -> None:
+    def _end_transactions(self) -> None:
         while self.servers.open or self.servers.hidden:
             self.commit(0)
             self.show(0)
+
+    def drain(self, pick: int) -> None:
+        self._end_transactions()
         self.send(ALL_RECORDS)
 
     # -- faults, and time
@@ -218,6 +242,9 @@ class Life:
             self.truncated = False
 
     def _check_alarm(self, checkpoint: Checkpoint) -> None:
+        if kept_rows.kept_since(self.servers.trigger, checkpoint.late_trigger) is not None:
+            assert not any(event.deleted for event in self._unsent()), "an audit would close a gap wrongly"
+
         current = checkpoint.compared_until == self.servers.now
         for row in self.servers.rows.values():
             outcome = checkpoint.outcome_of(row.position)
@@ -248,7 +275,7 @@ class Life:
         for row in self.servers.rows.values():
             if before is None or row.occurred_at < before:
                 self._check_comparison(comparison, row)
-        if comparison.found & checkpoint.unresolved:
+        if checkpoint.needs_step_before(comparison.checkpoint, comparison.found):
             self.step(ALL_RECORDS)
             checkpoint = self.checkpoint()
         checkpoint.apply_comparison(comparison.checkpoint, comparison.found, self.servers.now)
@@ -307,6 +334,7 @@ WEIGHTS: Final = {
     **dict.fromkeys(("lose", "trim", "prune", "killed_step"), 2),
     **dict.fromkeys(("rollback", "truncate", "audit", "recover", "rewrite_row"), 1),
     **dict.fromkeys(("delete_topic", "restart_sequence", "write_off"), 0.4),
+    **dict.fromkeys(("toggle_trigger", "delete_row", "write_and_delete"), 3),
     "forge": 0.15,
 }
 
@@ -428,7 +456,7 @@ def test_a_truncation_is_noticed_although_the_rows_that_refilled_the_partition_a
 @pytest.mark.parametrize(("expiry", "lost"), [("", 1), ("age:0 age:0 step", 0)], ids=["kept", "expired"])
 def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expiry: str, lost: int) -> None:
     history = f"write:0 send step {'confirm ' * 10} prune {expiry} delete_topic"
-    assert after(history, serial_ids=False).status(0.0).missing == lost
+    assert after(history, serial_ids=False).status(0.0).unknown == lost
 
 
 @pytest.mark.parametrize("serial_ids", [False, True], ids=["uuid", "serial"])
@@ -470,3 +498,38 @@ def test_lives_with_one_fault(history: str, missing: list[int], unknown: list[in
     checkpoint = after(history, serial_ids=serial_ids)
     assert list(checkpoint.positions(Outcome.MISSING)) == missing
     assert list(checkpoint.positions(Outcome.UNKNOWN)) == unknown
+
+
+@pytest.mark.parametrize(
+    ("history", "closes"),
+    [
+        ("write", True),
+        ("write restore_dump", True),
+        ("toggle_trigger write send step", False),
+        ("write send step toggle_trigger write_and_delete toggle_trigger", False),
+        ("write send step toggle_trigger write_and_delete toggle_trigger write step", False),
+        ("toggle_trigger write_and_delete toggle_trigger step restore_dump", False),
+        ("toggle_trigger write_and_delete toggle_trigger write send step", True),
+        ("toggle_trigger write send toggle_trigger step restore_dump", True),
+        ("toggle_trigger write send toggle_trigger step toggle_trigger toggle_trigger", False),
+        ("toggle_trigger write lose toggle_trigger write send confirm step", False),
+    ],
+)
+def test_whether_an_audit_may_close_a_gap_that_is_seen_after(history: str, closes: bool) -> None:
+    life = Life(serial_ids=False)
+    for action in history.split():
+        life.act(action)
+    seen_at = life.servers.now
+
+    life.act("write")
+    life.settle()
+    assert life._compare().status.had_rows_at(seen_at) is closes
+
+
+@pytest.mark.parametrize("first", ["step", "recover", "audit"])
+def test_a_remaining_row_does_not_hide_the_pruned_events_of_a_deleted_topic(first: str) -> None:
+    history = (
+        f"write:0 send step {'confirm ' * 10} prune write:0 send confirm step delete_topic {first} recover"
+    )
+    status = after(history, serial_ids=False).status(0.0)
+    assert (status.missing, status.unknown) == (0, 1)

@@ -129,7 +129,7 @@ def test_without_a_proof_neither_healthy_nor_idle(
         (ReasonCode.BEFORE_FIRST_LOOK, "write-off --scope unknown-7-0123abcd"),
         (ReasonCode.REMOVED_AFTER_DELIVERY, "write-off --scope unknown-7-0123abcd"),
         (ReasonCode.TOPIC_RENAMED, "write-off --scope unknown-7-0123abcd"),
-        (ReasonCode.TOPIC_COPIED, "write-off --scope unknown-7-0123abcd"),
+        (ReasonCode.TOPIC_DELETED_WITHOUT_ROWS, "write-off --scope unknown-7-0123abcd"),
         (ReasonCode.EXPIRED_UNREAD, "recover --include-unknown"),
         (ReasonCode.REMOVED_EARLY, "recover --include-unknown"),
         (ReasonCode.OLDER_RECORD, "recover --include-unknown"),

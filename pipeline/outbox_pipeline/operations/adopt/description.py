@@ -26,6 +26,7 @@ from outbox_connectors.definition import (
     Kafka,
     ManagedBy,
     Payload,
+    RowPolicy,
     TableName,
 )
 from outbox_connectors.definition_file import loading
@@ -50,6 +51,10 @@ from outbox_pipeline.servers.postgres.logins import ADMIN_VARIABLE
 
 Tree = dict[str, Any]
 
+ROWS_COMMENT: Final = (
+    "With kept, a trigger refuses any DELETE but those of outboxctl, and status can say healthy. Choose it "
+    "only if neither your application nor a clean-up job deletes rows."
+)
 _COMMENTS: Final = {
     "pipeline": "Written by outboxctl adopt. Next: outboxctl plan, then outboxctl apply.",
     "postgres.admin": "A libpq connection string. Empty: libpq's own PGHOST, PGUSER and so on.",
@@ -57,6 +62,7 @@ _COMMENTS: Final = {
     "outbox.owner": "The table's current owner. A role listed here is trusted: its triggers may run with the "
     "rights of postgres.admin.",
     "outbox.columns": "From the Event Router's options. event_type and occurred_at are guessed by name.",
+    "outbox.rows": ROWS_COMMENT,
     "outbox.add_position": "relay, switch and recover need to sort the rows, by a numeric id or by this "
     "column. Adding it rewrites the table.",
     "outbox.add_constraints": "Reject new rows that Kafka cannot store; such a row stops the connector.",
@@ -265,7 +271,12 @@ def _tree(survey: Survey, choices: AdoptionChoices, admin_variable: str) -> Tree
             "failover": survey.failover_slot,
         },
         "outbox": outbox_keys(
-            survey.table_name, survey.untrusted_owner, _is_binary(survey), _columns(survey), choices
+            survey.table_name,
+            survey.untrusted_owner,
+            _is_binary(survey),
+            _columns(survey),
+            choices,
+            kept=survey.rows_kept,
         ),
         "record": _record(survey),
         "kafka": {**choices.access["kafka"], **_topics(survey)},
@@ -286,13 +297,20 @@ def pipeline_name(name: str) -> str:
 
 
 def outbox_keys(
-    table: TableName, owner: str, binary: bool, columns: Mapping[str, str], choices: AdoptionChoices
+    table: TableName,
+    owner: str,
+    binary: bool,
+    columns: Mapping[str, str],
+    choices: AdoptionChoices,
+    *,
+    kept: bool,
 ) -> Tree:
-    """Build the section `outbox` for an existing table."""
+    """Build the section `outbox` for an existing table. `kept` says that it has the trigger already."""
     return {
         "table": str(table),
         **({"owner": owner} if owner else {}),
         "payload": Payload.BYTEA if binary else Payload.JSONB,
+        "rows": RowPolicy.KEPT if kept else RowPolicy.DELETED,
         "columns": columns,
         "add_position": choices.add_position,
         "add_constraints": choices.add_constraints,

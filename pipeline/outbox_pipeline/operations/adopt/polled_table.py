@@ -13,6 +13,7 @@ from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import COLUMNS
 from outbox_pipeline.operations.adopt.description import (
+    ROWS_COMMENT,
     TIME_COLUMNS,
     TYPE_COLUMNS,
     AdoptionChoices,
@@ -24,13 +25,13 @@ from outbox_pipeline.operations.adopt.description import (
     pipeline_name,
     write,
 )
-from outbox_pipeline.operations.adopt.report import AdoptionReport
+from outbox_pipeline.operations.adopt.report import AdoptionReport, limits_of_deleted_rows
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, untrusted_owner
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka.topic_reader import Reader, topic_pattern
-from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.postgres import delete_trigger, outbox_shape
 from outbox_pipeline.servers.postgres.logins import ADMIN_VARIABLE
 
 GUIDE: Final = "docs/how-to/replace-a-poller.md"
@@ -47,6 +48,7 @@ _COMMENTS: Final = {
     "pipeline": f"Written by outboxctl adopt. Next: {GUIDE}.",
     "postgres.connector": "The relay needs only the database. The rest is for outboxctl switch --to cdc: how "
     "Kafka Connect would reach it.",
+    "outbox.rows": ROWS_COMMENT,
     "outbox.columns": "Guessed by name. aggregate_id becomes the record's key, payload its value.",
     "kafka.topic": "Must name the topics that the poller writes to.",
 }
@@ -74,10 +76,11 @@ def describe(
     pipeline = choices.pipeline or pipeline_name(conn.info.dbname)
     names_topic = column_named([live[columns["aggregate_type"]]], _TOPIC_COLUMNS)
     binary = live[columns["payload"]].base_type == "bytea"
+    kept = delete_trigger.is_enabled(conn, table)
     tree: Tree = {
         "pipeline": pipeline,
         "postgres": {"admin": Variable(ADMIN_VARIABLE, ""), "connector": _login(conn, pipeline)},
-        "outbox": outbox_keys(table, untrusted_owner(conn, table), binary, columns, choices),
+        "outbox": outbox_keys(table, untrusted_owner(conn, table), binary, columns, choices, kept=kept),
         **choices.access,
     }
     default = ANY_TOPIC if names_topic else f"outbox.event.{ANY_TOPIC}"
@@ -142,7 +145,7 @@ def report(conn: Connection, definition: Definition) -> AdoptionReport:
         ),
         unsafe=tuple(unsafe),
         different=(f"records get the headers {headers}",),
-        limits=tuple(_limits(conn, definition)),
+        limits=(*_limits(conn, definition), *limits_of_deleted_rows(definition)),
     )
 
 

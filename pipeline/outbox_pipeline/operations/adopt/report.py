@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.connector.wire_form import deviations
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_pipeline import provision
@@ -25,7 +25,7 @@ from outbox_pipeline.provision import auxiliary, external_connector, publication
 from outbox_pipeline.provision.debezium_connector import version_findings
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan, State
-from outbox_pipeline.servers.postgres import lsn, row_format, trust
+from outbox_pipeline.servers.postgres import delete_trigger, lsn, row_format, trust
 from outbox_pipeline.servers.postgres.outbox_shape import read_planned
 
 FOREIGN_CODE = "foreign_code"
@@ -102,8 +102,14 @@ def build(
         same=tuple(_same(survey, definition, positions, equal)),
         unsafe=(*corrected, *lossy),
         different=tuple(different),
-        limits=limits,
+        limits=(*limits, *limits_of_deleted_rows(definition)),
     )
+
+
+def limits_of_deleted_rows(definition: Definition) -> Iterator[str]:
+    """Yield what an outbox lacks while its rows may be deleted, and how to opt in."""
+    if definition.outbox.rows is RowPolicy.DELETED:
+        yield f"the verdict healthy, switch --to relay: rows may be deleted; {delete_trigger.OPT_IN}"
 
 
 def _code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator[Finding]:

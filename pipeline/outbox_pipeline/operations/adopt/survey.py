@@ -21,7 +21,7 @@ from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader, topic_pattern
 from outbox_pipeline.servers.kafka.topics import TopicState
-from outbox_pipeline.servers.postgres import catalog, outbox_shape, server_major, trust
+from outbox_pipeline.servers.postgres import catalog, delete_trigger, outbox_shape, server_major, trust
 from outbox_pipeline.servers.postgres.catalog import Publication
 
 ANY_TOPIC: Final = "{aggregate_type}"
@@ -93,6 +93,7 @@ class Survey:
     topics: Sequence[TopicState] = ()  # the topics that hold events
     sample: Sequence[Arrival] = ()
     unroutable: Sequence[TableName] = ()  # the captured tables that lack the router's columns
+    rows_kept: bool = False  # the table has the trigger of `outbox.rows: kept`
 
 
 def existing_connector(
@@ -170,6 +171,7 @@ def read(
         failover_slot=slot is not None and bool(slot.failover),
         used_topics=client.used_topics(connector.name) if client else (),
         unroutable=[other for other in captured if other not in outboxes],
+        rows_kept=delete_trigger.is_enabled(conn, name),
     )
 
 

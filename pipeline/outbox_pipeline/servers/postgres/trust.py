@@ -118,8 +118,11 @@ def find_untrusted_of_outbox(
     """Return the outbox's database objects that could run code written by an untrusted role."""
     names = (table.name, *(f"{table.name}_{suffix}" for suffix in SUFFIXES))
     tables = [sql.Identifier(table.schema, name).as_string(None) for name in names]
-    wake = sql.Identifier(table.schema, f"{table.name}_wake_relay").as_string(None)
-    return find_untrusted(conn, tables, policy, [f"{wake}()"] if policy.named_by_operator else [])
+    functions = [
+        sql.Identifier(table.schema, f"{table.name}_{trigger}").as_string(None) + "()"
+        for trigger in ("wake_relay", "keep_rows")
+    ]
+    return find_untrusted(conn, tables, policy, functions if policy.named_by_operator else [])
 
 
 def refuse_first(found: Sequence[Untrusted]) -> None:

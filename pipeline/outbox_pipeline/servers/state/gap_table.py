@@ -2,8 +2,10 @@
 
 A lost slot, for example, may have held events that were written with `keep=False` and have no row. Once the
 cause is repaired, the servers show no trace of it. So it is stored until an audit has compared every event,
-or an operator writes it off. Records that a consumer group never read are a gap too, which only a write-off
-closes. Reading needs SELECT on the table, recording INSERT, closing UPDATE.
+which takes rows that were kept at the time, or an operator writes it off.
+
+Records that a consumer group never read are a gap too, which only a write-off closes. Reading needs SELECT on
+the table, recording INSERT, closing UPDATE.
 """
 
 from __future__ import annotations

@@ -142,7 +142,7 @@ def _listing(sample: Sample, postgres: PostgresSample) -> TableListing | None:
     """Return the tables to compare. An outbox is one of them unless its rows are compared by their ids."""
     if postgres.outbox is None:
         return postgres.listing
-    if sample.reconciliation is None or not sample.reconciliation.unavailable or sample.kafka is None:
+    if sample.reconciliation is None or sample.reconciliation.covers_every_event or sample.kafka is None:
         return None
     outbox = AskedTable(sample.names.table, tuple(postgres.counts), (_ALL_TOPICS,), INSERT)
     return TableListing((outbox,), read_at_wal=postgres.server.wal_position)

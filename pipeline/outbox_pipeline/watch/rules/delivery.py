@@ -8,6 +8,7 @@ from outbox_connectors.shared.text.formatting import count, duration
 from outbox_pipeline.connect.registration import fingerprint
 from outbox_pipeline.reconciliation import Outcome, OutcomeCount, ReasonCode, ReconciliationStatus
 from outbox_pipeline.reconciliation.status import ONCE_DELIVERED
+from outbox_pipeline.servers.postgres import delete_trigger
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.state.gap_table import described
 from outbox_pipeline.servers.state.scope import write_off_command
@@ -106,15 +107,35 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
         return restore(facts, lost=True)
     if facts.slot and facts.kafka and facts.kafka.missing_topics:
         return RECREATE_TOPIC
-    if status.repair:  # until then, the checkpoint cannot learn what a recovery has published
+    if (
+        status.unavailable and status.repair
+    ):  # until then, the checkpoint cannot learn what a recovery has published
         return NextStep(status.remedy, (*status.repair, RECOVER))
     if status.missing > status.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
         return RECOVERY
     if not status.missing:
-        return RECOVERY
+        return _close_gaps(facts, status)
     return NextStep(
         "no row is left to publish. Restore the rows from a backup, or accept the loss",
         (write_off_command([status.missing_scope], "loss accepted"),),
+    )
+
+
+def _close_gaps(facts: Facts, status: ReconciliationStatus) -> NextStep:
+    """Return a write-off for gaps that no audit can close, once a recovery has nothing left to do."""
+    gaps = remembered(facts)
+    relayed = facts.postgres is not None and facts.postgres.by_relay(facts.names.slot)
+    slot_is_read = facts.slot is not None and facts.slot.active
+    if not (relayed or slot_is_read) or not is_current(facts):
+        return RECOVERY
+    for gap in gaps:
+        if status.had_rows_at(gap.seen_at) or (status.compared_until or 0.0) < (gap.seen_at or 0.0):
+            return RECOVERY
+
+    return NextStep(
+        "no row is missing, but rows could be deleted at that time, and their events cannot be found. Have "
+        "the application write those again, or accept that they may be lost",
+        (write_off_command([gap.scope for gap in gaps], "loss accepted"),),
     )
 
 
@@ -150,8 +171,7 @@ def events_unknown(facts: Facts) -> Diagnosis | None:
     status = facts.sample.reconciliation
     if status is None:
         return None
-    # Where the application deletes its rows, some vanish in flight. Those have no topic, and are expected.
-    groups = [group for group in _groups(status, Outcome.UNKNOWN) if group.topic or not status.unavailable]
+    groups = _groups(status, Outcome.UNKNOWN)
     if not groups:
         return None
     unknown = sum(group.count for group in groups)
@@ -196,10 +216,13 @@ def reconciliation_stale(facts: Facts) -> Diagnosis | None:
     status, age = facts.sample.reconciliation, comparison_age(facts)
     if status is None or facts.postgres is None:
         return None
-    if status.repair:
-        return Diagnosis(_not_compared(status), NextStep(status.remedy, status.repair))
+    if status.fault:
+        return Diagnosis(status.fault, NextStep(status.remedy, status.repair))
+    if not status.covers_every_event and (suspicion := _rows_without_records(facts)):
+        return suspicion
     if status.unavailable:
-        return _rows_without_records(facts)
+        return None
+
     if age is None:
         age = lasted(facts.points, lambda point: point.in_first_pass)
     if age < facts.thresholds.reconciliation_stale:
@@ -243,18 +266,21 @@ def in_order(facts: Facts, flow: str, idle: str | None = None) -> Finding:
     elif status.unavailable:
         key = "unverified"
         step = NextStep(status.remedy)
-        known = f"{_not_compared(status)}; otherwise nothing is wrong: "
+        known = f"events are not compared with Kafka: {status.unavailable}; otherwise nothing is wrong: "
     elif status.unknown or not is_current(facts):
         key = "verifying"
         known = f"{_describe_behind(facts, status)}; otherwise nothing is wrong: "
+    elif not status.rows_kept:
+        key = "unverified"
+        step = NextStep(status.remedy)
+        known = (
+            f"{_describe_delivered(facts, status)}, but rows may be deleted before they are compared; "
+            "otherwise nothing is wrong: "
+        )
     else:
         known = f"{_describe_delivered(facts, status)}; "
     evidence = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
     return Finding(key, Severity.OK, known + (idle or flow), step, evidence=evidence)
-
-
-def _not_compared(status: ReconciliationStatus) -> str:
-    return f"events are not compared with Kafka: {status.unavailable}"
 
 
 def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
@@ -265,11 +291,20 @@ def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
         "in flight": status.in_flight,
     }
     rest = "".join(f", {number:,} {what}" for what, number in others.items() if number)
+
+    event = "event"
+    if not status.rows_kept:
+        event = "remaining row"
+    elif status.kept_since != 0.0:
+        event = f"event written under trigger {delete_trigger.NAME}"
+
+    if status.by_batch_numbers and not status.rows_kept:
+        return f"the broker has confirmed every row that the relay has read {until}{rest}"
     if status.by_batch_numbers:
-        return f"the broker has confirmed every event {until}{rest}"
+        return f"the broker has confirmed every {event} {until}{rest}"
     if not status.delivered or status.superseded or status.written_off:
-        return f"no event {until} is missing{rest}"
-    return f"every event {until} has reached Kafka{rest}"
+        return f"no {event} {until} is missing{rest}"
+    return f"every {event} {until} has reached Kafka{rest}"
 
 
 @VerdictKind(

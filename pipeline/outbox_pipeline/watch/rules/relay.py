@@ -319,7 +319,7 @@ def in_order(facts: Facts) -> Finding:
         return Finding("unverified", Severity.OK, cause, NextStep("watch the primary"))
     workers = f"{count(relay.workers, 'worker')}, {count(relay.stripes or 0, 'stripe')}"
     if relay.oldest_seconds is None and relay.stripes and _quiet(facts):
-        words = f"the relay ({workers}) has published every event, and no new ones are being written"
+        words = f"the relay ({workers}) has nothing left to publish, and no new events are being written"
         return delivery.in_order(facts, words, idle=words)
     flow = f"{number(facts.insert_rate)} rows/s in, " if facts.insert_rate is not None else ""
     waits = (

@@ -104,7 +104,7 @@ def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
 def _router_is_bypassed(facts: Facts) -> Finding | None:
     """Report a predicate that keeps rows from the router, unless a comparison of the rows would show it."""
     status, config = facts.sample.reconciliation, facts.connect.config if facts.connect else None
-    if facts.sample.drift or status is None or not status.unavailable or not config:
+    if facts.sample.drift or status is None or status.covers_every_event or not config:
         return None
     if "topic.prefix" not in config or _rows_are_routed(facts, config["topic.prefix"]):
         return None

@@ -91,7 +91,10 @@ def _rows_waiting(facts: Facts) -> int | None:
     known: the slot confirms delivered rows only with the next record.
     """
     too_high = facts.names.shard is not None or offset_unknown(facts)
-    return 0 if too_high and delivery.is_current(facts) else facts.waiting.count
+    status = facts.sample.reconciliation
+    # An outbox in which no row was ever found, because all are deleted at once, is always up to date.
+    has_rows = status is not None and (status.rows_kept or status.delivered > 0)
+    return 0 if too_high and has_rows and delivery.is_current(facts) else facts.waiting.count
 
 
 def _topic_missing(facts: Facts) -> Diagnosis | None:

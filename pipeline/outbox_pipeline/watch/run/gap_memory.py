@@ -1,8 +1,8 @@
 """Remember the losses that the reconciliation cannot: those of rows that cannot be compared.
 
 A repaired slot or publication shows no trace of the rows that it skipped. Where there are no rows to compare,
-without an outbox or with `keep=False`, the fault itself is therefore stored as a gap: beside the outbox (see
-`servers.state.gap_table`), or on this machine if nothing may be written there (see `past.gap_files`).
+without an outbox or with rows that may be deleted, the fault itself is stored as a gap: beside the outbox
+(see `servers.state.gap_table`), or on this machine if nothing may be written there (see `past.gap_files`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import replace
 import psycopg
 from confluent_kafka import KafkaException
 
-from outbox_connectors.definition import Capture, Definition
+from outbox_connectors.definition import Capture, Definition, RowPolicy
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_pipeline.servers import postgres
@@ -98,13 +98,13 @@ class GapMemory:
         self._present: set[str] = set()  # the codes of the faults at the last sample
         self._outliving: set[tuple[str, str]] = set()  # gaps that were found to hold for a new server too
         self._expiry = UnreadExpiry(definition)
-        self._compared = definition.ownership.has_outbox
+        self._compared = definition.ownership.has_outbox and definition.outbox.rows is RowPolicy.KEPT
 
     def noted(self, facts: Facts) -> Facts:
         """Store the gaps that `facts` shows, and return `facts` with all open gaps in its sample."""
         seen, status = facts.postgres, facts.sample.reconciliation
         if seen is not None and seen.outbox is not None:  # the rows of a renamed table are compared later
-            self._compared = status is not None and not status.unavailable
+            self._compared = status is not None and not status.unavailable and status.kept_since is not None
         in_table = {gap.code: gap for gap in (seen.gap_table.open if seen and seen.gap_table else ())}
         on_machine = {gap.code: gap for gap in self._files.read()}
         for gap in [*on_machine.values(), *self._unstored.values()]:
@@ -222,7 +222,9 @@ def _have_one_subject(gap: Gap, other: Gap) -> bool:
 
 def _is_decided(facts: Facts, gap: Gap) -> bool:
     """Return whether every row has been compared since the gap, so that missing ones are named instead."""
-    age = delivery.comparison_age(facts)
+    status, age = facts.sample.reconciliation, delivery.comparison_age(facts)
+    if status is None or not status.had_rows_at(gap.seen_at):
+        return False
     if age is None or ExpiredRecords.of(gap) or facts.sample.at - age < (gap.seen_at or 0.0):
         return False
     return gap.position is None or gap.position != facts.present.offset

@@ -12,7 +12,7 @@ from functools import partial
 
 import psycopg
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.connect import heartbeats
@@ -38,6 +38,9 @@ class ReconciliationSource:
         self._lock = threading.Lock()
         self._running: futures.Future[None] | None = None
         self._latest: ReconciliationStatus | None = None
+        self._initial = ReconciliationStatus(waiting_for="PostgreSQL")  # until the catalog has been read
+        if definition.ownership.has_outbox and definition.outbox.rows is RowPolicy.DELETED:
+            self._initial = replace(self._initial, rows_kept=False, kept_since=None)
 
     def begin(self) -> None:
         """Start a step, unless one is running."""
@@ -48,7 +51,7 @@ class ReconciliationSource:
         if self._running is not None:
             with suppress(TimeoutError):
                 self._running.result(max(0.0, seconds))
-        return self._latest or ReconciliationStatus(waiting_for="PostgreSQL")
+        return self._latest or self._initial
 
     def settle(self, seconds: float, *, send_heartbeats: bool) -> None:
         """Compare until every row committed by now is decided, or `seconds` are over.
@@ -81,7 +84,7 @@ class ReconciliationSource:
         except OutboxError as error:
             with suppress(OutboxError):
                 self._latest = self._reconciler.status()
-            self._latest = replace(self._latest or ReconciliationStatus(), waiting_for=f"a server ({error})")
+            self._latest = replace(self._latest or self._initial, waiting_for=f"a server ({error})")
 
     def _send_heartbeat(self) -> None:
         with (

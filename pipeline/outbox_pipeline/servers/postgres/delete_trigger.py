@@ -1,0 +1,66 @@
+"""The trigger with which PostgreSQL enforces `outbox.rows: kept`, and the way past it for our own deletes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from psycopg import sql
+
+from outbox_connectors.definition import TableName
+from outbox_pipeline import sql as statements
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import auxiliary_tables, read_rows
+
+NAME: Final = "keep_rows"
+OPT_IN: Final = (
+    "if nothing but outboxctl deletes rows, set outbox.rows: kept in the definition and run outboxctl apply"
+)
+_ORIGINAL: Final = "Created with the table."  # stored as the trigger's comment
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteTrigger:
+    """What the catalog says about the trigger."""
+
+    enabled: bool  # on the table and on all of its partitions
+    unaltered: bool  # it has not been disabled since it was created or restored
+    created_with_table: bool
+    version: str  # changes whenever it is created or enabled
+    table_version: str  # changes when the table is created anew, as by pg_restore and pg_upgrade
+
+
+def read(conn: Connection, table: TableName) -> DeleteTrigger | None:
+    """Read the trigger's state; None if it does not exist. One query, which needs no privilege."""
+    triggers = read_rows(
+        conn, DeleteTrigger, "delete_trigger_read", schema=table.schema, name=table.name, comment=_ORIGINAL
+    )
+    return triggers[0] if triggers else None
+
+
+def is_enabled(conn: Connection, table: TableName) -> bool:
+    """Read whether PostgreSQL refuses to delete the table's rows."""
+    trigger = read(conn, table)
+    return trigger is not None and trigger.enabled
+
+
+def statement(name: str, table: TableName) -> sql.Composed:
+    """Return a statement about the trigger of a table, or about its function."""
+    function = auxiliary_tables.name(table, NAME)
+    trigger = sql.Identifier(NAME)
+    return statements.compose(name, table=table, trigger=trigger, function=function, comment=_ORIGINAL)
+
+
+def ddl(table: TableName) -> tuple[sql.Composed, sql.Composed]:
+    """Return the statements that create the function and the trigger."""
+    return statement("delete_trigger_create_function", table), statement("delete_trigger_create", table)
+
+
+@contextmanager
+def allow_deletes(conn: Connection) -> Iterator[None]:
+    """Run the block in a transaction that may delete rows of the outbox."""
+    with conn.transaction():
+        conn.execute("SET LOCAL outbox.allow_delete = on")
+        yield
