@@ -49,6 +49,7 @@ def _turn(pipeline: Pipeline, channel: BlockingChannel, variant: str, events: in
 
 
 def _textbook(conn: Connection, channel: BlockingChannel) -> None:
+    conn.execute("SET outbox.allow_delete = on")
     rows = "SELECT position, id::text, aggregate_type, payload::text FROM outbox ORDER BY position"
     for position, event, key, payload in conn.execute(rows).fetchall():
         properties = pika.BasicProperties(message_id=event, delivery_mode=2)

@@ -136,6 +136,7 @@ def _loop_backlog(pipeline: Pipeline, producer: BareProducer, events: int) -> Me
     """Read, delete and publish the rows. This loop would not survive a crash."""
     _refill(pipeline, events)
     conn = pipeline.conn
+    conn.execute("SET outbox.allow_delete = on")
     last = value(conn, "SELECT min(position) - 1 FROM outbox")
     began, position = time.perf_counter(), wal_position(conn)
     while rows := conn.execute(TAKE, (last, BATCH)).fetchall():

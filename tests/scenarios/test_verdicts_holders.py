@@ -19,7 +19,7 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import MIB
 from outbox_pipeline.watch.verdict import Verdict
 from support import wal_forecasts
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.wal_forecasts import Foretold
 
 pytestmark = pytest.mark.matrix
@@ -105,7 +105,7 @@ def test_outbox_that_vacuum_cannot_clean(stage: Stage) -> None:
         # In one session: another one might report the rows as live only after the VACUUM has counted them.
         with stage.database.connect() as conn:
             conn.execute("INSERT INTO outbox (payload) SELECT '{}' FROM generate_series(1, 3000)")
-            conn.execute(f"DELETE FROM outbox WHERE {ON_PURPOSE}")
+            conn.execute(on_purpose("DELETE FROM outbox"))
         stage.execute("VACUUM outbox")
         verdict = stage.expect("outbox_not_vacuumable")
         assert str(holder.info.backend_pid) in verdict.cause

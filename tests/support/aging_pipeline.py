@@ -23,7 +23,7 @@ from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from support.crash_pipelines import DEFINITION
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.free_port import free_port
 from support.life_ledger import HEALTHY, LifeLedger
 from support.operated_pipeline import STEADY_SECONDS, Mode, OperatedPipeline
@@ -150,7 +150,7 @@ class AgingPipeline(OperatedPipeline):
             ids = self.ledger.absent(before=before)
             for event_id in ids:
                 self.ledger.events[event_id].deleted_by_fault = True
-            self.sql(f"DELETE FROM {{table}} WHERE {ON_PURPOSE} AND id = ANY (%s::uuid[])", ids)
+            self.sql(on_purpose("DELETE FROM {table} WHERE id = ANY (%s::uuid[])"), ids)
 
     def _rows(self) -> set[str]:
         with self.database.connect() as conn:

@@ -70,3 +70,9 @@ def sequence_with_a_cache(p: OperatedPipeline, follow: Follow) -> None:
     p.sql("ALTER TABLE {table} ALTER position SET CACHE 20")
     p.write()
     follow()
+
+
+@case("reconciliation_stale", ALL, Mode.CONNECTOR, last=True)
+def trigger_dropped(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("DROP TRIGGER keep_rows ON {table}")
+    follow()

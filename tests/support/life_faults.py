@@ -12,7 +12,7 @@ from confluent_kafka.admin import NewPartitions
 from fixtures.stack import _instance
 from support import fault_causes
 from support.aging_pipeline import AgingPipeline
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS
 
@@ -175,7 +175,7 @@ def rollback_and_delete(p: AgingPipeline) -> None:
         p.add(conn)
     [event_id, *_] = p.write()
     p.repair()  # the watch has compared that row now
-    p.sql(f"DELETE FROM {{table}} WHERE {ON_PURPOSE} AND id = %s", event_id)
+    p.sql(on_purpose("DELETE FROM {table} WHERE id = %s"), event_id)
 
 
 @harmless

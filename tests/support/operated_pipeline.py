@@ -111,6 +111,8 @@ class OperatedPipeline:
             if self.mode is not Mode.ADOPTED:
                 aged.age(self.definition, self.database.conninfo)
             self.start("watch --heartbeat-only")
+        if self.mode is Mode.ADOPTED:
+            until(lambda: self.status()["reconciliation"]["kept_since"], "the new trigger counts")
 
     def _adopt(self) -> None:
         with Reader(server_access(self.stack.connect_url, self.stack.kafka, None).kafka) as reader:
@@ -125,6 +127,7 @@ class OperatedPipeline:
         self.written += [event_id for _, event_id in existing.written]
         with mock.patch.dict(os.environ, self.stack.environ):
             self.run("adopt", "--connector", self.name, "--add-position")
+        self.edit(outbox={"rows": "kept"})
 
     def close(self) -> None:
         """Start the servers that a case has left stopped, and remove the pipeline."""
@@ -308,9 +311,10 @@ class OperatedPipeline:
                 check=False,
                 timeout=PATIENCE_SECONDS,
             )
-            assert done.returncode in (0, *also_exits, *(FOUND if what in LOOKS else ())), (
-                done.stdout + done.stderr
-            )
+            allowed = [0, *also_exits, *(FOUND if what in LOOKS else ())]
+            if "was deleted or replaced" in done.stdout + done.stderr:
+                allowed.append(ExitCode.WARNING)  # no recovery brings back the events of pruned rows
+            assert done.returncode in allowed, done.stdout + done.stderr
             shown += done.stdout + done.stderr
         return shown
 

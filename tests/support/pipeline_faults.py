@@ -17,7 +17,7 @@ from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_pipeline import outbox
 from outbox_pipeline.servers.kafka import topics
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -410,7 +410,7 @@ def burst(scene: Scene) -> Repair:
 
 def delivered_deleted(scene: Scene) -> Repair:
     """Delete rows that the slot has confirmed long ago, as `prune` does."""
-    execute(scene, f"DELETE FROM outbox WHERE {ON_PURPOSE} AND occurred_at < now() - interval '1 minute'")
+    execute(scene, on_purpose("DELETE FROM outbox WHERE occurred_at < now() - interval '1 minute'"))
     return nothing
 
 

@@ -18,7 +18,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.watch.thresholds import MIB
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.fault_causes import (
     await_slots_at_end,
     consumer_group,
@@ -423,7 +423,7 @@ def dead_rows_behind_a_transaction(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(dead_rows=1, dead_ratio=0.0, vacuum_holder=3.0)
     conn = open_transaction(p)
     if p.mode is not Mode.RELAY:  # which deletes rows all the time
-        p.sql(f"DELETE FROM {{table}} WHERE {ON_PURPOSE} AND id = %s", p.written[0])
+        p.sql(on_purpose("DELETE FROM {table} WHERE id = %s"), p.written[0])
         p.written.pop(0)
     end_if_shown(p, conn, follow())
 

@@ -220,7 +220,7 @@ def _remember(pipeline: Pipeline, found: Comparison, report: AuditReport, *, com
     for group in unknown:
         if group.reason is ReasonCode.TOPIC_DELETED_WITHOUT_ROWS:
             report.unknown += group.unlisted
-            report.reasons += (f"{group.unlisted:,} unknown: {group.counted().why}",)
+            report.reasons += (f"{group.unlisted:,} unknown: {group.counted().why}; see outboxctl write-off",)
     if rowless:
         report.missing += rowless
         report.reasons += (f"{rowless:,} missing events have no row any more: see outboxctl write-off",)

@@ -139,7 +139,7 @@ def check_to_relay(pipeline: Pipeline) -> None:
         raise Refused(
             "the application may delete rows, and a relay cannot publish a row that is gone",
             where=f"table {definition.outbox.table}",
-            remedy=f"nothing was changed; {delete_trigger.OPT_IN}",
+            remedy=f"nothing was changed; {delete_trigger.OPT_IN} and run outboxctl apply",
         )
 
 

@@ -107,7 +107,12 @@ def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -
 
 
 def with_limits(
-    status: ReconciliationStatus, state: ServerState, definition: Definition, blocker: Blocker | None
+    status: ReconciliationStatus,
+    state: ServerState,
+    definition: Definition,
+    blocker: Blocker | None,
+    *,
+    relayed: bool,
 ) -> ReconciliationStatus:
     """Add to a status what keeps it from covering every event, and whether that is a fault. Pure."""
     status = replace(status, rows_kept=state.rows_kept)
@@ -120,6 +125,7 @@ def with_limits(
     if state.rows_kept or "" not in state.present:
         return status
 
+    set_up = "outboxctl relay --init" if relayed else APPLY
     if promised:
         problem = "missing" if state.trigger is None else "disabled"
         fault = (
@@ -127,11 +133,12 @@ def with_limits(
             "whose row is deleted would go unnoticed"
         )
         remedy = "restore the trigger; if your application deletes rows, set outbox.rows: deleted instead"
-        return replace(status, fault=fault, remedy=remedy, repair=(APPLY,))
+        return replace(status, fault=fault, remedy=remedy, repair=(set_up,))
+
+    opt_in = f"{delete_trigger.OPT_IN} and run {set_up}"
     if definition.observed:
-        remedy = f"write a definition with outboxctl adopt; {delete_trigger.OPT_IN}"
-        return replace(status, remedy=status.remedy or remedy)
-    return replace(status, remedy=status.remedy or delete_trigger.OPT_IN)
+        opt_in = f"write a definition with outboxctl adopt; {opt_in}"
+    return replace(status, remedy=status.remedy or opt_in)
 
 
 def stored_missing(conn: Connection, definition: Definition) -> int:
@@ -452,7 +459,7 @@ class Reconciler:
         if checkpoint.started_over:
             self._started_over = checkpoint.started_over, state.at
             checkpoint.started_over = ""
-        status = with_limits(status, state, self._definition, self._blocker)
+        status = with_limits(status, state, self._definition, self._blocker, relayed=checkpoint.relayed)
         with_row = self._missing.existing if missing == self._missing.positions else len(missing)
         why, when = self._started_over
         unarchived = checkpoint.relayed and "history" not in state.present

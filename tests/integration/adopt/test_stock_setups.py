@@ -53,6 +53,7 @@ def test_consumers_see_no_difference(existing: ExistingOutbox, setup: StockSetup
     existing.start(setup)
     with existing.writing():
         _adopt(existing)
+        existing.keep_rows()
         _set_up_relay(existing)
         existing.run("switch", "--to", "relay")
     existing.run("relay", "--mode", "archive", "--until-empty", "--workers", "1")

@@ -104,11 +104,14 @@ def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutb
     existing.adopt("--add-position")
     existing.run("connectors", "restart", exits=ExitCode.REFUSED)
     step = existing.run("--json", "apply", exits=ExitCode.REFUSED).document()["error"]["remedy"]
+    assert "outbox.rows: kept" in existing.run("recover", exits=ExitCode.REFUSED).err
+    existing.keep_rows()
     existing.sql("CREATE TABLE heartbeat (id integer PRIMARY KEY)")
     assert "skips the slot's unread changes" in existing.run("recover", exits=ExitCode.REFUSED).err
     existing.sql("DROP TABLE heartbeat")
     with existing.writing():
-        existing.run(*shlex.split(step, comments=True)[1:])
+        recovered = existing.run(*shlex.split(step, comments=True)[1:], exits=ExitCode.WARNING)
+    assert "outboxctl write-off" in recovered.err  # the slot was gone before the table had its trigger
     existing.run("plan")
     existing.assert_consumers_saw_no_difference()
 
@@ -125,10 +128,9 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     def refusal() -> str:
         return existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
 
+    assert "the application may delete rows" in refusal()
     existing.edit("key: plain", "key: json_with_schema")  # a wrong guess about the worker's converter
     assert "the key of the record at offset" in refusal()
-    existing.sql("DELETE FROM outboxevent WHERE aggregateid = '1'")
-    assert "deletes its rows right after inserting them" in refusal()
     existing.sql("CREATE TABLE heartbeat (id integer PRIMARY KEY)")
     assert "the connector also captures table public.heartbeat" in refusal()
     existing.run("destroy", "--yes", exits=ExitCode.REFUSED)
@@ -150,6 +152,7 @@ def test_rows_whose_records_have_expired_are_not_published_again(existing: Exist
     existing.write(5)
     existing.await_delivery()
     existing.adopt("--add-position")
+    existing.keep_rows()
     existing.run("apply", "--no-wait")
     existing.run("relay", "--init", "--archive", "--stripes", "1")
 
@@ -169,6 +172,7 @@ def test_rows_without_a_record_become_dead_letters_and_come_back(existing: Exist
     one_topic = {"transforms.outbox.route.topic.replacement": f"{existing.name}.events"}
     existing.start(DEBEZIUM_DEFAULT, one_topic)
     existing.adopt("--add-position", "--add-constraints")
+    existing.keep_rows()
     existing.run("apply", "--no-wait")
     existing.run("relay", "--init", "--archive", "--stripes", "1")
     assert (

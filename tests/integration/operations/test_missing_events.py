@@ -23,7 +23,7 @@ from outbox_pipeline.relay import Mode
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support import aged
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -152,7 +152,7 @@ def test_a_newer_record_counts_although_its_row_is_gone(connected: Relayed) -> N
         with conn.transaction():
             conn.execute("SET LOCAL outbox.allow_delete = on")
             outbox.add_many(conn, [newer], keep=False)
-        conn.execute(f"DELETE FROM outbox WHERE {ON_PURPOSE} AND id = %s", (first,))
+        conn.execute(on_purpose("DELETE FROM outbox WHERE id = %s"), (first,))
     done = run(connected, "recover", *LONG_WAIT, exits=ExitCode.CRITICAL)
     assert (done["published"], done["audit"]["missing"]) == (1, [overtaken])
     on_kafka = {arrival(message).header("id") for message in connected.read()}

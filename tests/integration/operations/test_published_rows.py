@@ -19,7 +19,7 @@ from outbox_pipeline.operations import recover
 from outbox_pipeline.relay import admission
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.waiting import PATIENCE_SECONDS
 
 SETTINGS = relay.RelaySettings(until_empty=True)
@@ -85,9 +85,7 @@ def test_a_slot_dropped_by_hand_is_remembered(relayed: Relayed) -> None:
             start(relayed)
         assert "switch --to relay" in refused.value.remedy
     with relayed.connect() as conn:
-        conn.execute(
-            f"DELETE FROM outbox WHERE {ON_PURPOSE}"
-        )  # nothing is left that could be published again
+        conn.execute(on_purpose("DELETE FROM outbox"))  # nothing is left that could be published again
     assert start(relayed) == 0
     assert stored_publisher(relayed) is Publisher.RELAY
 
@@ -162,7 +160,7 @@ def test_an_older_copy_of_the_database_is_recognised(new_relayed: NewRelayed) ->
     ):
         start(relayed)
     with relayed.connect() as conn:
-        conn.execute(f"DELETE FROM outbox WHERE {ON_PURPOSE}")
+        conn.execute(on_purpose("DELETE FROM outbox"))
     relayed.write(5)
     assert start(relayed) == 5  # proven by ids: none of these is in a topic
     assert relayed.ledger().clean

@@ -20,7 +20,7 @@ from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support import aged
-from support.erasing import DISABLE_TRIGGER, ON_PURPOSE
+from support.erasing import DISABLE_TRIGGER, on_purpose
 from support.lost_slot import lose_slot
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -244,7 +244,7 @@ def test_an_offset_beyond_the_end_of_the_log(pipeline: Pipeline) -> None:
     assert books(pipeline).missing == 0
     stop(pipeline)
     with pipeline.site.database.connect() as conn:
-        conn.execute(f"DELETE FROM outbox WHERE {ON_PURPOSE} AND position <= %s", (aged.PAST_EVENTS + 4,))
+        conn.execute(on_purpose("DELETE FROM outbox WHERE position <= %s"), (aged.PAST_EVENTS + 4,))
     written.write(10)
     with pipeline.client() as client:
         client.set_offset(pipeline.site.definition.connect.connector, 2**60)

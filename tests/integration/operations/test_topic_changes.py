@@ -15,7 +15,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.servers.kafka import topics
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.group_offsets import expire
 from support.hand_published import HandPublished
 from support.kafka_admin import administrator
@@ -126,7 +126,7 @@ def test_a_mirrored_topic_whose_rows_were_pruned(relayed: Relayed) -> None:
     by_hand.write(10)
     by_hand.publish()
     by_hand.decided()
-    by_hand.run(f"DELETE FROM outbox WHERE {ON_PURPOSE}")
+    by_hand.run(on_purpose("DELETE FROM outbox"))
     mirror(relayed)
     status = by_hand.decided()  # as many records as before do not prove that they are the same events
     assert (status.missing, status.unknown) == (0, 10)
@@ -151,7 +151,7 @@ def test_renamed_topics(new_relayed: NewRelayed) -> None:
     *_, lost = former.written
     with former.connect() as conn:
         conn.execute(
-            f"WITH gone AS (DELETE FROM outbox WHERE {ON_PURPOSE} RETURNING *)"
+            "SET LOCAL outbox.allow_delete = on; WITH gone AS (DELETE FROM outbox RETURNING *)"
             " INSERT INTO outbox_history SELECT *, now() FROM gone"
         )
     template = former.definition.kafka.topic.replace("{", "v2.{")

@@ -16,7 +16,7 @@ from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.servers.plan import State
 from support import pages
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.waiting import until
 
 FIELDS: dict[str, Any] = {"aggregate_type": "order", "aggregate_id": 1, "event_type": "Placed", "payload": {}}
@@ -40,7 +40,7 @@ def test_a_key_outlives_its_row(new_site: NewSite, server: Stack, partition: str
     assert is_new(site, "abc")
     assert not is_new(site, "abc", aggregate_id=2)
     with site.admin() as conn:
-        assert conn.execute(f"DELETE FROM outbox WHERE {ON_PURPOSE}").rowcount == 1  # as the relay does
+        assert conn.execute(on_purpose("DELETE FROM outbox")).rowcount == 1  # as the relay does
     assert not is_new(site, "abc")
     assert is_new(site, "abc", event_type="Paid"), "one request may write several kinds of events"
     assert is_new(site, "abc\0\ud800" * 10_000)

@@ -35,6 +35,7 @@ from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers.postgres import auxiliary_tables
+from support.erasing import DISABLE_TRIGGER
 from support.user_transactions import (
     CONNECTIONS,
     DJANGO,
@@ -78,6 +79,7 @@ def shop(database: Database) -> Database:
         for table in (OUTBOX.table, TableName("public", "100% theirs")):
             for statement in auxiliary_tables.ddl(table, "dedup"):
                 conn.execute(statement)
+        conn.execute(DISABLE_TRIGGER)  # for keep=False
         conn.execute("CREATE TABLE orders (id int PRIMARY KEY)")
         conn.execute(
             'CREATE TABLE "100% theirs" '

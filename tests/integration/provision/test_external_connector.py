@@ -120,6 +120,7 @@ def test_a_connector_is_adopted_from_its_file(
 
     Path("connector.json").write_text(json.dumps(config))
     report = existing.adopt("--file", "connector.json", "--add-position")
+    existing.keep_rows()
     assert "no_heartbeat" in [finding["code"] for finding in report["unsafe"]]
     existing.run("audit")
     (wanted,) = existing.run("--json", "apply", exits=ExitCode.DIFFERENT).document()["connectors"]

@@ -21,7 +21,7 @@ from outbox_pipeline.provision import tables
 from outbox_pipeline.servers.plan import State, text_of
 from outbox_pipeline.servers.postgres import catalog, slots
 from outbox_pipeline.watch.rules import next_steps
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 
 pytestmark = pytest.mark.matrix
 
@@ -126,7 +126,7 @@ def test_updates_and_deletes_do_not_come_out_of_the_slot(applied: Site) -> None:
         insert(conn)
     before = peeked(applied)
     with applied.admin() as conn:
-        conn.execute(f"DELETE FROM outbox WHERE {ON_PURPOSE}")
+        conn.execute(on_purpose("DELETE FROM outbox"))
     # PostgreSQL 14 sends the empty transaction.
     assert peeked(applied) <= before + 2
 

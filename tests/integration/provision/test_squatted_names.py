@@ -62,6 +62,8 @@ LATE: dict[str, LiteralString] = {
     "CREATE TRIGGER a BEFORE INSERT ON public.outbox_relay" + TRIGGER,
     "dead letters": "CREATE TABLE public.outbox_dead_letter (id uuid);",
     "log of replays": "CREATE TABLE public.outbox_replay (id uuid);",
+    "function that keeps rows": "CREATE FUNCTION public.outbox_keep_rows() RETURNS trigger LANGUAGE plpgsql"
+    " AS $$ BEGIN RETURN NULL; END $$;",
     "wake-up function": "CREATE FUNCTION public.outbox_wake_relay() RETURNS trigger LANGUAGE plpgsql AS"
     " $$ BEGIN INSERT INTO public.proof VALUES (current_user); RETURN NEW; END $$;",
 }

@@ -21,7 +21,7 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import stored_missing
 from outbox_pipeline.reconciliation.rows import open_session, read_state
 from outbox_pipeline.servers.state import scope
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.hand_published import HandPublished, adopted, missing
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS
@@ -110,7 +110,7 @@ def test_a_write_off_of_events_without_rows_leaves_a_later_loss(by_hand: HandPub
     shown = scope.parse(by_hand.decided().missing_scope)
     with pytest.raises(Refused, match="has changed since"):  # as if the rows had been restored
         by_hand.write_off("late", scope=shown)
-    by_hand.run(f"DELETE FROM outbox WHERE {ON_PURPOSE}")
+    by_hand.run(on_purpose("DELETE FROM outbox"))
     later = write(by_hand, KEYS[0])
     by_hand.decided()
     assert by_hand.write_off("late", scope=shown) == 2
@@ -189,11 +189,11 @@ def test_deleting_an_empty_topic_is_no_loss(by_hand: HandPublished) -> None:
     by_hand.write(3, aggregate_type="retired")
     by_hand.publish()
     by_hand.decided()
-    by_hand.run(f"DELETE FROM outbox WHERE {ON_PURPOSE}")
+    by_hand.run(on_purpose("DELETE FROM outbox"))
     by_hand.trim("retired", OFFSET_END)
     by_hand.decided()
     by_hand.delete_topic("retired")
-    assert by_hand.decided().missing == 0
+    assert by_hand.decided().groups == ()
 
 
 @pytest.mark.slow
@@ -272,7 +272,7 @@ def test_a_sequence_that_restarts_during_a_step_is_named_with_its_repair(by_hand
     write(by_hand, KEYS[0], count=5)
     by_hand.publish()
     by_hand.run(
-        f"DELETE FROM outbox WHERE {ON_PURPOSE} AND position < 5; ALTER TABLE outbox ALTER position RESTART"
+        on_purpose("DELETE FROM outbox WHERE position < 5; ALTER TABLE outbox ALTER position RESTART")
     )
     lost = write(by_hand, KEYS[0])
     # What such a step leaves: it has started over, and has compared the new rows.

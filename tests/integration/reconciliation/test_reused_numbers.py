@@ -16,7 +16,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import missing_rows, prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compaction, compare
 from outbox_pipeline.relay import dead_letters
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 from support.hand_published import HandPublished, adopted, missing, write
 from support.waiting import until
 
@@ -120,7 +120,7 @@ def test_deletes_do_not_hide_a_row_behind_the_checkpoint(
     )
     by_hand.publish()
     by_hand.decided()
-    by_hand.run(f"DELETE FROM outbox WHERE {ON_PURPOSE} AND position = ANY (%s)", deleted)
+    by_hand.run(on_purpose("DELETE FROM outbox WHERE position = ANY (%s)"), deleted)
     late = insert_late(by_hand, 2)
     by_hand.run("UPDATE outbox SET occurred_at = '2001-01-01' WHERE id = %s", late)
     if trimmed:
@@ -153,7 +153,7 @@ def test_each_row_of_an_id_needs_a_record_of_its_own(
             assert [row.position for some in one.rows(Outcome.MISSING) for row in some] == lost
         assert found.duplicated == 0
     if sent == (0,):  # the record of a row that is gone
-        by_hand.run(f"DELETE FROM outbox WHERE {ON_PURPOSE} AND position = 1")
+        by_hand.run(on_purpose("DELETE FROM outbox WHERE position = 1"))
         assert missing(by_hand.definition) == [twice]
 
 
@@ -206,7 +206,7 @@ def test_after_a_restart_an_older_row_supersedes_no_newer_one(relayed: Relayed, 
     by_hand.write(1, keys=1, aggregate_type="state")
     by_hand.publish()
     [earlier] = by_hand.write(1, keys=1, aggregate_type="state")
-    by_hand.run(f"DELETE FROM outbox WHERE {ON_PURPOSE} AND position <= 2 - %s", others)
+    by_hand.run(on_purpose("DELETE FROM outbox WHERE position <= 2 - %s"), others)
     by_hand.run("ALTER TABLE outbox ALTER position RESTART")
     by_hand.write(others)
     [newest] = by_hand.write(1, keys=1, aggregate_type="state")

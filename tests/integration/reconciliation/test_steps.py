@@ -19,7 +19,7 @@ from outbox_pipeline.operations.delivery import DELETABLE
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare, rounds
 from outbox_pipeline.reconciliation.status import OPEN_TRANSACTION, PUBLISHER
 from outbox_pipeline.relay import Mode
-from support.erasing import DISABLE_TRIGGER, ON_PURPOSE
+from support.erasing import DISABLE_TRIGGER
 from support.hand_published import HandPublished
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
@@ -222,7 +222,8 @@ def test_a_restored_or_renumbered_outbox_claims_no_more_than_it_has(by_hand: Han
         by_hand.publish()
         by_hand.decided(reconciler)
         by_hand.run(
-            f"DELETE FROM outbox WHERE {ON_PURPOSE} AND position > 10; SELECT setval('outbox_position_seq', 10);"
+            "SET LOCAL outbox.allow_delete = on;"
+            "DELETE FROM outbox WHERE position > 10; SELECT setval('outbox_position_seq', 10);"
             "DELETE FROM outbox_checkpoint; INSERT INTO outbox_checkpoint SELECT * FROM backup"
         )
         assert by_hand.write(15) == [str(row.id) for row in _missing(by_hand, reconciler)]
@@ -272,7 +273,7 @@ def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> Non
         return Reconciler(replace(by_hand.definition, postgres=postgres))
 
     with as_role("pg_monitor") as blind:
-        assert "may not read table public.outbox" in blind.step().unavailable
+        assert "may not read table public.outbox" in blind.step().fault
     with as_role("pg_read_all_data") as reader:
         status = by_hand.decided(reader)
         assert (status.missing_ids, status.stored) == (tuple(lost), False)
@@ -282,6 +283,7 @@ def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> Non
     by_hand.run("ALTER TABLE outbox ENABLE ROW LEVEL SECURITY")
     with as_role("pg_read_all_data") as reader:
         assert "BYPASSRLS" in reader.step().remedy
+        assert reader.status().fault
 
 
 def test_rows_that_may_be_deleted_are_still_compared(by_hand: HandPublished) -> None:
@@ -315,8 +317,11 @@ def test_the_relay(new_relayed: NewRelayed, mode: Mode) -> None:
         admin = administrator(relayed.definition.kafka.client)
         topic = relayed.definition.kafka.topic_of("order")
         admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
-        until(lambda: reconciler.step().missing >= 50, "the loss of the topic")
+        until(lambda: reconciler.step().groups, "the loss of the topic")
+        status = reconciler.step()
+        assert (status.missing, status.unknown >= 50) == ((50, False) if mode is Mode.ARCHIVE else (0, True))
         with relayed.site.admin() as conn:
             pipeline = Pipeline(conn, relayed.definition)
             assert missing_rows.write_off(pipeline, "the consumers had read it").events >= 50
-        assert reconciler.step().missing == 0
+        status = reconciler.step()
+        assert (status.missing, status.unknown) == (0, 0)

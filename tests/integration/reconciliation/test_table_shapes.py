@@ -13,6 +13,7 @@ from outbox_connectors.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler
+from support.erasing import on_purpose
 from support.hand_published import HandPublished, adopted, missing, write
 from support.waiting import PATIENCE_SECONDS
 
@@ -91,7 +92,9 @@ def test_a_transformation_leaves_rows_unknown_until_one_is_found_in_their_topic(
 def test_daily_partitions(new_relayed: NewRelayed) -> None:
     by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}))
     ids = by_hand.write(20)
-    by_hand.run("UPDATE outbox SET occurred_at = now() - '40 days'::interval WHERE position % 2 = 0")
+    by_hand.run(
+        on_purpose("UPDATE outbox SET occurred_at = now() - '40 days'::interval WHERE position % 2 = 0")
+    )
     by_hand.publish(without=ids[:2])
     with Reconciler(by_hand.definition) as reconciler:
         status = reconciler.step(PATIENCE_SECONDS, wait=True, send_heartbeat=by_hand.confirm)
@@ -102,7 +105,9 @@ def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_re
     by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}))
 
     def pruned() -> int:
-        by_hand.run("UPDATE outbox SET occurred_at = now() - '40 days'::interval WHERE position < 4")
+        by_hand.run(
+            on_purpose("UPDATE outbox SET occurred_at = now() - '40 days'::interval WHERE position < 4")
+        )
         with by_hand.relayed.site.admin() as conn:
             return prune.prune(Pipeline(conn, by_hand.definition), prune.read_clock(conn)).rows
 

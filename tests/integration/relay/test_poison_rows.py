@@ -13,7 +13,7 @@ from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.record import OutboxEvent
 from outbox_pipeline import outbox, relay
 from outbox_pipeline.servers.kafka import topics
-from support.erasing import ON_PURPOSE
+from support.erasing import on_purpose
 
 SMALL = {"defaults": {"config": {"max.message.bytes": "2000"}}}
 
@@ -115,7 +115,7 @@ def test_a_new_producer_continues_the_backoff(new_relayed: NewRelayed) -> None:
             refused_at.append(time.monotonic())
         if len(refused_at) == 5:
             with relayed.connect() as conn:
-                conn.execute(f"DELETE FROM outbox WHERE {ON_PURPOSE}")
+                conn.execute(on_purpose("DELETE FROM outbox"))
 
     settings = relay.RelaySettings(transactions=False, until_empty=True)
     relay.run(relayed.definition, settings, on_progress=on_progress, stop=threading.Event())

@@ -33,6 +33,7 @@ from outbox_pipeline.servers.plan import (
 )
 from outbox_pipeline.servers.postgres import slots
 from outbox_pipeline.servers.postgres.catalog import Publication, Rights, Slot
+from support.reconciliation_model import ORIGINAL_TRIGGER
 from support.watch_samples import PUBLICATION, SENDER, SLOT
 
 NOW = datetime(2026, 11, 29, 12, tzinfo=UTC)
@@ -365,6 +366,7 @@ def test_missing_columns_and_partitions_say_their_kind_and_name() -> None:
         primary_key=("id", "occurred_at"),
         checks=tables.expected_checks(outbox),
         row_triggers={tables.TRIGGER: True},
+        keep_rows=ORIGINAL_TRIGGER,
         partitions={name: {"options": options} for name in present},
     )
     planned = tables.plan(live, outbox, ADMIN, today)

@@ -406,19 +406,13 @@ def test_a_lowered_retention_leaves_compared_rows_unknown_and_lost_ones_missing(
 
 
 @pytest.mark.parametrize(
-    ("move", "missing", "unknown"),
-    [
-        ("mirror", 0, 0),
-        ("mirror:1", 0, 2),
-        ("mirror:1 step restart_sequence", 0, 2),
-        ("mirror:0", 2, 0),
-        ("delete_topic write:0 write:0 write:0 send", 2, 0),  # new records are no copies
-    ],
+    "move",
+    ["mirror", "mirror:1", "mirror:1 step restart_sequence", "mirror:0", "delete_topic write:0 write:0 send"],
 )
-def test_a_mirrored_topic_has_the_records_of_pruned_rows(move: str, missing: int, unknown: int) -> None:
+def test_no_count_of_records_ends_the_alarm_about_a_replaced_topic(move: str) -> None:
     history = f"write:0 write:0 send step {'confirm ' * 10} prune {move}"
     status = after(history, serial_ids=False).status(0.0)
-    assert (status.missing, status.unknown) == (missing, unknown)
+    assert (status.missing, status.unknown) == (0, 2)
 
 
 def test_topics_are_former_ones_until_their_template_is_used_again() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,13 +11,18 @@ import pytest
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.findings import Severity
 from outbox_pipeline.reconciliation import Outcome, OutcomeCount, ReasonCode
+from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.output import document, stages
+from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.sources.sample import Sample, TableStatistics
+from outbox_pipeline.watch.thresholds import Thresholds
+from support.reconciliation_model import DEFINITION
 from support.watch_samples import (
     HEALTHY,
     KAFKA,
     KAFKA_GONE,
     NOW,
+    PUBLICATION,
     WAL,
     down,
     later,
@@ -145,6 +151,26 @@ def test_unknown_events_are_a_warning(sample: Sample, reason: ReasonCode, step: 
     assert (answer.key, answer.severity) == ("events_unknown", Severity.WARNING)
     assert answer.cause == f"it is not known whether 7 events reached {TOPIC}: {groups[0].why}"
     assert step in answer.next_step.command_line
+
+
+def test_without_the_trigger_no_verdict_claims_every_event() -> None:
+    unkept = with_reconciliation(HEALTHY, rows_kept=False, kept_since=None, delivered=3)
+    assert verdict(unkept).key == "unverified"
+    assert verdict(unkept).cause.startswith("every remaining row up to")
+    assert verdict(with_reconciliation(unkept, fault="it is disabled")).severity is Severity.WARNING
+
+
+@pytest.mark.parametrize(("kept_since", "key"), [(0.0, "healthy"), (None, "events_missing")])
+def test_a_fault_from_before_the_trigger_counted_is_remembered(
+    kept_since: float | None, key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    watch = Assessor(Thresholds(), note_gaps=GapMemory(DEFINITION, store=False).noted)
+    broken = with_postgres(HEALTHY, publication=replace(PUBLICATION, covers_table=False))
+    assert watch.step(with_reconciliation(broken, kept_since=kept_since)).verdict.key == "table_not_published"
+
+    repaired = with_reconciliation(later(HEALTHY, 20), kept_since=NOW + 10)
+    assert watch.step(repaired).verdict.key == key
 
 
 def test_the_sequence_is_repaired_before_a_recovery() -> None:

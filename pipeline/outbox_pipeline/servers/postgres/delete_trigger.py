@@ -15,9 +15,7 @@ from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import auxiliary_tables, read_rows
 
 NAME: Final = "keep_rows"
-OPT_IN: Final = (
-    "if nothing but outboxctl deletes rows, set outbox.rows: kept in the definition and run outboxctl apply"
-)
+OPT_IN: Final = "if neither your application nor a clean-up job deletes rows, set outbox.rows: kept"
 _ORIGINAL: Final = "Created with the table."  # stored as the trigger's comment
 
 

@@ -1,0 +1,95 @@
+"""PostgreSQL enforces `outbox.rows: kept`, and its catalog tells whether it always has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import LiteralString
+
+import psycopg
+import pytest
+
+from fixtures.stack import Database
+from outbox_connectors.definition import Partitioning, RowPolicy
+from outbox_pipeline import outbox
+from outbox_pipeline.frameworks import ddl
+from outbox_pipeline.reconciliation import kept_rows
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import delete_trigger
+from support.reconciliation_model import DEFINITION
+
+pytestmark = pytest.mark.stack
+
+TABLE = DEFINITION.outbox.table
+
+
+def migrate(conn: Connection, rows: RowPolicy = RowPolicy.KEPT) -> None:
+    daily = replace(DEFINITION.outbox, partition=Partitioning.DAILY, rows=rows)
+    conn.execute(ddl.outbox_script(replace(DEFINITION, captured=daily)).encode())
+
+
+def add(conn: Connection, *, keep: bool = True) -> None:
+    with conn.transaction():
+        outbox.add(conn, {}, aggregate_type="order", aggregate_id="1", event_type="Placed", keep=keep)
+
+
+def has_always_kept_rows(conn: Connection) -> bool:
+    return kept_rows.kept_since(delete_trigger.read(conn, TABLE), None) is not None
+
+
+@pytest.fixture
+def conn(database: Database) -> Iterator[Connection]:
+    with database.connect() as conn:
+        migrate(conn)
+        yield conn
+
+
+def test_a_delete_is_refused_unless_it_is_on_purpose(conn: Connection) -> None:
+    conn.execute("DELETE FROM outbox")  # without rows
+    add(conn)
+    [(of_partition,)] = conn.execute("SELECT 'DELETE FROM ' || tableoid::regclass FROM outbox")
+    for statement in ("DELETE FROM outbox", of_partition):
+        with pytest.raises(psycopg.Error, match=r"outboxctl prune.*outbox\.rows: deleted") as refusal:
+            conn.execute(statement)
+
+    with conn.transaction():
+        conn.execute(str(refusal.value.diag.message_primary).split('"')[-2].encode())
+        assert conn.execute("DELETE FROM outbox").rowcount == 1
+    with pytest.raises(psycopg.errors.RaiseException):
+        add(conn, keep=False)
+
+
+def test_a_migration_follows_the_definition(conn: Connection) -> None:
+    migrate(conn, RowPolicy.DELETED)
+    add(conn, keep=False)
+    migrate(conn)
+    assert (delete_trigger.is_enabled(conn, TABLE), has_always_kept_rows(conn)) == (True, False)
+
+    conn.execute("DROP TRIGGER keep_rows ON outbox")
+    migrate(conn)
+    assert (delete_trigger.is_enabled(conn, TABLE), has_always_kept_rows(conn)) == (True, False)
+
+
+def test_only_an_interruption_changes_what_the_trigger_vouches_for(conn: Connection) -> None:
+    before = delete_trigger.read(conn, TABLE)
+    harmless: tuple[LiteralString, ...] = (
+        "CREATE TABLE outbox_old PARTITION OF outbox FOR VALUES FROM ('2001-01-01') TO ('2001-01-02')",
+        "ALTER TABLE outbox ADD COLUMN note text, ENABLE TRIGGER ALL, OWNER TO pg_database_owner",
+        "TRUNCATE outbox",
+        "VACUUM (FULL, FREEZE) outbox, pg_trigger, pg_depend",
+        "DROP TABLE outbox_old",
+    )
+    for statement in harmless:
+        conn.execute(statement)
+        migrate(conn)
+        assert delete_trigger.read(conn, TABLE) == before
+    assert has_always_kept_rows(conn)
+
+    with conn.transaction(force_rollback=True):
+        conn.execute(delete_trigger.ddl(TABLE)[1].as_bytes(conn).replace(b"CREATE", b"CREATE OR REPLACE"))
+        assert not has_always_kept_rows(conn)
+
+    conn.execute("ALTER TABLE outbox_default DISABLE TRIGGER keep_rows")
+    assert not delete_trigger.is_enabled(conn, TABLE)
+    conn.execute("ALTER TABLE outbox ENABLE TRIGGER keep_rows")
+    assert (delete_trigger.is_enabled(conn, TABLE), has_always_kept_rows(conn)) == (True, False)
