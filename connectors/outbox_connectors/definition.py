@@ -267,13 +267,13 @@ class Outbox:
         "Type of the payload column: jsonb or bytea. For an existing json or text column write jsonb.")
     partition: Partitioning = key(types.one_of(Partitioning), "none",
         "Partitioning of the table: none or daily. With daily, `outboxctl prune` drops old partitions.")
+    retention: timedelta = key(types.SOME_TIME, "7 days",
+        "How long rows are kept. Choose a time longer than the longest outage that you want to recover from "
+        "and shorter than the topics' retention.ms.")
     rows: RowPolicy = key(types.one_of(RowPolicy), "kept",
         "With kept, a trigger refuses any DELETE but those of outboxctl, so that a lost event can be found. "
         "Write deleted if your application deletes rows; the best verdict is then unverified. With "
         "outbox.columns or connect.adopted, the default is deleted.")
-    retention: timedelta = key(types.SOME_TIME, "7 days",
-        "How long rows are kept. Choose a time longer than the longest outage that you want to recover from "
-        "and shorter than the topics' retention.ms.")
     prune_expired: bool = key(FLAG, "false",
         "Let prune delete rows whose records have expired if the checkpoint says that they were delivered. "
         "Whoever may write the checkpoint, as the monitoring role may, can then have old rows deleted.")

@@ -125,7 +125,8 @@ def with_limits(
     if state.rows_kept or "" not in state.present:
         return status
 
-    set_up = "outboxctl relay --init" if relayed else APPLY
+    # --no-notify leaves the wake-up trigger as it is, whether or not the relay was set up with one.
+    set_up = "outboxctl relay --init --no-notify" if relayed else APPLY
     if promised:
         problem = "missing" if state.trigger is None else "disabled"
         fault = (
