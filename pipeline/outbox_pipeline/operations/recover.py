@@ -402,6 +402,7 @@ def recover(
         relayed = _is_relayed(pipeline)
         if not relayed:
             publisher.store_connector(conn, definition, publisher.Why.RECOVERED)
+        has_gap_table = gap_table.exists(conn, definition)
         _record_unread_slots(pipeline, recovery)
 
         missing = _MissingRowPublisher(since, delivered_until, include_unknown, rate, relayed)
@@ -412,6 +413,11 @@ def recover(
         _repair(pipeline, recovery, missing)
         if not relayed:
             _start(pipeline, recovery)
+        if recovery.broken_shards and not has_gap_table:
+            # Until the repair corrected it, an adopted connector might have captured that table.
+            auxiliary.add_gaps(pipeline)
+            _record_unread_slots(pipeline, recovery)
+
         if len(recovery.broken_shards) < len(definition.shards):
             _publish_beside_publisher(pipeline, recovery, missing, settle_seconds)
         report = audit.audit(

@@ -64,6 +64,10 @@ def test_consumers_see_no_difference(existing: ExistingOutbox, setup: StockSetup
     with existing.writing():
         existing.run("switch", "--to", "cdc")
     existing.run("plan")
+    until(
+        lambda: existing.run("--json", "status", exits=None).document()["reconciliation"]["kept_since"],
+        "the new trigger counts",
+    )
     _lose_slot(existing)
     with existing.writing():
         existing.run("recover")
