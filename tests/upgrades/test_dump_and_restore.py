@@ -9,6 +9,7 @@ import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from fixtures.provision import NewSite
@@ -62,3 +63,5 @@ def test_an_old_dump_is_restored_in_place(
     with site.database.connect() as conn:
         assert conn.execute("SELECT id FROM outbox").fetchall() == [(dumped_id,)]
         assert conn.execute("SELECT event_id FROM inbox").fetchall() == [(dumped_id,)]
+        with pytest.raises(psycopg.errors.RaiseException, match="the rows of an outbox are kept"):
+            conn.execute("DELETE FROM outbox")
