@@ -141,7 +141,8 @@ def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
     if not pattern or len(tables) != 1 or not is_plain_name(tables[0]):
         return
 
-    table = _ESCAPED.sub(_PLAIN, tables[0])
+    # The list ignores case and the predicate does not, so prefer the table's real name.
+    table = (view.table and view.table.name) or _ESCAPED.sub(_PLAIN, tables[0])
     if not any(step.alias in view.routers for step in transforms_of(view, table)):
         topic = f"{topic_prefix(view.config)}.{table}"
         cause = (

@@ -24,8 +24,8 @@ from outbox_connectors.connector.table_topics import router_of
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, Definition
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_connectors.shared.text.masking import Secret, holds_reference
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.connect import identity, registration, source_server
 from outbox_pipeline.connect.client import ConnectClient
@@ -203,6 +203,13 @@ def _table_findings(config: Mapping[str, str], database: _Database) -> Iterator[
     if view.routers and not (database.outbox and router_of(view, database.outbox.name)):
         cause = "the Event Router's columns were not checked, because no table is known to reach it unchanged"
         yield _note("not_checked", cause)
+
+    publication = database.tables.publication
+    is_missing = publication and not database.tables.publication_exists and not holds_reference(publication)
+    if is_missing and view.get("publication.autocreate.mode") == "disabled":
+        cause = f"publication {publication} does not exist, and publication.autocreate.mode is disabled"
+        step = NextStep("create it for the connector's tables, with CREATE PUBLICATION ... FOR TABLE")
+        yield Finding("publication_missing", Severity.CRITICAL, cause, step, kind=FindingKind.STOPS)
 
     commands = CommandTarget.of_login(database.login, view.get("database.dbname"), is_foreign=True)
     for skipped in captured_table.skipped(database.tables):

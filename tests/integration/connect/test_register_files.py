@@ -34,6 +34,12 @@ def test_no_connector_is_changed_unless_all_can_be(existing: ExistingOutbox) -> 
     assert lines[-2:] == [f"{name}: would be created" for name in names]
 
 
+def test_a_publication_that_nobody_creates_is_critical(existing: ExistingOutbox) -> None:
+    config = existing.config(tables_connector(**{"publication.autocreate.mode": "disabled"}))
+    answer = existing.run("connectors", "validate", *save(existing.name, config), exits=ExitCode.CRITICAL)
+    assert "publication dbz_publication does not exist" in answer.err
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "column"), [("table.field.event.key", "aggregate_id"), ("table.field.event.timestamp", "type")]
