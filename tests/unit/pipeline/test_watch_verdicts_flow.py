@@ -302,6 +302,11 @@ def test_foreign_wal_and_a_quiet_outbox_is_a_missing_heartbeat() -> None:
     assert "outboxctl watch" in answer.cause + str(answer.next_step)
 
 
+def test_a_connector_that_has_just_come_back_is_not_said_to_be_quiet() -> None:
+    *away, back = growing(100, rows=0, flush_lag=100.0)
+    assert verdict(*map(down, away), back).key == "catching_up"
+
+
 def test_wal_of_another_database_is_recognised_sooner() -> None:
     # Nothing is sent, so there is no lag and no transaction is counted.
     answer = verdict(*growing(40, rows=0, flush_lag=None))

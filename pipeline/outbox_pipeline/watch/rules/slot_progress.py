@@ -238,7 +238,7 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
         return Diagnosis(cause, SET_UP, stalled=0.0, suffixes=(time_left(facts),))
     if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
         return None
-    if not facts.has_piled_up(slot.confirmed_lsn or 0):
+    if not facts.has_piled_up(slot.confirmed_lsn or 0) or _has_just_reconnected(facts):
         return None
     if _rows_waiting(facts) != 0 or sending_heartbeats(facts) or facts.records_arrive:
         return None
@@ -269,6 +269,12 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
         stalled=0.0,
         suffixes=(*backlog_and_forecast(facts), f"; {outlook}"),
     )
+
+
+def _has_just_reconnected(facts: Facts) -> bool:
+    """Return whether the connector has had no time yet to deliver what was written while it was away."""
+    lately = facts.sample.at - facts.thresholds.stuck / 3
+    return any(point.pid != facts.present.pid for point in facts.past if point.at >= lately and point.wal)
 
 
 def _has_changes_without_progress(facts: Facts) -> bool:
