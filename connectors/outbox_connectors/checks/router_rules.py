@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from outbox_connectors.checks.finding_kinds import C, W, has_standard_columns, mistake
@@ -22,10 +23,11 @@ from outbox_connectors.connector.record_format import (
     TOPIC_MATCHES,
     parse_placement,
 )
-from outbox_connectors.connector.table_topics import transforms_of
+from outbox_connectors.connector.table_topics import router_of, transforms_of
 from outbox_connectors.connector.versions import topic_prefix
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind
+from outbox_connectors.shared.text.quantities import some_of
 
 ROUTER_KEYS: Final = frozenset(
     (
@@ -118,11 +120,29 @@ def _predicate(view: View) -> Iterator[Finding]:
             )
         else:
             yield from _pattern(view, alias, name)
+            yield from _wide_predicate(view, alias, name)
+
+
+def _named_as_outbox(view: View) -> list[str]:
+    return [entry for entry in view.tables if "outbox" in entry.rpartition(".")[2].lower()]
+
+
+def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
+    """Report a predicate that only excludes some tables, as that of `adopt` does, and misses another."""
+    if router_of(view, "any.table") != alias:
+        return
+
+    listed = filter(is_plain_name, (*view.tables, *view.names("signal.data.collection")))
+    tables = {_ESCAPED.sub(_PLAIN, entry) for entry in listed}
+    routed = sorted(table for table in tables if router_of(view, table) == alias)
+    if len(routed) > max(len(_named_as_outbox(view)), 1):
+        cause = f"predicate {name} lets {some_of(routed)} reach EventRouter, which fails on any but an outbox"
+        yield replace(_no_predicate(view, alias), cause=cause)
 
 
 def _no_predicate(view: View, alias: str) -> Finding:
     entries = view.names("table.include.list")
-    outboxes = [entry for entry in view.tables if "outbox" in entry.rpartition(".")[2].lower()]
+    outboxes = _named_as_outbox(view)
     has_others = len(entries) > max(len(outboxes), 1) or view.get("signal.data.collection")
 
     cause = "EventRouter has no predicate: the first row of any other table fails the task"

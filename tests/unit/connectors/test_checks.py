@@ -212,6 +212,15 @@ def test_a_second_table_makes_the_predicate_critical() -> None:
     assert found["no_predicate"] is Severity.CRITICAL
 
 
+@pytest.mark.parametrize(("excluded", "is_reported"), [("heartbeat", True), ("(heartbeat|signal)", False)])
+def test_a_predicate_that_lets_a_second_table_through(excluded: str, is_reported: bool) -> None:
+    change: Change = {
+        f"predicates.{GOOD[ROUTER + 'predicate']}.pattern": f"(?!.*{excluded}$).*",
+        "table.include.list": r"public\.outbox,public\.signal",
+    }
+    assert ("no_predicate" in {finding.code for finding in check(changed(GOOD, change))}) is is_reported
+
+
 def test_failover_needs_postgresql_17() -> None:
     assert "slot_failover" in {f.code for f in check(GOOD, postgres_major=16)}
     assert "slot_failover" not in {f.code for f in check(GOOD, postgres_major=17)}

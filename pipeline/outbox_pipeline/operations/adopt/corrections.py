@@ -166,11 +166,14 @@ def _other_tables(survey: Survey, definition: Definition) -> Iterator[Correction
     view = survey.connector.view
     if survey.connector.option("predicate") or view.get("errors.tolerance").lower() == "all":
         return
-    if not survey.unroutable or not view.get("table.include.list") or view.get("topic.naming.strategy"):
+
+    listed = survey.unroutable if view.get("table.include.list") else ()
+    # Debezium captures its signal table whether or not a list has it.
+    tables = sorted({*map(str, listed), *view.names("signal.data.collection")})
+    if not tables or view.get("topic.naming.strategy"):
         return
 
     naming = replace(table_topics(view.config), routes=())
-    tables = [str(table) for table in survey.unroutable]
     topics = [topic for topic in map(naming.topic_of, tables) if topic]
     cause = (
         f"EventRouter has no predicate, so a row of {some_of(tables)} fails the task; after this change, "
