@@ -15,18 +15,19 @@ from compose_test.project import ROOT, CheckFailed, Container, Project
 
 INVOICES = 20
 WAIT_SECONDS = 240.0
+WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 SEND = ("run", "--rm", "--no-deps", "--no-TTY", "shop", "outboxctl", "send")
 # The guides' other commands for a running pipeline, in forms that leave it working.
 OPERATIONS = (
     "slots",
     "trace --key 42",
-    "replay --aggregate 42 --reason test",
+    "replay --aggregate order 42 --reason test",
     "connectors status",
     "connectors register",
     "connectors offsets show",
-    "watch --once",
+    "watch --heartbeat-only --once",
     "support-bundle",
-    "switch --to relay --dry-run",
+    "relay --init --archive --dry-run",
     "reshard 2 --dry-run",
     "destroy --dry-run",
 )
@@ -71,8 +72,7 @@ def no_password_is_readable(project: Project) -> str:
     """Check that no password is in a connector configuration, a log or a command line."""
     port = project.ports["OUTBOX_CONNECT_PORT"]
     url = f"http://127.0.0.1:{port}/connectors?expand=info&expand=status"
-    without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with without_proxy.open(url, timeout=10) as answer:
+    with WITHOUT_PROXY.open(url, timeout=10) as answer:
         connectors = answer.read().decode()
     names = ", ".join(json.loads(connectors))
     require(bool(names), "Connect has no connector")
@@ -108,7 +108,7 @@ def example_connectors_deliver(project: Project) -> str:
 
     def has_written(name: str, topic: str) -> bool:
         url = f"http://127.0.0.1:{project.ports['OUTBOX_CONNECT_PORT']}/connectors/{name}/topics"
-        with urllib.request.urlopen(url, timeout=10) as answer:
+        with WITHOUT_PROXY.open(url, timeout=10) as answer:
             return topic in json.load(answer)[name]["topics"]
 
     for name, topic in (("inventory", "inventory.public.inventory"), ("shipping", "shipping.event.parcel")):
