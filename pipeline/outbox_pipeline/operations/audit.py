@@ -250,9 +250,9 @@ class _Records:
         self.kept_since_ms = kept_since.timestamp() * 1000
         self.kept_since_text = time_text(kept_since).encode()
         self.lookups = [shape.statement("ids_find", table=names.qualified(table)) for table in tables]
-        self.rows_kept = live.history or not live.settings  # False: a relay deletes what it has published
+        self.rows_stay = live.history or not live.settings  # False: a relay deletes what it has published
         self.topics = frozenset[str]()  # to be read although no row is routed to them
-        if not (self.rows_kept or definition.kafka.only_aggregates):
+        if not (self.rows_stay or definition.kafka.only_aggregates):
             existing = preflight.existing_topics(administrator(definition.kafka), definition)
             self.topics = frozenset(existing) - internal_topics(definition)
 
@@ -264,14 +264,14 @@ class _Records:
             return outbox_shape.packed(self.id_kind, text) or unhexlify(text.replace(b"-", b""))
 
         others = sorted(set(range(len(records.ids))).difference(with_row))
-        if others and self.rows_kept:  # a row may be outside the range, or written since the comparison began
+        if others and self.rows_stay:  # a row may be outside the range, or written since the comparison began
             known = self._with_rows([records.ids[at] for at in others])
             if self.expected:
                 self.expected.add_earlier(
                     [(records.messages[at], packed(at)) for at in others if packed(at) in known]
                 )
             others = [at for at in others if packed(at) not in known]
-        old = {at for at in others if self.rows_kept and self._is_old(records, at)}
+        old = {at for at in others if self.rows_stay and self._is_old(records, at)}
         self.pruned.add(map(packed, old))
         young = [at for at in others if at not in old]
         self.rowless.add(map(packed, young))
@@ -290,7 +290,7 @@ class _Records:
         distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())
         report.pruned = sum(len(set(bucket)) for bucket in self.pruned.buckets())
         report.duplicated += self.rowless.count - distinct + self.pruned.count - report.pruned
-        if self.rows_kept:
+        if self.rows_stay:
             report.unexpected = distinct
         else:
             report.delivered += distinct

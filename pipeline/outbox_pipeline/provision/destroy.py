@@ -7,6 +7,7 @@ includes other tables, and a role that other objects depend on.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -346,6 +347,8 @@ def _remove_table(conn: Connection, definition: Definition, name: TableName) -> 
         if name == definition.outbox.table:
             notify = names.qualified(names.notify)
             conn.execute(statements.compose("relay_drop_notify", notify=notify))
-            conn.execute(delete_trigger.statement("delete_trigger_drop_function", name))
+            # A former outbox that was renamed may still use the function.
+            with suppress(psycopg.errors.DependentObjectsStillExist), conn.transaction():
+                conn.execute(delete_trigger.statement("delete_trigger_drop_function", name))
 
     table_locks.run(conn, [table], drop)

@@ -82,3 +82,16 @@ def test_without_an_outbox_nothing_is_ours_and_no_table_stands_in(capture: Captu
     assert observed.ownership == Ownership(capture, False, False, False)
     with pytest.raises(UsageError, match="needs an outbox"):
         str(observed.heartbeat_table)
+
+
+@pytest.mark.parametrize(
+    ("extra", "rows"),
+    [
+        ("", "kept"),
+        ("connect: {adopted: true}", "deleted"),
+        ("outbox: {columns: {id: id}}", "deleted"),
+        ("outbox: {columns: {id: id}, rows: kept}", "kept"),
+    ],
+)
+def test_only_our_own_outbox_gets_the_trigger_unasked(extra: str, rows: str) -> None:
+    assert definition(f"{extra}\n").outbox.rows == rows

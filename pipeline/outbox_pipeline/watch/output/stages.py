@@ -145,7 +145,12 @@ def _table(facts: Facts) -> Stage:
         parts.append(f"{status.missing:,} missing")
     elif waits := None if relayed(facts) else delivery.oldest_in_flight(facts):
         parts.append(f"oldest undelivered {duration(waits)}")
-    elif status and status.rows_kept and waits == 0 and not (status.unknown or status.written_off):
+    elif (
+        status
+        and status.rows_kept
+        and waits == 0
+        and not (status.unknown or status.written_off or facts.sample.gaps)
+    ):
         parts.append("all delivered")
     return Stage(0, "table", facts.names.table, rate, ", ".join(parts))
 

@@ -107,9 +107,8 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
         return restore(facts, lost=True)
     if facts.slot and facts.kafka and facts.kafka.missing_topics:
         return RECREATE_TOPIC
-    if (
-        status.unavailable and status.repair
-    ):  # until then, the checkpoint cannot learn what a recovery has published
+    if status.unavailable and status.repair:
+        # Until then, the checkpoint cannot learn what a recovery has published.
         return NextStep(status.remedy, (*status.repair, RECOVER))
     if status.missing > status.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
         return RECOVERY
