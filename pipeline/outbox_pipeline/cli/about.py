@@ -31,7 +31,7 @@ def completion(shell: str) -> CommandResult:
       outboxctl completion fish >> ~/.config/fish/config.fish
     """
     script = _SHELLS[shell](cli, {}, "outboxctl", "_OUTBOXCTL_COMPLETE").source()
-    return CommandResult({"shell": shell, "script": script}, script.split("\n"))
+    return CommandResult({"shell": shell, "script": script}, script.split("\n"), verbatim=True)
 
 
 _PACKAGES = ("outbox-pipeline", "psycopg", "psycopg-binary", "psycopg-c", "confluent-kafka", "click")

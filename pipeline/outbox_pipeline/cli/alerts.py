@@ -29,7 +29,7 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> CommandResult:
     invocation.require("--postgres-exporter", postgres_exporter)
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
     text = alerting.rules(invocation.definition(), file)
-    return CommandResult({"file": file, "rules": text}, text.rstrip("\n").split("\n"))
+    return CommandResult({"file": file, "rules": text}, text.rstrip("\n").split("\n"), verbatim=True)
 
 
 @click.command()

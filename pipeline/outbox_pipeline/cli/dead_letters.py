@@ -80,7 +80,7 @@ class _Selection:
         found, more = options.page(self.find, self.wanted.limit)
         letters = map(_whole, administration.read_whole(self.conn, found, self.table))
         invocation.show(
-            CommandResult(letters, _whole_lines(letters))
+            CommandResult(letters, _whole_lines(letters), verbatim=True)
         )  # reads the payloads, so it needs the session
         return CommandResult(None, (), notes=more)
 

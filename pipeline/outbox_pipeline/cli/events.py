@@ -211,7 +211,9 @@ def tail(
                     record, headers=tuple((names.get(key, key), value) for key, value in record.headers)
                 )
                 line = "  ".join(topic_reader.row(arrived))
-                invocation.show(CommandResult(topic_reader.document(arrived), [line], streamed=True))
+                invocation.show(
+                    CommandResult(topic_reader.document(arrived), [line], streamed=True, verbatim=True)
+                )
                 shown += 1
                 if reader_gone():
                     return NOTHING

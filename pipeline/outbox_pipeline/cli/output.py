@@ -12,7 +12,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import click
@@ -20,6 +20,7 @@ import click
 from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_connectors.shared.text.escaping import escaped, excerpt, json_text
 from outbox_connectors.shared.text.formatting import RunningTotal
+from outbox_connectors.shared.text.shell import as_invoked
 from outbox_pipeline.cli import json_log
 
 PRECEDENCE: Final = (
@@ -57,6 +58,7 @@ class CommandResult:
     exit_code: int = ExitCode.OK
     notes: Iterable[Line] = ()  # follow either form
     streamed: bool = False  # one of many results, so its document takes one line
+    verbatim: bool = False  # `lines` are data or a file, so a command in them is no suggestion
 
 
 NOTHING: Final = CommandResult(None, ())
@@ -104,7 +106,7 @@ def show(result: CommandResult, *, as_json: bool) -> None:
     """Print a result."""
     _end_total()
     if result.lines is not None and not as_json:
-        _print(result.lines)
+        _print(result.lines, verbatim=result.verbatim)
     elif isinstance(result.document, Iterator):
         opening = "["
         for document in result.document:
@@ -116,8 +118,12 @@ def show(result: CommandResult, *, as_json: bool) -> None:
     _print(result.notes)
 
 
-def _print(lines: Lines) -> None:
-    for one in lines:
+def _as_invoked(line: str | Line) -> str | Line:
+    return as_invoked(line) if isinstance(line, str) else replace(line, text=as_invoked(line.text))
+
+
+def _print(lines: Lines, *, verbatim: bool = False) -> None:
+    for one in lines if verbatim else map(_as_invoked, lines):
         _end_total()
         if _stream.json_log:
             text = one if isinstance(one, str) else one.label + one.text
@@ -132,7 +138,7 @@ def _print(lines: Lines) -> None:
 
 def failure(error: OutboxError) -> CommandResult:
     """Return the result of a command that raised `error`."""
-    found = {"problem": error.problem, "where": error.where, "remedy": error.remedy}
+    found = {"problem": error.problem, "where": error.where, "remedy": as_invoked(error.remedy)}
     document = {"error": found, "exit_code": int(error.exit_code)}
     return CommandResult(document, (), error.exit_code, [error_line(str(error))])
 

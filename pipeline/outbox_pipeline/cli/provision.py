@@ -214,7 +214,7 @@ def ddl(invocation: Invocation) -> CommandResult:
     from outbox_pipeline.frameworks.ddl import outbox_script  # imports the consumers
 
     script = outbox_script(invocation.definition())
-    return CommandResult({"statements": [script]}, f"{script};".split("\n"))
+    return CommandResult({"statements": [script]}, f"{script};".split("\n"), verbatim=True)
 
 
 @click.command()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -174,3 +175,13 @@ def test_dumpdata_and_makemigrations_find_nothing_of_ours(project: Project) -> N
         "call_command('makemigrations', '--check', '--dry-run', '-v0')"
     )
     assert project.manage("shell", "-v0", "-c", commands).strip() == "[]"
+
+
+@pytest.mark.slow
+def test_a_printed_command_works_in_the_project(project: Project) -> None:
+    project.configure({"INBOX": "seen"})
+    refusal = project.manage("outboxctl", "-f", "outbox.yaml", "inbox", "status", code=1)
+    python, *arguments = shlex.split(refusal.partition("; run ")[2])
+    assert python == "python"
+    assert project.run(sys.executable, *arguments).returncode == 0
+    project.manage("outboxctl", "inbox", "status")

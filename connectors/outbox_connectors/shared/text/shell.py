@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import logging
+import re
 import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, LiteralString
 
 _PLACE: Final = "{}"
+# Our program where it begins a command, but not within quotes, a path or a setting.
+_PROGRAM: Final = r"(?<![^\s`(])(?<!managed_by: )outboxctl(?= (?!itself)[a-z-]|$)"
+_invocations: Final[list[str]] = []  # for all threads, and for the processes that are forked
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +55,32 @@ def command(template: LiteralString, *values: object) -> str:
         else:
             words.append(_argument(value))
     return " ".join([*words, "--", *operands] if operands else words)
+
+
+@contextmanager
+def invoked_as(program: str) -> Iterator[None]:
+    """Let suggested commands begin with `program`, such as `python manage.py outboxctl`, during the block."""
+    _invocations.append(program)
+    try:
+        yield
+    finally:
+        _invocations.pop()
+
+
+def as_invoked(message: str) -> str:
+    """Return a message whose outboxctl commands are written as its reader has to run them."""
+    if not _invocations:
+        return message
+    program = _invocations[-1]
+    return re.sub(f"{re.escape(program)}|{_PROGRAM}", lambda _: program, message)
+
+
+def log_as_invoked(record: logging.LogRecord) -> bool:
+    """Apply `as_invoked` to the message of a log record."""
+    if _invocations and "outboxctl" in (message := record.getMessage()):
+        record.msg = as_invoked(message)
+        record.args = ()
+    return True
 
 
 def _argument(value: object) -> str:

@@ -156,7 +156,7 @@ class CommandTarget:
     def _addressed(self, command: str) -> str:
         program, _, rest = command.partition(" ")
         if program == "outboxctl":
-            program = shell.command("outboxctl {}", self.options)
+            program = shell.as_invoked(shell.command("outboxctl {}", self.options))
         elif program == "psql" and not self.server_named:
             program = shell.command("psql -d {}", replace(_SERVER, suffix=f" {self.conninfo}"))
         elif program == "psql" and self.conninfo:

@@ -11,8 +11,10 @@ from django.db import connections
 from outbox_connectors.errors import OutboxError, UsageError
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import trace_crashes
+from outbox_connectors.shared.text import shell
 from outbox_consumers import application
 from outbox_pipeline.frameworks.django import settings
+from outbox_pipeline.frameworks.django.management.invocation import outboxctl_invocation
 
 
 class Command(BaseCommand):
@@ -35,6 +37,11 @@ class Command(BaseCommand):
         if not log.hasHandlers():  # Django's default LOGGING covers only its own loggers
             level = logging.INFO if options["verbosity"] else logging.WARNING
             logging.basicConfig(level=level, format="%(asctime)s %(process)d %(levelname)-7s %(message)s")
+
+        with shell.invoked_as(outboxctl_invocation(options)):
+            self._consume(options)
+
+    def _consume(self, options: dict[str, Any]) -> None:
         try:
             if options["workers"] < 1:
                 raise UsageError("--workers must be at least 1")
@@ -43,7 +50,7 @@ class Command(BaseCommand):
             connections.close_all()  # workers are forked, and must not share a connection
             app.run(options["workers"], address)
         except OutboxError as error:
-            raise CommandError(str(error), returncode=error.exit_code) from error
+            raise CommandError(shell.as_invoked(str(error)), returncode=error.exit_code) from error
 
 
 def _only_consumer() -> str:

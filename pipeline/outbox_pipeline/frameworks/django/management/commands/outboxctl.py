@@ -12,12 +12,15 @@ from django.db import connections
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service.signals import Interruption, trace_crashes
 from outbox_connectors.shared.service.standard_output import outlive_readers
+from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.handlers.orm.django import Django
 from outbox_pipeline import cli
 from outbox_pipeline.frameworks.django import settings
+from outbox_pipeline.frameworks.django.management.invocation import outboxctl_invocation
 
 _GLOBAL_FLAGS = ("json", "debug")  # before the command's name, Django's parser sees them
+_GLOBAL_OPTIONS = {"file": "-f", "connector": "--connector", "url": "--url", "slot": "--slot"}
 
 
 class Command(BaseCommand):
@@ -29,6 +32,8 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         for name in _GLOBAL_FLAGS:
             parser.add_argument(f"--{name}", action="store_true", help="As for outboxctl.")
+        for name, option in _GLOBAL_OPTIONS.items():
+            parser.add_argument(option, dest=name, action="append", help="As for outboxctl.")
         parser.add_argument(
             "args", nargs=argparse.REMAINDER, metavar="COMMAND ...", help="What follows outboxctl."
         )
@@ -49,6 +54,13 @@ class Command(BaseCommand):
         except OutboxError as error:
             raise CommandError(str(error), returncode=error.exit_code) from error
         connections.close_all()  # workers are forked, and must not share a connection
+
         flags = [f"--{name}" for name in _GLOBAL_FLAGS if options[name]]
-        if code := cli.run([*flags, *args], Interruption(), project):
+        for name, option in _GLOBAL_OPTIONS.items():
+            for value in options[name] or ():
+                flags += [option, value]
+
+        with shell.invoked_as(outboxctl_invocation(options)):
+            code = cli.run([*flags, *args], Interruption(), project)
+        if code:
             raise SystemExit(code)
