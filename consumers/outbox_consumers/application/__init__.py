@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import os
 import sys
 from types import ModuleType
@@ -29,6 +30,7 @@ def load(reference: str) -> Application:
     if not colon or not module_name or not attribute:
         raise UsageError(f"{reference!r} is not module:attribute", remedy="for example, write billing:app")
     module = _module(module_name)
+    _enable_loggers()
     application = _attribute(module, attribute)
     if not isinstance(application, Application):
         raise UsageError(
@@ -56,6 +58,12 @@ def _module(name: str) -> ModuleType:
             remedy = f"set {_DJANGO_SETTINGS}, or run manage.py consume"
             raise UsageError(f"module {name} needs Django's settings", remedy=remedy) from error
         raise UsageError(f"module {name} cannot be imported: {type(error).__name__}: {error}") from error
+
+
+def _enable_loggers() -> None:
+    """Undo `disable_existing_loggers` for our loggers, which exist before the application configures any."""
+    for name in ("outbox_consumers", "outbox_connectors"):
+        logging.getLogger(name).disabled = False
 
 
 def _set_up_django() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import Any
 
@@ -111,3 +112,16 @@ def test_of_an_id_that_a_batch_holds_twice_the_first_is_kept() -> None:
     events = [Event("A", n, offset=n % 3) for n in range(6)]
     kept = first_occurrences(events, {events[0]._packed_id, events[2]._packed_id})
     assert kept == [events[0], events[2]]
+
+
+def test_the_application_s_logging_cannot_disable_ours_by_accident(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "muting.py").write_text(
+        "import logging, outbox_consumers\n"
+        "logging.getLogger('outbox_consumers').disabled = True  # as disable_existing_loggers does\n"
+        "app = outbox_consumers.DurableInbox('billing')\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    load("muting:app")
+    assert not logging.getLogger("outbox_consumers").disabled
