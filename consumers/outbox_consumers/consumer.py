@@ -61,7 +61,7 @@ from outbox_consumers.loop.kafka_settings import checked, connection_settings, p
 from outbox_consumers.loop.loop import FINISH_SECONDS, Loop
 from outbox_consumers.loop.maintenance import IdRetention, InboxMaintenance
 from outbox_consumers.loop.offsets import OffsetRules, Offsets, Start
-from outbox_consumers.loop.recent_commits import RecentCommits, reference_to
+from outbox_consumers.loop.recent_commits import RecentCommits, explaining_vanished_tables, reference_to
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -400,7 +400,7 @@ class Consumer:
                 transactions = stack.enter_context(
                     handler_transactions(self._orm, bookkeeping, pool, executor)
                 )
-                loop = self._loop(member, bookkeeping, crashes, executor, transactions)
+                loop = self._loop(member, offsets, crashes, executor, transactions)
                 if host.waiting is not None:
                     member.check_settings()
                     TopicListing(self._settings, OPEN_SECONDS).wait_for_broker(host.stopping, host.waiting)
@@ -417,18 +417,20 @@ class Consumer:
                 self._watchdog.watching(database, loop.backlog, lambda: [bookkeeping.current])
             )
             host.started()
-            loop.run(host.stopping)
+            with explaining_vanished_tables():
+                loop.run(host.stopping)
         log.info("%s: stopped, %s", self.name, self.counters)
 
     def _loop(
         self,
         member: GroupMember,
-        bookkeeping: BookkeepingConnection,
+        offsets: Offsets,
         crashes: ProcessCrashes,
         executor: Executor,
         transactions: NewTransaction,
     ) -> Loop:
         name = self.name
+        bookkeeping = offsets.bookkeeping
         table = bookkeeping.database.table
         group = str(self._settings["group.id"])
         copies = None
@@ -442,7 +444,7 @@ class Consumer:
             inbox,
             Parked(name, table, self._id_rules, self._layout, handler_limit=self._watchdog.handler_limit),
             DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters),
-            RecentCommits(bookkeeping, inbox, partial(reference_to, self)),
+            RecentCommits(bookkeeping, inbox, offsets, partial(reference_to, self)),
             self.counters,
             reader.accepts_stale,
         )
@@ -450,6 +452,7 @@ class Consumer:
         dispatcher = Dispatcher(
             tables, executor, attempts, crashes, self._routes, self._retry, self._batch_size
         )
+        self._watchdog.on_stall = dispatcher.excuse_stalled
         budget = poll_budget(self._settings)
         return Loop(member, reader, dispatcher, self._state, batch_size=self._batch_size, poll_budget=budget)
 

@@ -33,11 +33,14 @@ Exception
 from __future__ import annotations
 
 import logging
+from functools import cache
 
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable, UsageError
 from outbox_connectors.shared.text.escaping import escape_log_record
+from outbox_connectors.shared.text.shell import log_as_invoked
 
 # Here, because whatever logs in this package imports this module. They all share one logger.
+logging.getLogger("outbox_consumers").addFilter(log_as_invoked)
 logging.getLogger("outbox_consumers").addFilter(escape_log_record)
 
 __all__ = [
@@ -67,6 +70,12 @@ __all__ = [
     "UntypedRecords",
     "UsageError",
 ]
+
+
+@cache
+def warn_once(message: str) -> None:
+    """Log a warning, unless this process has logged the same one before."""
+    logging.getLogger("outbox_consumers").warning("%s", message)
 
 
 class RefusedSetting(UsageError):

@@ -175,11 +175,11 @@ groups:
           runbook: outboxctl runbook OutboxConsumerDeadLetters
 
       - alert: OutboxConsumerParked
-        expr: sum by (consumer) (increase(outbox_consumer_events_total{outcome="parked"}[1h])) > 0
-        for: 30m
+        expr: max by (consumer) (outbox_consumer_oldest_parked_seconds) > 1800
+        for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "consumer {{ $labels.consumer }} keeps parking events, because earlier events of the same aggregates failed"
+          summary: "consumer {{ $labels.consumer }} has an event that has been parked for more than 30 minutes"
           runbook: outboxctl runbook OutboxConsumerParked
 
       - alert: OutboxConsumerFailing

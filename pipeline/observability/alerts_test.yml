@@ -761,21 +761,21 @@ tests:
   - name: OutboxConsumerParked fires
     interval: 1m
     input_series:
-      - series: 'outbox_consumer_events_total{consumer="billing", outcome="parked"}'
-        values: '0+1x90'
+      - series: 'outbox_consumer_oldest_parked_seconds{consumer="billing"}'
+        values: '0+60x90'
     alert_rule_test:
       - eval_time: 50m
         alertname: OutboxConsumerParked
         exp_alerts:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
-              summary: "consumer billing keeps parking events, because earlier events of the same aggregates failed"
+              summary: "consumer billing has an event that has been parked for more than 30 minutes"
               runbook: outboxctl runbook OutboxConsumerParked
   - name: OutboxConsumerParked keeps quiet
     interval: 1m
     input_series:
-      - series: 'outbox_consumer_events_total{consumer="billing", outcome="parked"}'
-        values: '3x90'
+      - series: 'outbox_consumer_oldest_parked_seconds{consumer="billing"}'
+        values: '300x90'
     alert_rule_test:
       - eval_time: 50m
         alertname: OutboxConsumerParked
@@ -783,8 +783,8 @@ tests:
   - name: OutboxConsumerParked resolves when its metric vanishes
     interval: 1m
     input_series:
-      - series: 'outbox_consumer_events_total{consumer="billing", outcome="parked"}'
-        values: '0+1x0 _x90'
+      - series: 'outbox_consumer_oldest_parked_seconds{consumer="billing"}'
+        values: '3600x10 _x90'
     alert_rule_test:
       - eval_time: 80m
         alertname: OutboxConsumerParked

@@ -221,6 +221,8 @@ CONSUMER_METRICS = {
     "outbox_consumer_healthy",
     "outbox_consumer_held_records",
     "outbox_consumer_lag",
+    "outbox_consumer_oldest_parked_seconds",
+    "outbox_consumer_parked_events",
     "outbox_consumer_revoked_total",
     "outbox_consumer_seconds_since_poll",
     "outbox_consumer_isolated_events_total",

@@ -72,6 +72,11 @@ class RewindPlan:
     too_old: int  # events of which the inbox cannot tell whether they were applied
     too_old_to_forget: int  # known events that would be stale without their ids
     inbox_since: datetime | None  # set if the inbox has removed the ids of events after `moment`
+    lost_since: datetime | None  # set if the consumer has found lost commits, and waits for a rewind
+
+    @property
+    def gives_up_lost_events(self) -> bool:
+        return self.lost_since is not None and self.lost_since < self.moment
 
 
 def plan_rewind(
@@ -116,6 +121,7 @@ def plan_rewind(
         len(tally.too_old),
         len(tally.too_old_to_forget),
         _inbox_since(consumer, conn, moment),
+        _read_loss(consumer, topics, conn),
     )
 
 
@@ -124,15 +130,21 @@ def rewind(
 ) -> int:
     """Commit the offsets of a plan, forget its ids, and return how many were forgotten.
 
+    A consumer that has found lost commits handles events again afterwards.
     Raises Refused if a member has joined the group meanwhile.
     """
     _commit(consumer, topics, plan, "nothing was changed")
-    if not plan.to_forget and not plan.to_read_again:
-        return 0
-    with conn.transaction():
-        forgotten = forget(consumer, conn, plan)
-    # A member that started in between has skipped these events as duplicates.
-    _commit(consumer, topics, plan, "events are forgotten, but may not be read again")
+
+    forgotten = 0
+    if plan.to_forget or plan.to_read_again:
+        with conn.transaction():
+            forgotten = forget(consumer, conn, plan)
+        # A member that started in between has skipped these events as duplicates.
+        _commit(consumer, topics, plan, "events are forgotten, but may not be read again")
+
+    if plan.lost_since is not None:
+        with conn.transaction():
+            cursor_of(conn).execute(sql.of(consumer.table)["clear_group_loss"], _group_key(consumer, topics))
     return forgotten
 
 
@@ -174,12 +186,22 @@ def _refuse_members(consumer: Consumer, topics: ConsumerTopics) -> None:
         raise Refused(f"group {group} has {len(members)} running member(s), on {hosts}", remedy=_STOP_THEM)
 
 
+def _group_key(consumer: Consumer, topics: ConsumerTopics) -> dict[str, str]:
+    return {"consumer": consumer.name, "cluster": topics.listing.cluster_id, "group": group_of(consumer)}
+
+
+def _read_loss(consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]) -> datetime | None:
+    statement = sql.of(consumer.table)["read_group_loss"]
+    row = cursor_of(conn).execute(statement, _group_key(consumer, topics)).fetchone()
+    return None if row is None or row[0] is None else datetime.fromtimestamp(row[0], UTC)
+
+
 def _current_offsets(
     consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]
 ) -> dict[Partition, int]:
     """Return where the consumer would go on reading, also if Kafka has forgotten the group's offsets."""
     group = group_of(consumer)
-    key = {"consumer": consumer.name, "cluster": topics.listing.cluster_id, "group": group}
+    key = _group_key(consumer, topics)
     recorded = cursor_of(conn).execute(sql.of(consumer.table)["read_group"], key).fetchone()
     committed = offsets.committed(topics.client, [TopicPartition(*place) for place in topics.offsets])
     if recorded is None and all(place.offset < 0 for place in committed):

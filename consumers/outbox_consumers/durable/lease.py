@@ -7,9 +7,9 @@ cannot delay it.
 from __future__ import annotations
 
 import logging
-import math
 import os
 import threading
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -20,11 +20,11 @@ from psycopg import sql as composing
 from outbox_consumers import sql
 from outbox_consumers.durable.jobs import LeasedJob, WorkCounters
 from outbox_consumers.durable.queue import PURGE_AT_ONCE, JobQueue
-from outbox_consumers.handlers.cancellation import cancel_statement
+from outbox_consumers.event import Event
+from outbox_consumers.failures.dead_letter import describe, stored_error
 from outbox_consumers.handlers.database import Database
-from outbox_consumers.handlers.executor import Call
 from outbox_consumers.handlers.routes import Route
-from outbox_consumers.handlers.transaction import HandlerTransaction
+from outbox_consumers.handlers.watchdog import TimeLimitExceeded, Watchdog
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.processes.fleet import EXIT_OVERDUE
@@ -32,10 +32,10 @@ from outbox_consumers.processes.fleet import EXIT_OVERDUE
 log = logging.getLogger("outbox_consumers")
 
 SLOW_JOB_SECONDS: Final = 1.0  # if no job has begun for so long, the worker's waiting jobs are released
-ABORT_SECONDS: Final = 0.5  # after its time limit, for a cancelled handler to end before its session is ended
+ABANDON_SECONDS: Final = 0.5  # for a handler that has timed out to return, before its job goes on without it
 RETRY_SECONDS: Final = 1.0
 CHECK_SECONDS: Final = 1.0  # between checks for workers whose lease has expired
-LONGEST_DELAY: Final = 60.0  # before a job that exceeded its time limit is tried again
+LONGEST_DELAY: Final = 60.0  # before an abandoned job is tried again
 
 
 @dataclass(slots=True, eq=False)
@@ -45,18 +45,10 @@ class JobAttempt:
     job: LeasedJob
     route: Route
     worker: int
-    call: Call | None = None
-    transaction: HandlerTransaction | None = None
     began_at: float | None = None  # on the monotonic clock
     seconds: float = 0.0  # that its handler took
     wrote: bool = False
-    timed_out: bool = False
-
-    def seconds_overdue(self, now: float) -> float:
-        """Return by how much the handler has exceeded its time limit; negative if it has not."""
-        if self.began_at is None or self.route.timeout is None:
-            return -math.inf
-        return now - self.began_at - self.route.timeout
+    abandoned: bool = False  # its failure was recorded while its handler still ran
 
 
 class JobsInProgress:
@@ -100,6 +92,15 @@ class JobsInProgress:
             if attempt in self._running and attempt.began_at is not None:
                 self._running.remove(attempt)
                 attempt.seconds = now - attempt.began_at
+
+    def abandon(self, event: Event) -> JobAttempt | None:
+        """Return the running attempt of an event, only once. The caller must record its failure."""
+        with self._lock:
+            for attempt in self._running:
+                if attempt.job.event is event and not attempt.abandoned:
+                    attempt.abandoned = True
+                    return attempt
+        return None
 
     def add_handled(self, job: LeasedJob) -> None:
         with self._lock:
@@ -154,6 +155,7 @@ class LeaseRenewal:
         jobs: JobsInProgress,
         queue: JobQueue,
         counters: WorkCounters,
+        watchdog: Watchdog,
         clock: Callable[[], float],
     ) -> None:
         table = database.table
@@ -163,6 +165,7 @@ class LeaseRenewal:
         self._jobs = jobs
         self._queue = queue
         self._counters = counters
+        self._watchdog = watchdog
         self._clock = clock
         self._sql = sql.of(table)
         self._channel = job_tables.channel(table, self._consumer)
@@ -275,7 +278,7 @@ class LeaseRenewal:
             self._woken.set()
 
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
-        """Enforce the time limits of the running jobs, and release those that wait behind slow ones."""
+        """Release the jobs that wait behind slow handlers, and those of handlers that hang."""
         worker = self._worker
         now = self._clock()
         if worker is None:
@@ -283,9 +286,7 @@ class LeaseRenewal:
         try:
             if self._jobs.stalled_seconds(now) >= SLOW_JOB_SECONDS:
                 self._release_others(conn, worker)
-            for attempt in self._jobs.running():
-                if attempt.seconds_overdue(now) >= 0:
-                    self._end_overdue(conn, attempt)
+            self._abandon_hung_handlers(conn)
         except psycopg.Error:
             # Let the lease expire, which frees any jobs that could not be released above.
             self.set_worker(None)
@@ -302,39 +303,40 @@ class LeaseRenewal:
             if handled:
                 self._counters.done += self._queue.finish(OwnStatements(conn), worker, handled)
 
-    def _end_overdue(self, conn: psycopg.Connection[Any], attempt: JobAttempt) -> None:
-        """Fail a job whose handler has exceeded its time limit.
+    def _abandon_hung_handlers(self, conn: psycopg.Connection[Any]) -> None:
+        """Fail the jobs whose handlers go on although the watchdog has cancelled them.
 
-        Its task or running statement is cancelled, and its writes are never committed. If it goes on, any
-        session that it holds is ended, and with it its locks. A thread cannot be ended: if the lease's `kill`
-        option is set and the handler is still running after the grace period, the process exits.
+        The worker records every other failure, but its thread may be the one that hangs. A thread cannot be
+        ended, so with the lease's option `kill` the process exits after the grace period.
         """
+        for running in self._watchdog.running.copy():
+            seconds = time.monotonic() - running.timed_out_at
+            has_failed = seconds > min(ABANDON_SECONDS, self._lease.grace)
+            if (
+                has_failed
+                and isinstance(running.timeout, TimeLimitExceeded)
+                and (attempt := self._jobs.abandon(running.event))
+            ):
+                self._record_timeout(conn, attempt, running.timeout)
+
+            if self._lease.kill and seconds > self._lease.grace:
+                log.error("the handler of %r has not returned; ending the process", running.event)
+                os._exit(EXIT_OVERDUE)
+
+    def _record_timeout(self, conn: psycopg.Connection[Any], attempt: JobAttempt, error: Exception) -> None:
         job = attempt.job
-        limit = attempt.route.timeout or 0
-        if self._lease.kill and attempt.seconds_overdue(self._clock()) > self._lease.grace:
-            log.error("the handler of %r has not returned; ending the process", job.event)
-            os._exit(EXIT_OVERDUE)
-        if attempt.timed_out:
-            pid = None if attempt.transaction is None else attempt.transaction.backend_pid()
-            if pid is not None and attempt.seconds_overdue(self._clock()) > ABORT_SECONDS:
-                conn.execute(self._sql["durable_end_session"], {"pid": pid, "label": self.label})
-            return
         attempts = job.attempts + 1
-        text = f"took longer than {limit:g} s"
+        text = stored_error(error)
         with conn.transaction():
             if attempts >= attempt.route.max_attempts:
-                held = self._queue.mark_dead(conn, attempt.worker, job, attempts, text)
+                dead = self._queue.mark_dead(conn, attempt.worker, job, attempts, text)
+                self._counters.dead += dead
             else:
-                held = self._queue.fail(conn, attempt.worker, job, attempts, text, min(limit, LONGEST_DELAY))
-        attempt.timed_out = True
-        if not held:
-            return
-        log.error("%r %s, attempt %d", job.event, text, attempts)
+                delay = min(attempt.route.timeout or 0, LONGEST_DELAY)
+                self._queue.fail(conn, attempt.worker, job, attempts, text, delay)
+
+        log.error("%r failed, attempt %d: %s", job.event, attempts, describe(error))
         self._counters.timeouts += 1
-        if attempt.call is not None:
-            attempt.call.cancel()
-        if attempt.transaction is not None and not attempt.transaction.asynchronous:
-            cancel_statement(attempt.transaction, self._database)
 
 
 def _connect(database: Database) -> psycopg.Connection[Any]:

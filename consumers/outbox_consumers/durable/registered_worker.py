@@ -24,6 +24,7 @@ from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transie
 from outbox_consumers.handlers.watchdog import Backlog, Watchdog
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Host
+from outbox_consumers.loop.recent_commits import explaining_vanished_tables
 from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
@@ -82,13 +83,15 @@ class RegisteredWorker(ABC):
         self._bookkeeping = WorkerConnection(database)
         self._queue = JobQueue(database.consumer, database.table, settings.retention, settings.layout)
         self._jobs = JobsInProgress()
-        self.renewal = LeaseRenewal(database, settings.lease, self._jobs, self._queue, counters, now)
+        self.watchdog = Watchdog(settings.stall_limit, leased=True, grace=settings.lease.grace)
+        self.renewal = LeaseRenewal(
+            database, settings.lease, self._jobs, self._queue, counters, self.watchdog, now
+        )
         self._sql = sql.of(database.table)
         self._worker_id = self._former_id = 0  # the former id is kept until it has been unregistered
         self._registered_conn: psycopg.Connection[Any] | None = None
         self._outages = 0
         self._progress = 0  # grows when a job has ended, and when a look has shown that none is ready
-        self.watchdog = Watchdog(settings.stall_limit, leased=True, grace=settings.lease.grace)
 
     def run(self, stopping: Callable[[], bool]) -> None:
         self.run_in(Host(stopping))
@@ -103,6 +106,7 @@ class RegisteredWorker(ABC):
             self._bookkeeping.open()
             running.enter_context(self._prepared_for(host))
             self._ensure_registered()
+            running.enter_context(explaining_vanished_tables())
             running.enter_context(
                 self.watchdog.watching(
                     self._settings.database,

@@ -59,7 +59,7 @@ from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.psycopg_transaction import psycopg_transactions
 from outbox_consumers.handlers.routes import Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction, NewTransaction
-from outbox_consumers.handlers.watchdog import Backlog
+from outbox_consumers.handlers.watchdog import Backlog, TimeLimitExceeded
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.loop.embedded import Host
 
@@ -124,8 +124,9 @@ class JobWorker(RegisteredWorker):
     def _backlog(self) -> Backlog:
         if (job := self._put_off) is not None:
             return Backlog(self._progress, waiting=True, oldest=job.event)
-        if self.watchdog.running:  # each is judged by its own time limit
-            return Backlog(self._progress, waiting=False)
+        if running := self.watchdog.running.copy():
+            # Each is judged by its own time limit, unless all of them wait for a connection.
+            return Backlog(self._progress, waiting=all(attempt.stopwatch.paused_at for attempt in running))
         return super()._backlog()
 
     def _note_progress(self) -> None:
@@ -234,12 +235,9 @@ class JobWorker(RegisteredWorker):
         if job.suspect or (self._settings.concurrency == 1 and route.seconds > GROUP_SECONDS):
             self._flush_handled()  # or the handled jobs would wait for this one
         attempt = JobAttempt(job, route, self._worker_id)
-
-        def new_transaction(asynchronous: bool) -> HandlerTransaction:
-            attempt.transaction = self._new_transaction(asynchronous)
-            return attempt.transaction
-
-        attempts = Attempts(new_transaction, self._executor, self.watchdog, self._settings.database.schemas)
+        attempts = Attempts(
+            self._new_transaction, self._executor, self.watchdog, self._settings.database.schemas
+        )
         function = partial(self._attempt, attempts, attempt)
         self._submitted[self._executor.submit(function, asynchronous=route.asynchronous)] = attempt
 
@@ -254,7 +252,6 @@ class JobWorker(RegisteredWorker):
             if attempt.wrote:
                 transaction.send_with_commit(self._queue.finish_statement(attempt.worker, attempt.job))
 
-        attempt.call = call
         if not self.renewal.is_held() or not self._jobs.begin(attempt, self._now()):
             return
         try:
@@ -273,7 +270,9 @@ class JobWorker(RegisteredWorker):
                 continue
             attempt.route.note_duration(attempt.seconds)
             self._job_seconds = attempt.route.seconds
-            if error is None:
+            if attempt.abandoned and isinstance(error, Exception):
+                self._note_progress()
+            elif error is None:
                 self._note_done(attempt)
             elif isinstance(error, Exception):
                 self._record_failure(attempt, error)
@@ -334,7 +333,10 @@ class JobWorker(RegisteredWorker):
             )  # fmt: skip
             self._give_back([job], delay)
             return
-        self._counters.failed += 1
+        if isinstance(error, TimeLimitExceeded):
+            self._counters.timeouts += 1
+        else:
+            self._counters.failed += 1
         self._note_progress()
         if decision.disposition is Disposition.DEAD_LETTER:
             self._mark_dead(job, attempts, error)

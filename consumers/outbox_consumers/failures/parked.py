@@ -11,6 +11,7 @@ again, the consumer skips it as a duplicate. A parked event is retried only from
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
@@ -35,6 +36,7 @@ from outbox_consumers.handlers.routes import REJECT_STALE
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues, queue_of
+from outbox_consumers.processes.health import ParkedCount
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
 from outbox_consumers.records.record_layout import RecordLayout
 
@@ -113,7 +115,7 @@ class Parked:
 
         The attempt is counted in the table. Commit before making it, so that the count survives a crash.
         End it with `removing`, `postpone` or `give_back`. Until then nobody else takes the event, unless the
-        session of `conn` ends or the handler's time limit is over.
+        session of `conn` ends, or the handler's time limit passes without a call of `renew`.
         """
         cursor_of(conn).execute(self._sql["parked_take_back"], {"consumer": self._name}, prepare=False)
         self._queues.sort_new(conn)
@@ -127,6 +129,21 @@ class Parked:
         event._attempt = row["attempts"] + 1
         history = FailureHistory(row["attempts"], 0, row["created_at"])
         return ParkedEvent(row["position"], row["taken"] - 1, event, history)
+
+    def renew(self, statements: Statements, taken: Sequence[ParkedEvent]) -> None:
+        """Begin the leases of taken events anew, and bind them to this session."""
+        positions = [parked.position for parked in taken]
+        tokens = [_fence(parked)["token"] for parked in taken]
+        self._run(statements, "parked_renew", positions=positions, tokens=tokens, lease=self._lease_seconds)
+
+    def excuse(self, statements: Statements, parked: ParkedEvent) -> None:
+        """Keep the running attempt of a taken event from counting as a crash if it never ends."""
+        self._run(statements, "parked_excuse", **_fence(parked))
+
+    def count(self, statements: Statements) -> ParkedCount:
+        """Count the parked events of all processes of the consumer."""
+        ((events, oldest_seconds),) = self._run(statements, "parked_count")
+        return ParkedCount(events, time.monotonic() - oldest_seconds)
 
     def identified(self, stored: Event) -> Event:
         """Return a parked event ready for handling.

@@ -7,6 +7,9 @@
 4. An event that has caused MAX_CRASHES crashes becomes a dead letter.
 
 Attempts are counted in the database only after a crash, because this costs a commit per event.
+
+A process whose handler hangs is killed on the word of our own liveness probe. That looks like a crash
+afterwards, so the count of a stalled attempt is deleted beforehand (see `Dispatcher.excuse_stalled`).
 """
 
 from __future__ import annotations
@@ -103,6 +106,14 @@ class ProcessCrashes:
         self._run(conn, "clear_attempts", ids=[event.id for event in events])
         self._uncleared.difference_update(event.id for event in events)
         self.suspects = max(0, self.suspects - len(events))
+
+    def is_counting(self, event: Event) -> bool:
+        """Return whether this process has counted a running attempt of the event."""
+        return event.id in self._uncleared
+
+    def excuse(self, conn: psycopg.Connection[Any], event: Event) -> None:
+        """Delete the count of a running attempt. Any thread may call this."""
+        self._run(conn, "clear_attempts", ids=[event.id])
 
     def _run(self, conn: psycopg.Connection[Any], name: str, **values: object) -> psycopg.Cursor[Any]:
         return cursor_of(conn).execute(self._sql[name], {"consumer": self._consumer, **values})

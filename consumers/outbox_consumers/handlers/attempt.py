@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from outbox_connectors.event.cause import handled_event
@@ -31,6 +32,16 @@ OwnWork: TypeAlias = Callable[[HandlerTransaction], Awaitable[None]]
 
 class Superseded(Exception):
     """The event is no longer this process's to handle, so its attempt is rolled back."""
+
+
+@dataclass(slots=True)
+class _Arguments:
+    """The arguments of `Attempts.make`."""
+
+    call: Call
+    route: Route
+    events: Sequence[Event]
+    mark_done: OwnWork | None
 
 
 class Attempts:
@@ -54,56 +65,47 @@ class Attempts:
         self._context.run(table_schemas.set, schemas)
 
     async def make(
-        self,
-        call: Call,
-        route: Route,
-        events: Sequence[Event],
-        mark_done: OwnWork | None,
-        *,
-        before: OwnWork | None = None,
+        self, call: Call, route: Route, events: Sequence[Event], mark_done: OwnWork | None
     ) -> None:
         """Call a handler with one event, or a batch handler with several. Returns once that is committed.
 
-        `mark_done` runs after the handler, to write down that the event is done. `before` runs before it, and
-        so begins the transaction early. If the handler is asynchronous and `call` is not, this blocks while
-        the attempt runs in the event loop.
+        `mark_done` runs after the handler, to write down that the event is done. If the handler is
+        asynchronous and `call` is not, this blocks while the attempt runs in the event loop.
 
         Any error is raised after a rollback: NoConnection for a lost connection, after which the commit may
         have happened, HandlerInterrupted after its time limit, and HandlerCancelled if the call was
         cancelled.
         """
+        given = _Arguments(call, route, events, mark_done)
         context = self._context.copy()
         context.run(handled_event.set, None if route.batch_of else events[0])
+
         if call.asynchronous:
-            attempt = _returning_errors(self._watched(call, route, events, mark_done, before))
+            attempt = _returning_errors(self._watched(given))
             if error := await asyncio.create_task(attempt, name="outbox handler", context=context):
                 raise error
         elif route.asynchronous:
-            self._executor.run_in_loop(
-                lambda task: self.make(task, route, events, mark_done, before=before), call
-            )
+            self._executor.run_in_loop(lambda task: self.make(task, route, events, mark_done), call)
         else:
             try:
-                context.run(run_blocking, self._watched(call, route, events, mark_done, before))
+                context.run(run_blocking, self._watched(given))
             except FoundAsynchronous:
                 route.asynchronous = True
-                await self.make(call, route, events, mark_done, before=before)
+                await self.make(call, route, events, mark_done)
 
-    async def _watched(
-        self,
-        call: Call,
-        route: Route,
-        events: Sequence[Event],
-        mark_done: OwnWork | None,
-        before: OwnWork | None,
-    ) -> None:
+    async def _watched(self, given: _Arguments) -> None:
+        call = given.call
         if not call.asynchronous:
             other_connections.reset_django_queries()
+
         task = asyncio.current_task() if call.asynchronous else None
-        running = RunningAttempt(events[0], route.timeout or self._limit, task)
+        running = RunningAttempt(given.events[0], given.route.timeout or self._limit, task)
         self._running.add(running)
         try:
-            await self._in_middleware(running, call, route, events, mark_done, before)
+            if given.route.middleware:
+                await self._in_middleware(running, given)
+            else:
+                await self._attempt(running, given, {}, skipped=False)
         except (Exception, asyncio.CancelledError) as error:
             if not call.cancelled:
                 running.require_in_time(error)
@@ -111,32 +113,19 @@ class Attempts:
         finally:
             self._running.discard(running)
 
-    async def _in_middleware(
-        self,
-        running: RunningAttempt,
-        call: Call,
-        route: Route,
-        events: Sequence[Event],
-        mark_done: OwnWork | None,
-        before: OwnWork | None,
-    ) -> None:
-        if not route.middleware:
-            await self._attempt(running, call, route, events, mark_done, before, {})
-            return
-        for event in events:
-            event._route = route  # a middleware reads `event.data` as the handler does
-        attempt = Attempt(events)
+    async def _in_middleware(self, running: RunningAttempt, given: _Arguments) -> None:
+        for event in given.events:
+            event._route = given.route  # a middleware reads `event.data` as the handler does
+        attempt = Attempt(given.events)
         stack = MiddlewareStack(attempt)
+
         try:
-            if await _enter_middleware(stack, call, route, events):
-                skipped = await self._attempt(
-                    running, call, route, events, mark_done, before, attempt._settings
-                )
-            else:
-                skipped = await self._attempt(running, call, None, events, mark_done, before, {})
+            skipped = not await _enter_middleware(stack, given)
+            settings = {} if skipped else attempt._settings
+            skipped = await self._attempt(running, given, settings, skipped=skipped)
         except BaseException as failure:
             error = await stack.leave(failure)
-            for event in events:
+            for event in given.events:
                 event._forget_data()  # a middleware may have changed it
         else:
             error = await stack.leave(None, skipped=skipped)
@@ -144,35 +133,29 @@ class Attempts:
             raise error
 
     async def _attempt(
-        self,
-        running: RunningAttempt,
-        call: Call,
-        route: Route | None,
-        events: Sequence[Event],
-        mark_done: OwnWork | None,
-        before: OwnWork | None,
-        settings: Mapping[str, str],
+        self, running: RunningAttempt, given: _Arguments, settings: Mapping[str, str], *, skipped: bool
     ) -> bool:
-        """Return whether the event was skipped: by its handler, or because `route` is None."""
+        """Return whether the event was skipped: by its handler, or already by a middleware."""
+        call = given.call
         transaction = running.transaction = self._new_transaction(call.asynchronous)
+        transaction.stopwatch = running.stopwatch
         try:
-            if before is not None:
-                await before(transaction)
             for name, value in settings.items():
                 await transaction.set_local(name, value)
-            skipped = route is None or await _call_handler(call, transaction, route, events)
+            skipped = skipped or await _call_handler(transaction, given)
+
             if skipped and await transaction.has_failed():  # done, but without the handler's writes
                 await transaction.close()
                 transaction = running.transaction = self._new_transaction(call.asynchronous)
-                if before is not None:
-                    await before(transaction)
+                transaction.stopwatch = running.stopwatch
             transaction.verify()
-            if mark_done is not None:
-                await mark_done(transaction)
-            running.require_in_time()
+
+            running.begin_commit()
+            if given.mark_done is not None:
+                await given.mark_done(transaction)
             await transaction.commit()
         except BaseException as error:
-            for event in events:
+            for event in given.events:
                 event._forget_data()  # the handler may have changed it
             if call.asynchronous and call.cancelled:
                 raise HandlerCancelled from error
@@ -182,48 +165,42 @@ class Attempts:
             raise
         finally:
             await transaction.close()
-            running.transaction = None  # its connection may now be somebody else's
+            running.end_transaction()
             if not call.asynchronous:
                 other_connections.release_django()
         return skipped
 
 
-async def _enter_middleware(
-    stack: MiddlewareStack, call: Call, route: Route, events: Sequence[Event]
-) -> bool:
+async def _enter_middleware(stack: MiddlewareStack, given: _Arguments) -> bool:
     """Enter the middleware. Returns whether the handler is to be called: none of them has raised Skip."""
     try:
-        await stack.enter(route.middleware)
+        await stack.enter(given.route.middleware)
     except Skip:
-        if len(events) > 1:
+        if len(given.events) > 1:
             raise
         return False
     finally:
-        if call.asynchronous and call.cancelled:  # also if a middleware has caught the cancellation
+        if given.call.asynchronous and given.call.cancelled:  # also if a middleware has caught that
             raise HandlerCancelled
     return True
 
 
-async def _call_handler(
-    call: Call, transaction: HandlerTransaction, route: Route, events: Sequence[Event]
-) -> bool:
+async def _call_handler(transaction: HandlerTransaction, given: _Arguments) -> bool:
     """Return whether the handler has raised Skip. For several events, that is an error like any other."""
     skipped = False
-    running = other_connections.begin_call(route.event_type, transaction)
     try:
-        route.prepare(events)
-        await transaction.call(route, events)
+        with other_connections.watching(given.route.event_type, transaction):
+            given.route.prepare(given.events)
+            await transaction.call(given.route, given.events)
     except Skip:
-        if len(events) > 1:
+        if len(given.events) > 1:
             raise
         skipped = True
     except (Exception, KeyboardInterrupt, FoundAsynchronous):
         raise
     except BaseException as error:
         raise HandlerInterrupted(f"the handler ended with {error!r}") from error
-    finally:
-        other_connections.end_call(running, transaction)
-    if call.asynchronous and call.cancelled:  # and the handler has caught the cancellation
+    if given.call.asynchronous and given.call.cancelled:  # and the handler has caught the cancellation
         raise HandlerCancelled
     return skipped
 

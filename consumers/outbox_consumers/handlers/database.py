@@ -102,6 +102,11 @@ class Database:
         settings["application_name"] = f"{purpose} {self.consumer}"[:63]
         return settings
 
+    def connect_briefly(self) -> psycopg.Connection[Any]:
+        """Open a connection in autocommit mode for the watchdog, without the checks of `connect`."""
+        settings = self.connection_settings("outbox watchdog")
+        return psycopg.connect("", autocommit=True, prepare_threshold=None, **settings)
+
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
         """Begin a transaction with the configured time-outs and synchronous commit."""
         cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")

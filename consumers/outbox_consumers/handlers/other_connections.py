@@ -8,49 +8,51 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import suppress
-from contextvars import ContextVar, Token
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache
-from typing import Any, Final, Protocol
+from typing import Any, Final
 from weakref import WeakSet
 
-from outbox_consumers.errors import UsageError
+from outbox_consumers.errors import UsageError, warn_once
 from outbox_consumers.handlers.statements import writes
+from outbox_consumers.handlers.transaction import HandlerTransaction
 
 log = logging.getLogger("outbox_consumers")
 
 
-class ConnectionHolder(Protocol):
-    """What is needed here of a `HandlerTransaction`."""
-
-    django_connection: Any
-    refusal: Exception | None
-
-
 # While a handler runs: its event type and its transaction.
 # A context variable follows the handler into the threads of `sync_to_async`.
-RUNNING: Final[ContextVar[tuple[str, ConnectionHolder] | None]] = ContextVar("outbox_handler", default=None)
+RUNNING: Final[ContextVar[tuple[str, HandlerTransaction] | None]] = ContextVar("outbox_handler", default=None)
 # No context follows a handler into a thread that it starts. So a write is suspect if it comes, while a
 # handler runs, from a thread that has never called a handler or served a request.
-_running: Final[dict[ConnectionHolder, str]] = {}  # event types
+_running: Final[dict[HandlerTransaction, str]] = {}  # event types
 _thread: Final = threading.local()
 _watched_sessions: Final[WeakSet[Any]] = WeakSet()
 
 
-def begin_call(event_type: str, transaction: ConnectionHolder) -> Token[Any]:
-    """Note that a handler runs. Pass the result to `end_call`."""
+@contextmanager
+def watching(event_type: str, transaction: HandlerTransaction) -> Iterator[None]:
+    """Surround the call of a handler."""
     _watch_django()
     if "sqlalchemy.orm" in sys.modules:
         _watch_sqlalchemy()
+
     _running[transaction] = event_type
-    return RUNNING.set((event_type, transaction))
+    token = RUNNING.set((event_type, transaction))
+    try:
+        yield
+    finally:
+        del _running[transaction]
+        RUNNING.reset(token)
 
 
-def end_call(token: Token[Any], transaction: ConnectionHolder) -> None:
-    """Note that the handler has ended."""
-    del _running[transaction]
-    RUNNING.reset(token)
+def _django_connections() -> list[Any]:
+    db = sys.modules.get("django.db")
+    if db is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    return list(db.connections.all(initialized_only=True))
 
 
 def reset_django_queries() -> None:
@@ -58,11 +60,9 @@ def reset_django_queries() -> None:
 
     Inside a transaction, which is that of a test, the log is left for `assertNumQueries`.
     """
-    db = sys.modules.get("django.db")
-    if db is None or not sys.modules["django.conf"].settings.configured:
-        return
-    if not any(connection.in_atomic_block for connection in db.connections.all(initialized_only=True)):
-        db.reset_queries()
+    connections = _django_connections()
+    if connections and not any(connection.in_atomic_block for connection in connections):
+        sys.modules["django.db"].reset_queries()
 
 
 def release_django() -> None:
@@ -70,17 +70,14 @@ def release_django() -> None:
 
     The next statement on their alias, such as a replica, then gets a new one. The others stay open.
     """
-    db = sys.modules.get("django.db")
-    if db is None or not sys.modules["django.conf"].settings.configured:
-        return
-    for connection in db.connections.all(initialized_only=True):
+    for connection in _django_connections():
         if connection.connection is None or connection.in_atomic_block:
             continue
         closed = getattr(connection.connection, "closed", False)
         lost = closed or (connection.errors_occurred and not connection.is_usable())
         connection.errors_occurred = False
         if lost or connection.settings_dict["OPTIONS"].get("pool"):
-            with suppress(db.Error):
+            with suppress(sys.modules["django.db"].Error):
                 connection.close()
 
 
@@ -90,7 +87,7 @@ def _watch_django() -> None:
     if signals is not None and sys.modules["django.conf"].settings.configured:
         _watch_new(signals.connection_created)
         _note_thread()
-        for connection in sys.modules["django.db"].connections.all(initialized_only=True):
+        for connection in _django_connections():
             _watch(connection)
 
 
@@ -122,20 +119,15 @@ def _inspect(execute: Callable[..., Any], statement: object, values: object, man
                 remedy=f"write to {alias!r} in the handler's thread, or do it in transaction.on_commit()",
             )
             raise transaction.refusal
-        _warn(event_type, connection.alias)
+        warn_once(
+            f"the handler of {event_type} writes on Django's own connection {connection.alias!r}, outside "
+            "the transaction of its event, so a retry or a crash repeats the write; "
+            "pass sessions=django.db.connection instead of dsn="
+        )
     elif running is None and not hasattr(_thread, "known") and _running and writes(str(statement)):
         for event_type in list(_running.values())[:1]:
             _warn_of_thread(event_type)
     return execute(statement, values, many, context)
-
-
-@cache
-def _warn(event_type: str, alias: str) -> None:
-    log.warning(
-        "the handler of %s writes on Django's own connection %r, outside the transaction of its event, so "
-        "a retry or a crash repeats the write; pass sessions=django.db.connection instead of dsn=",
-        event_type, alias,
-    )  # fmt: skip
 
 
 @cache
@@ -162,7 +154,11 @@ def _watch_session(session: Any, transaction: object) -> None:
 
     def note_write(*_: object) -> None:
         if running := RUNNING.get():
-            _warn_of_session(running[0])
+            warn_once(
+                f"the handler of {running[0]} commits a session of its own, or writes in it, outside the "
+                "transaction of its event, so the write may be repeated or lost; pass its sessionmaker or "
+                "scoped session as sessions=, and use the session that the handler receives"
+            )
 
     def note_statement(connection: object, cursor: object, statement: str, *_: object) -> None:
         if writes(statement):
@@ -179,13 +175,3 @@ def _watch_session(session: Any, transaction: object) -> None:
     sqlalchemy.event.listen(session, "after_begin", note_connection)
     sqlalchemy.event.listen(session, "transient_to_pending", note_write)
     sqlalchemy.event.listen(session, "persistent_to_detached", note_detached)
-
-
-@cache
-def _warn_of_session(event_type: str) -> None:
-    log.warning(
-        "the handler of %s commits a session of its own, or writes in it, outside the transaction of its "
-        "event, so the write may be repeated or lost; pass its sessionmaker or scoped session as sessions=, "
-        "and use the session that the handler receives",
-        event_type,
-    )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import socket
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
@@ -33,6 +32,7 @@ from outbox_consumers.handlers.database import Database, require_commit
 from outbox_consumers.handlers.executor import CANCEL_SECONDS, run_blocking, until_done
 from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.routes import Route
+from outbox_consumers.handlers.silent_connections import shut_down
 from outbox_consumers.handlers.statements import (
     IN_A_TEST,
     OPEN_GUARD,
@@ -116,10 +116,8 @@ class PsycopgTransaction(HandlerTransaction):
         return self._pooled
 
     def template(self) -> psycopg.Connection[Any]:
-        if self._pooled is not None:
-            return self._pooled
         try:
-            return self._pool.choose()
+            return self._pooled or self._pool.choose()
         except psycopg.OperationalError as error:
             self.refusal = no_connection(error)
             raise self.refusal from error
@@ -128,8 +126,9 @@ class PsycopgTransaction(HandlerTransaction):
         """Wait until no other transaction uses the connection. Raises NoConnection if there is none."""
         while not self._borrowed:
             request = self._request = self._request or self._pool.request(self._pooled)
-            if self.asynchronous and not request.done():
-                await until_done(request)
+            if not request.done():
+                with self.stopwatch.paused():
+                    await until_done(request) if self.asynchronous else request.exception()
             if request is self._request:
                 self._take_result(request)
             elif not self._running:
@@ -256,11 +255,8 @@ class PsycopgTransaction(HandlerTransaction):
             with suppress(psycopg.Error, OSError, asyncio.CancelledError):
                 await AsyncOwnConnection(self.pooled).cancel_safe(timeout=CANCEL_SECONDS)
             await _sleep(_LOOK_SECONDS)
-        with (
-            suppress(psycopg.Error, OSError),
-            socket.fromfd(pooled.fileno(), socket.AF_UNSPEC, socket.SOCK_STREAM) as copy,
-        ):
-            copy.shutdown(socket.SHUT_RDWR)
+        with suppress(psycopg.Error):
+            shut_down(pooled.fileno())
         deadline = now() + _LEAVE_SECONDS
         while conn.users and now() < deadline:
             await _sleep(_LOOK_SECONDS)
@@ -291,18 +287,6 @@ class PsycopgTransaction(HandlerTransaction):
     async def _commit(self, first: Sequence[str]) -> None:
         await self.begin()
         require_commit(await self._send([*first, "COMMIT"]))
-
-    def backend_pid(self) -> int | None:
-        if self._borrowed and (pooled := self._pooled) is not None:
-            with suppress(psycopg.Error):
-                return pooled.info.backend_pid
-        return None
-
-    def socket(self) -> int | None:
-        if self._borrowed and (pooled := self._pooled) is not None:
-            with suppress(psycopg.Error):
-                return pooled.fileno()
-        return None
 
     def awaited_connection(self) -> psycopg.Connection[Any] | None:
         # A handler that streams a result has an unfinished statement also while it does something else.

@@ -19,7 +19,7 @@ from outbox_connectors.event.payload_classes import is_payload_class, reader_of
 from outbox_consumers.errors import Reject, UnknownEventType, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.middleware import Middleware, check_middleware, is_async_middleware, name_of
-from outbox_consumers.handlers.settings import Policies
+from outbox_consumers.handlers.settings import Policies, require_choice
 
 # The first parameter is a connection or a session of any driver or ORM.
 Handler: TypeAlias = Callable[[Any, Event], object]
@@ -128,11 +128,7 @@ class Routes:
         """
         if not route.event_type:
             raise UsageError("a handler needs an event type", remedy='write handler("OrderPlaced")')
-        if route.on_failure not in get_args(OnFailure):
-            choices = ", ".join(get_args(OnFailure))
-            raise UsageError(
-                f"on_failure={route.on_failure!r} is not a valid policy", remedy=f"use one of {choices}"
-            )
+        require_choice("on_failure", route.on_failure, OnFailure)
         if route.max_attempts < 1:
             raise UsageError(f"max_attempts={route.max_attempts}: must be at least 1")
         if route.timeout is not None and route.timeout <= 0:
@@ -194,9 +190,8 @@ def is_asynchronous(function: Callable[..., object]) -> bool:
     """Return whether a handler is a coroutine function, also behind a decorator, a partial or `__call__`."""
     while isinstance(function, partial):
         function = function.func
-    return any(
-        map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__))
-    )
+    candidates = (function, inspect.unwrap(function), type(function).__call__)
+    return any(map(inspect.iscoroutinefunction, candidates))
 
 
 def type_name(declared: object) -> str:
@@ -243,9 +238,8 @@ def _annotated_class(function: Callable[..., object]) -> type | None:
     names = getattr(inspect.unwrap(function), "__globals__", {})
     if isinstance(hint, str) and "Event[" not in hint:
         return None  # it may name what only a type checker imports
-    hint = get_type_hints(SimpleNamespace(__annotations__={"event": hint}), {"Event": Event, **names})[
-        "event"
-    ]
+    annotated = SimpleNamespace(__annotations__={"event": hint})
+    hint = get_type_hints(annotated, {"Event": Event, **names})["event"]
     if get_origin(hint) is not Event and get_args(hint):
         hint = get_args(hint)[0]
     argument = get_args(hint)[0] if get_origin(hint) is Event else None

@@ -63,10 +63,12 @@ class Timeouts:
 
         Consumer(..., timeouts=Timeouts(idle=300))
 
-    - `handler` limits one attempt, with its middleware and its commit. An attempt that takes longer has
-      failed, and its writes are rolled back. An asynchronous handler is cancelled. A thread cannot be, so
-      the process is reported as not alive until it returns. None switches the limit off.
-    - `lock` limits the wait for another transaction's claim or row.
+    - `handler` limits the time of a handler and its middleware in one attempt. Neither the wait for a
+      connection nor the commit counts. An attempt that takes longer has failed, and its writes are rolled
+      back. An asynchronous handler is cancelled. A thread cannot be, so the process is reported as not alive
+      until it returns. None switches the limit off.
+    - `lock` limits the wait for another transaction's claim or row. That wait uses up no attempt, also if
+      `handler` ends it first.
     - `idle` limits how long a transaction may stay open without a statement, as in a frozen process.
     - `commit` applies only with group.protocol=consumer. If Kafka accepts no offset commit for that long, the
       consumer pauses fetching. Set it to the group's session time-out on the broker (45 by default).

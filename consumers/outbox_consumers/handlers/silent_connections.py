@@ -49,15 +49,11 @@ class SilentConnections:
 
     def _give_up_if_silent(self, suspects: list[Connection]) -> None:
         try:
-            settings = self._database.connection_settings("outbox watchdog")
-            with psycopg.connect("", autocommit=True, **settings) as asking:
+            with self._database.connect_briefly() as asking:
+                common = {"own_pid": asking.info.backend_pid, "seconds": SILENT_SECONDS / 2}
                 for conn in suspects:
-                    values = {
-                        "pid": conn.info.backend_pid,
-                        "own_pid": asking.info.backend_pid,
-                        "seconds": SILENT_SECONDS / 2,
-                    }
-                    answer = asking.execute(sql.get("is_session_silent"), values, prepare=False).fetchone()
+                    values = {"pid": conn.info.backend_pid, **common}
+                    answer = asking.execute(sql.get("is_session_silent"), values).fetchone()
                     if answer == (True,) and _awaits_answer(conn):
                         log.warning("giving up a database connection that has gone silent")
                         shut_down(conn.fileno())

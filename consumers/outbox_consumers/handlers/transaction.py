@@ -12,8 +12,9 @@ import asyncio
 import inspect
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
 from typing import Any, TypeAlias
 
 import psycopg
@@ -31,7 +32,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.handlers.exception_groups import unwrapping_groups
 from outbox_consumers.handlers.retry import is_database_error, is_transient
 from outbox_consumers.handlers.routes import Route, generator_refused
-from outbox_consumers.handlers.statements import CLOSE_GUARD, TransactionSettings, is_guard_error
+from outbox_consumers.handlers.statements import CLOSE_GUARD, IN_A_TEST, TransactionSettings, is_guard_error
 
 NewTransaction: TypeAlias = Callable[[bool], "HandlerTransaction"]  # takes whether it is for a task
 
@@ -47,6 +48,28 @@ class OuterTransactionLost(TransactionEndedByHandler):
         super().__init__("a handler has ended the transaction of the test", remedy="return from it to commit")
 
 
+class Stopwatch:
+    """Measures the time since `began_at`, without its pauses. Another thread may read it."""
+
+    def __init__(self) -> None:
+        self.began_at = time.monotonic()
+        self.paused_at: float | None = None
+
+    def seconds(self, now: float) -> float:
+        return (self.paused_at or now) - self.began_at
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Several tasks of a handler may wait for the same thing. The first that goes on ends the pause."""
+        self.paused_at = self.paused_at or time.monotonic()
+        try:
+            yield
+        finally:
+            now = time.monotonic()
+            self.began_at = now - self.seconds(now)
+            self.paused_at = None
+
+
 class HandlerTransaction(ABC):
     """A transaction for the writes of a handler and the record that its event is done. Always `close` it."""
 
@@ -56,6 +79,7 @@ class HandlerTransaction(ABC):
     def __init__(self, settings: TransactionSettings, *, asynchronous: bool) -> None:
         self.asynchronous = asynchronous
         self.refusal: Exception | None = None  # fails the attempt even if the handler catches it
+        self.stopwatch = Stopwatch()  # of its attempt; it is paused during the wait for a connection
         self._settings = settings
         self._guarded = False
         self._role_restored = True  # no handler has run since
@@ -70,6 +94,8 @@ class HandlerTransaction(ABC):
 
     async def call(self, route: Route, events: Sequence[Event]) -> None:
         """Call the handler, and take its connection or session from it when it has ended."""
+        if self._settings is IN_A_TEST:  # the test's transaction is open already, so it is guarded at once
+            await self._execute("SELECT 1", {}, prepare=False)
         self._role_restored = False
         await self._call(route, events)
 
@@ -142,14 +168,6 @@ class HandlerTransaction(ABC):
     async def has_failed(self) -> bool:
         """Return whether a database error has aborted the transaction."""
         return self.refusal is None and self.begun and self._status() == Status.INERROR
-
-    @abstractmethod
-    def backend_pid(self) -> int | None:
-        """Return the server process of the connection that is held now, if any. For another thread."""
-
-    @abstractmethod
-    def socket(self) -> int | None:
-        """Return the file descriptor of the connection that is held now, if any. For another thread."""
 
     def awaited_connection(self) -> psycopg.Connection[Any] | None:
         """Return the connection of our own pool for whose answer this may wait. For another thread."""

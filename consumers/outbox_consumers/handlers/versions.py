@@ -8,14 +8,10 @@ handler from committing without its claim.
 
 from __future__ import annotations
 
-import logging
 import re
-from functools import cache
 from typing import Final
 
-from outbox_consumers.errors import UsageError
-
-log = logging.getLogger("outbox_consumers")
+from outbox_consumers.errors import UsageError, warn_once
 
 # By package: the lowest release, and the newest series that is tested.
 SUPPORTED: Final = {
@@ -37,15 +33,8 @@ def require_supported(package: str, version: str) -> None:
             remedy=f"pip install '{package}>={first}'",
         )
     if release is None or release[:2] > newest:
-        _warn_once(package, version)
-
-
-@cache
-def _warn_once(package: str, version: str) -> None:
-    """Use the log, because an application that turns Python's warnings into errors would stop."""
-    _, (major, minor) = SUPPORTED[package]
-    log.warning(
-        "handlers are tested with %s up to %d.%d.x, not with %s; "
-        "upgrade outbox-pipeline, or test your handlers with this release",
-        package, major, minor, version,
-    )  # fmt: skip
+        # In the log, because an application that turns Python's warnings into errors would stop.
+        warn_once(
+            f"handlers are tested with {package} up to {newest[0]}.{newest[1]}.x, not with {version}; "
+            "upgrade outbox-pipeline, or test your handlers with this release"
+        )

@@ -1,6 +1,10 @@
 """Watch a consumer or a worker from a thread of its own: enforce time limits, and notice a stall.
 
-    an attempt exceeds its time limit --> cancel it --> end its connection --> report it as hung
+    the limit is reached --> does it wait for a lock? --> cancel it --> end its connection
+
+Events and jobs have no other time limit than this one.
+Only the time of the handler and its middleware counts. The clock stands while the attempt waits for a
+connection. Once the commit has begun nothing interrupts it, because its outcome would then be unknown.
 
 A process is *stalled* when an event has been unfinished for too long, whatever the cause. It *hangs* when
 only a restart can help. An outage, a lock or a failing handler stalls it, but is no hang.
@@ -15,28 +19,41 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
+import psycopg
+from psycopg.errors import LockNotAvailable
+
+from outbox_connectors.shared.clients.drivers import sqlstate_of
+from outbox_connectors.shared.service import background_thread
+from outbox_consumers import sql
 from outbox_consumers.errors import HandlerInterrupted
 from outbox_consumers.event import Event, log_fields
-from outbox_consumers.handlers.cancellation import cancel_statement
 from outbox_consumers.handlers.database import Database
 from outbox_consumers.handlers.executor import CANCEL_SECONDS
 from outbox_consumers.handlers.silent_connections import Connection, SilentConnections, shut_down
-from outbox_consumers.handlers.transaction import HandlerTransaction
+from outbox_consumers.handlers.transaction import HandlerTransaction, Stopwatch
 from outbox_consumers.processes.health import Stall
 
 log = logging.getLogger("outbox_consumers")
 
 TICK_SECONDS: Final = 0.2
-DISCONNECT_SECONDS: Final = 2.0  # after its time limit, for a cancelled handler to roll back by itself
+COMMIT_SECONDS: Final = 300.0  # a commit that takes longer hangs, on a silent connection or in a callback
 REPORT_SECONDS: Final = 60.0  # between two log lines about one stall
+DISCONNECT_SECONDS: Final = 2.0  # for a cancelled handler to roll back by itself
 _SHOWN_FRAMES: Final = 12
 _PACKAGE: Final = Path(__file__).parents[1]
+_COMMIT_OR_TIME_OUT: Final = threading.Lock()  # an attempt does only one of the two
+
+
+class TimeLimitExceeded(HandlerInterrupted):
+    """A handler took longer than its time limit allows."""
 
 
 @dataclass(slots=True, eq=False)
@@ -47,21 +64,51 @@ class RunningAttempt:
     limit: float | None
     task: asyncio.Task[Any] | None = None
     transaction: HandlerTransaction | None = None
-    began_at: float = field(default_factory=time.monotonic)
+    stopwatch: Stopwatch = field(default_factory=Stopwatch)
     thread: int = field(default_factory=threading.get_ident)
-    timeout: HandlerInterrupted | None = None  # once this is set, the attempt must not commit
+    committing: bool = False
+    timeout: Exception | None = None  # once this is set, the attempt must not commit
+    timed_out_at: float = math.inf  # on the monotonic clock
+    _waits_for_lock: Future[bool] | None = None
+    _disconnected_at: float = -math.inf
 
-    def seconds_overdue(self, now: float) -> float:
-        return -math.inf if self.limit is None else now - self.began_at - self.limit
+    def begin_commit(self) -> None:
+        """Put the attempt out of the time limit's reach. Raises if it is too late for that."""
+        with _COMMIT_OR_TIME_OUT:
+            self.require_in_time()
+            self.stopwatch.began_at = time.monotonic()
+            self.committing = True
+
+    def end_transaction(self) -> None:
+        """Leave its connection to others. Middleware that follows a commit has the time limit anew."""
+        self.transaction = None
+        if self.committing:
+            self.stopwatch.began_at = time.monotonic()
+            self.committing = False
 
     def require_in_time(self, error: BaseException | None = None) -> None:
         """Raise if the time limit has been exceeded, in place of an `error` that only follows from that."""
-        if (
-            self.timeout is not None
-            and error is not self.timeout
-            and not isinstance(error, KeyboardInterrupt)
-        ):
+        if self.timeout is None or error is self.timeout or isinstance(error, KeyboardInterrupt):
+            return
+        if error is None or sqlstate_of(error) != LockNotAvailable.sqlstate:
             raise self.timeout from error
+
+    def enforce_limit(self, database: Database, now: float) -> None:
+        """Take the next step against an attempt that is over its limit. Does not block."""
+        with _COMMIT_OR_TIME_OUT:
+            if self.limit is None or self.committing:
+                return
+            overdue = self.stopwatch.seconds(now) - self.limit
+
+            if self.timeout is None and overdue >= 0:
+                answer = self._waits_for_lock = self._waits_for_lock or background_thread.start(
+                    partial(self._execute_on_server, database, "is_waiting_for_lock")
+                )
+                if answer.done() or overdue > CANCEL_SECONDS:
+                    self._time_out(database, now, waits_for_lock=answer.done() and answer.result())
+            elif now - max(self.timed_out_at, self._disconnected_at) > DISCONNECT_SECONDS:
+                self._disconnected_at = now  # and again later, since the handler may connect only now
+                background_thread.start(partial(self._disconnect, database))
 
     def position(self) -> str:
         """Describe where its code stands, beginning with the innermost call."""
@@ -73,6 +120,51 @@ class RunningAttempt:
             f"{frame.f_code.co_name} ({frame.f_code.co_filename}:{frame.f_lineno})"
             for frame in (foreign or frames)[:_SHOWN_FRAMES]
         )
+
+    def _time_out(self, database: Database, now: float, *, waits_for_lock: bool) -> None:
+        if waits_for_lock:  # as if Timeouts.lock had come first, which uses up no attempt
+            self.timeout = LockNotAvailable(f"the handler still waited for a lock after {self.limit:g} s")
+        else:
+            self.timeout = TimeLimitExceeded(
+                f"the handler took longer than {self.limit:g} s, and stood in {self.position()}",
+                remedy="give its calls a time-out, or raise Timeouts(handler=...) or the job's timeout=",
+            )
+        self.timed_out_at = now
+
+        if self.task is None:
+            background_thread.start(partial(self._cancel_statement, database))
+        else:
+            with suppress(RuntimeError):  # the loop is closed
+                self.task.get_loop().call_soon_threadsafe(self.task.cancel)
+
+    def _cancel_statement(self, database: Database) -> None:
+        """libpq's older function for this, PQcancel, is never used: it has no time-out and keeps the GIL."""
+        conn = self._connection()
+        if isinstance(conn, psycopg.Connection) and psycopg.capabilities.has_cancel_safe():
+            conn.cancel_safe(timeout=CANCEL_SECONDS)
+        else:
+            self._execute_on_server(database, "cancel_statement")
+
+    def _disconnect(self, database: Database) -> None:
+        """Ending the session frees its locks. Ending the socket wakes a handler on a silent connection."""
+        self._execute_on_server(database, "end_session")
+        if hasattr(conn := self._connection(), "fileno"):  # asyncpg does not show its socket
+            shut_down(conn.fileno())
+
+    def _connection(self) -> Any:
+        transaction = self.transaction
+        return None if transaction is None else transaction.held_connection()
+
+    def _execute_on_server(self, database: Database, name: str) -> bool:
+        """Execute a statement about the attempt's session, if it has one. Returns whether that gave true."""
+        if self._connection() is not None:
+            # Any driver may raise here if the transaction has just ended.
+            with suppress(Exception), database.connect_briefly() as asking:
+                conn = self._connection()  # only now, because it may have been given back in the meantime
+                pid = conn.info.backend_pid if hasattr(conn, "info") else conn.get_server_pid()
+                values = {"pid": pid, "own_pid": asking.info.backend_pid}
+                return asking.execute(sql.get(name), values).fetchone() == (True,)
+        return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,9 +182,10 @@ class Watchdog:
     """Watches the attempts in `running`. Any thread may read `stall`.
 
     `stall_limit` is the number of seconds without progress that makes a stall, and `handler_limit` the time
-    limit of an attempt. With `leased`, the attempts are jobs: the thread that renews their lease cancels
-    them, and each may take as long as its own limit allows. An attempt hangs if it is still running `grace`
-    seconds after its limit.
+    limit of an attempt. With `leased`, the attempts are jobs, and each may take as long as its own limit
+    allows. An attempt hangs if it is still running `grace` seconds after it was cancelled.
+
+    `on_stall` is called with the event of each attempt that becomes a stall, on a thread of its own.
     """
 
     def __init__(
@@ -106,6 +199,8 @@ class Watchdog:
         self.handler_limit = handler_limit
         self.running: set[RunningAttempt] = set()
         self.stall = Stall()
+        self.on_stall: Callable[[Event], object] = lambda event: None
+        self._stalled: set[RunningAttempt] = set()
         self._stall_limit = stall_limit
         self._leased = leased
         self._grace = grace
@@ -144,12 +239,18 @@ class Watchdog:
 
     def check(self, backlog: Backlog, database: Database, now: float) -> None:
         """Act on the attempts that are overdue, update `stall`, and log it."""
-        attempts = sorted(self.running.copy(), key=lambda attempt: attempt.began_at)
+        attempts = sorted(self.running.copy(), key=lambda attempt: -attempt.stopwatch.seconds(now))
         if not backlog.waiting or backlog.progress != self._progress:
             self._progress = backlog.progress
             self._progress_at = now
         if attempts or not backlog.unstarted or self._progress_at == now:
             self._started_at = now
+
+        stalled = {attempt for attempt in attempts if self._is_stalled(attempt, now)}
+        for attempt in stalled - self._stalled:
+            background_thread.start(partial(self.on_stall, attempt.event))
+        self._stalled = stalled
+
         before = self.stall
         self.stall, event = self._judge(attempts, backlog, now)
         if self.stall.problem is not None and (now >= self._next_report or self.stall.hung > before.hung):
@@ -158,24 +259,25 @@ class Watchdog:
         elif self.stall.problem is None and before.problem is not None:
             self._next_report = 0.0
             log.info("no longer stalled")
+
         for attempt in attempts:
-            if attempt.seconds_overdue(now) >= 0:
-                self._end_overdue(attempt, database, now)
+            attempt.enforce_limit(database, now)
 
     def _judge(
         self, attempts: list[RunningAttempt], backlog: Backlog, now: float
     ) -> tuple[Stall, Event | None]:
         waited = max(now - self._progress_at, backlog.failing_seconds)
-        seconds = max(waited, now - attempts[0].began_at) if attempts else waited
-        slow = [attempt for attempt in attempts if now - attempt.began_at > self._expected_seconds(attempt)]
-        hung = [one for one in slow if one.limit is None or one.seconds_overdue(now) > self._grace]
-        if slow:
-            attempt = (hung or slow)[0]
+        seconds = max(waited, attempts[0].stopwatch.seconds(now)) if attempts else waited
+
+        if stalled := [attempt for attempt in attempts if attempt in self._stalled]:
+            hung = [attempt for attempt in stalled if self._hangs(attempt, now)]
+            attempt = (hung or stalled)[0]
             problem = (
-                f"stalled: the handler of {attempt.event!r} has not returned for "
-                f"{now - attempt.began_at:.0f} s; it stands in {attempt.position()}"
+                f"stalled: the {'commit' if attempt.committing else 'handler'} of {attempt.event!r} has not "
+                f"returned for {attempt.stopwatch.seconds(now):.0f} s; it stands in {attempt.position()}"
             )
             return Stall(seconds, problem, bool(hung)), attempt.event
+
         if waited <= self._stall_limit:
             return Stall(seconds), None
         blocked = now - self._started_at > self._stall_limit
@@ -184,26 +286,14 @@ class Watchdog:
         problem = f"stalled: {what} has not been finished for {waited:.0f} s; {cause}"
         return Stall(seconds, problem, blocked), backlog.oldest
 
-    def _expected_seconds(self, attempt: RunningAttempt) -> float:
-        return attempt.limit if self._leased and attempt.limit is not None else self._stall_limit
+    def _is_stalled(self, attempt: RunningAttempt, now: float) -> bool:
+        expected = attempt.limit if self._leased and attempt.limit is not None else self._stall_limit
+        return attempt.stopwatch.seconds(now) > expected
 
-    def _end_overdue(self, attempt: RunningAttempt, database: Database, now: float) -> None:
-        transaction = attempt.transaction
-        if attempt.timeout is None and not self._leased:
-            attempt.timeout = HandlerInterrupted(
-                f"the handler took longer than {attempt.limit:g} s, and stood in {attempt.position()}",
-                remedy="give its calls a time-out, or raise Timeouts(handler=...)",
-            )
-            if attempt.task is not None:
-                with suppress(RuntimeError):  # the loop is closed
-                    attempt.task.get_loop().call_soon_threadsafe(attempt.task.cancel)
-            elif transaction is not None:
-                cancel_statement(transaction, database)
-        elif transaction is not None and attempt.seconds_overdue(now) > DISCONNECT_SECONDS:
-            # This frees its locks, and wakes a handler that waits on a silent connection.
-            descriptor = transaction.socket()
-            if descriptor is not None:
-                shut_down(descriptor)
+    def _hangs(self, stalled: RunningAttempt, now: float) -> bool:
+        if stalled.committing:
+            return stalled.stopwatch.seconds(now) > max(COMMIT_SECONDS, stalled.limit or 0)
+        return stalled.limit is None or now - stalled.timed_out_at > self._grace
 
     def _handler_connections(self) -> list[Connection | None]:
         transactions = [attempt.transaction for attempt in self.running.copy()]

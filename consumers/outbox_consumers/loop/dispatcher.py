@@ -7,7 +7,7 @@
 
 Each event has its own attempt. Only a batch handler has one for several; if that fails, each is tried alone.
 A call is what the executor runs: one attempt, or those of consecutive events of a queue. All methods but
-`_make_attempts` and `_claim` run on the loop's thread.
+`_make_attempts`, `_claim` and `excuse_stalled` run on the loop's thread.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from outbox_consumers.failures.classification import (
     decide,
 )
 from outbox_consumers.failures.dead_letter import FailureHistory, describe
+from outbox_consumers.failures.parked import LEASE_MARGIN_SECONDS
 from outbox_consumers.failures.process_crashes import ProcessCrashes, crashed_too_often
 from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.attempt import Attempts
@@ -51,11 +52,13 @@ from outbox_consumers.handlers.executor import (
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
+from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.loop.group_member import Partition
 from outbox_consumers.loop.inbox_tables import InboxTables, Lookup
 from outbox_consumers.loop.schedule import EventQueue, Schedule
 from outbox_consumers.loop.unpark import TakenEvent, Unparker
 from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.processes.health import ParkedCount
 
 log = logging.getLogger("outbox_consumers")
 
@@ -156,13 +159,16 @@ class Dispatcher:
         self._isolated_call: Call | None = None  # may have crashed a process, so nothing runs beside it
         self._lookups_valid_from = 0.0  # a failed attempt makes earlier lookups outdated
         self._next_unpark = 0.0
+        self._next_parked_update = 0.0
+        self.parked_count = ParkedCount()
 
     def open(self, stopping: Callable[[], bool]) -> None:
-        """Check whether a process of this consumer has crashed. Waits for the database until `stopping()`."""
+        """Check for crashed processes and for lost commits. Waits for the database until `stopping()`."""
         self._stopping = stopping
         while not stopping():
             try:
                 self._crashes.find_crashed(self._bookkeeping.connection())
+                self.commits.are_lost()
                 return
             except Exception as error:
                 self._back_off_or_raise(error)
@@ -202,6 +208,29 @@ class Dispatcher:
         for call in self._calls_of(partitions):
             call.cancel()
 
+    def excuse_stalled(self, event: Event) -> None:
+        """Keep the restart that may follow a stalled attempt from counting as a crash of its event.
+
+        It still counts if the event's policy ends in a dead letter, since a thread that never returns has no
+        other way to get there. Any thread may call this. It connects to the database.
+        """
+        taken = next((taken for taken in self._unparker.taken.copy() if taken.event is event), None)
+        if taken is None and not self._crashes.is_counting(event):
+            return
+        route: Route = event._route if taken is None else taken.route
+        policy = FailurePolicy.of_event(route.on_failure, self._retry)
+        if policy.max_attempts is not None and route.on_failure != "stop":
+            return
+
+        try:
+            with self._bookkeeping.database.connect_briefly() as conn:
+                if taken is None:
+                    self._crashes.excuse(conn, event)
+                else:
+                    self._tables.parked.excuse(OwnStatements(conn), taken.parked)
+        except psycopg.Error as error:
+            log.warning("a restart now would count as a crash of %r: %s", event, describe(error))
+
     # -- Starting
 
     def start_calls(self) -> None:
@@ -211,6 +240,7 @@ class Dispatcher:
         try:
             if self.commits.are_lost():
                 return
+            self._update_parked()
             parked_event_waits = self._start_parked()
             if not parked_event_waits:
                 self._start_scheduled()
@@ -219,6 +249,21 @@ class Dispatcher:
 
     def _isolated_call_runs(self) -> bool:
         return self._isolated_call in self._executor.calls
+
+    def _update_parked(self) -> None:
+        """Count the parked events, and renew the leases of those that run, which may wait for the pool."""
+        began_at = time.monotonic()
+        if began_at < self._next_parked_update:
+            return
+
+        statements = OwnStatements(self._bookkeeping.connection())
+        if self._unparking:
+            self._tables.parked.renew(statements, [taken.parked for taken in self._unparking.values()])
+        self.parked_count = self._tables.parked.count(statements)
+
+        # Counting very many takes a while, so it is then done less often.
+        pause = max(UNPARK_SECONDS, 20 * (time.monotonic() - began_at))
+        self._next_parked_update = time.monotonic() + min(pause, LEASE_MARGIN_SECONDS)
 
     def _start_parked(self) -> bool:
         """Start parked events that are due. Returns True if the next free handler is reserved for one.
@@ -552,11 +597,12 @@ class Dispatcher:
 
     def _back_off_or_raise(self, error: Exception) -> None:
         """Put off the next try after an error that is no event's fault. Raises it if that cannot help."""
-        kind = classify(error, connected=self._bookkeeping.usable()).kind
+        # The connection that has failed may have been replaced since, so its present state says nothing.
+        kind = classify(error, connected=False).kind
         if isinstance(error, NotDelivered):
             self._next_unpark = time.monotonic() + UNPARK_SECONDS
             log.warning("a dead letter is delayed: %s", error)
-        elif kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
+        elif kind is FailureKind.OUTAGE:
             self.outage.note_failure(error)
         else:
             raise error

@@ -20,12 +20,14 @@ from typing import Any, Final
 import psycopg
 from confluent_kafka import Message
 
-from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory
+from outbox_consumers.errors import OutboxError
+from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe
 from outbox_consumers.handlers.executor import CHECK_SECONDS
 from outbox_consumers.handlers.watchdog import Backlog
 from outbox_consumers.loop.dispatcher import Dispatcher
 from outbox_consumers.loop.event_reader import EventReader, RecordBatch
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, Partition
+from outbox_consumers.loop.recent_commits import LOOK_SECONDS
 from outbox_consumers.loop.undecoded import UndecodedRecords
 from outbox_consumers.processes.health import ProcessState
 
@@ -75,10 +77,10 @@ class Loop:
         self._member.before_revoking = self._finish
         try:
             self._dispatcher.open(stopping)
-            while not stopping():
+            while not stopping() and self._dispatcher.commits.loss is None:
                 self._run_once()
-                if loss := self._dispatcher.commits.loss:
-                    self._wait_for_rewind(loss, stopping)
+            if self._dispatcher.commits.loss is not None:
+                self._wait_for_rewind(stopping)
         finally:
             self._state.polled_at = 0.0
             try:
@@ -107,22 +109,36 @@ class Loop:
         self._dispatcher.start_calls()
         self._dispatcher.collect_calls(BUSY_POLL_SECONDS if self._dispatcher.wants_events else CHECK_SECONDS)
         self._state.database = not self._dispatcher.outage.active
+        self._state.parked = self._dispatcher.parked_count
 
-    def _wait_for_rewind(self, loss: str, stopping: Callable[[], bool]) -> None:
+    def _wait_for_rewind(self, stopping: Callable[[], bool]) -> None:
         """Report lost commits until the process is stopped, and handle nothing.
 
-        The process stays alive and in its group: a restarted process, or another member that got its
-        partitions, would not know of the loss and would go on after it.
+        The process stays alive, because a restart would not help. It stores the loss again and again, since
+        a restore that is still running may replace the table.
         """
         self._state.database = False
-        self._state.problem = loss
+        self._store_loss()
         self._finish()
+
         next_report = 0.0
+        next_store = time.monotonic() + LOOK_SECONDS
         while not stopping():
-            if time.monotonic() >= next_report:
-                next_report = time.monotonic() + REPORT_SECONDS
-                log.critical("%s", loss)
+            now = time.monotonic()
+            if now >= next_store:
+                next_store = now + LOOK_SECONDS
+                self._store_loss()
+            if now >= next_report:
+                next_report = now + REPORT_SECONDS
+                log.critical("%s", self._state.problem)
             self._poll(limit=self._batch_size, wait=POLL_SECONDS)
+
+    def _store_loss(self) -> None:
+        try:
+            self._dispatcher.commits.store_loss()
+        except (psycopg.Error, OutboxError) as error:
+            log.warning("cannot store that commits were lost; a restart may forget it: %s", describe(error))
+        self._state.problem = self._dispatcher.commits.loss
 
     def _poll_if_due(self) -> None:
         now = time.monotonic()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any, Final, Literal, TypeAlias
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
@@ -128,6 +129,16 @@ class Offsets:
         else:
             log.warning("%s no longer has the offset of this group: reading it from its beginning", name)
         return True
+
+    def read_loss(self) -> datetime | None:
+        """Return how far the group has to be rewound, if one of its processes has found lost commits."""
+        seconds = self._query("read_group_loss")
+        return None if seconds is None else datetime.fromtimestamp(seconds, UTC)
+
+    def store_loss(self, rewind_to: datetime) -> datetime:
+        """Store how far the group has to be rewound. Returns that time, or an earlier one that is stored."""
+        seconds = self._query("add_group_loss", starts=Jsonb(self._starts), rewind_to=rewind_to)
+        return datetime.fromtimestamp(seconds, UTC)
 
     def _add(self, client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> None:
         """Store where the group begins in these topics: at their ends if `latest`, else at their starts."""

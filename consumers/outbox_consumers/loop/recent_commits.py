@@ -6,26 +6,32 @@ of these events, so it would never deliver them again.
 The process remembers the ids of some events that it has committed, and looks them up in the inbox every few
 seconds. An id that disappears while connection and server stay the same was deleted on purpose, for example
 by `outboxctl inbox forget`. An id that is missing on a new connection or on another server was lost.
+
+A loss is stored in the group's row, where all its processes find it, until `outboxctl rewind` clears it.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 import psycopg
 
-from outbox_connectors.shared.text.shell import ShellVariable, command
+from outbox_connectors.shared.text.shell import ShellVariable, as_invoked, command
 from outbox_consumers import sql
+from outbox_consumers.errors import InboxDenied, InboxUnusable
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.database import BookkeepingConnection
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.inbox.retention import MARGIN
+from outbox_consumers.loop.offsets import Offsets
 
 # Behind a pooler the server can change while the connection stays, so a new connection is not the only sign.
 LOOK_SECONDS: Final = 5.0
@@ -41,14 +47,6 @@ class CommitSpan:
     last: float
     event_id: bytes | None  # claimed by the last commit; None once it was deleted on purpose
     oldest_record: int  # the lowest timestamp of their Kafka records, in milliseconds
-
-
-@dataclass(frozen=True, slots=True)
-class LostCommits:
-    """The group has to go back to `rewind_to`, or further if the loss `may_be_older` than what is known."""
-
-    rewind_to: datetime
-    may_be_older: bool
 
 
 def thinned(spans: Sequence[CommitSpan], now: float) -> list[CommitSpan]:
@@ -70,29 +68,34 @@ def _recent(spans: Sequence[CommitSpan], now: float) -> list[CommitSpan]:
     return [span for span in spans if now - span.last <= MARGIN.total_seconds()]
 
 
-def find_loss(spans: Sequence[CommitSpan], missing: Set[bytes]) -> LostCommits | None:
+def find_loss(spans: Sequence[CommitSpan], missing: Set[bytes]) -> datetime | None:
     """Return how far the group has to go back if these ids are lost; None if no span has one of them."""
     last_intact = None
     for index, span in enumerate(spans):
         if span.event_id in missing:
             # The last intact span is included, since threads may note their commits in another order.
             milliseconds = min(later.oldest_record for later in spans[last_intact:])
-            moment = datetime.fromtimestamp(max(0, milliseconds) // 1000, UTC) - REWIND_MARGIN
-            return LostCommits(moment, may_be_older=last_intact is None)
+            return datetime.fromtimestamp(max(0, milliseconds) // 1000, UTC) - REWIND_MARGIN
         if span.event_id is not None:
             last_intact = index
     return None
 
 
 class RecentCommits:
-    """What one process has committed during the last day. `loss` is set once, and then stays."""
+    """What one process has committed during the last day. Once `loss` is set, it stays set."""
 
     def __init__(
-        self, bookkeeping: BookkeepingConnection, inbox: Inbox, reference: Callable[[], str | None]
+        self,
+        bookkeeping: BookkeepingConnection,
+        inbox: Inbox,
+        offsets: Offsets,
+        reference: Callable[[], str | None],
     ) -> None:
         self.loss: str | None = None  # what has happened, and the command that repairs it
         self._bookkeeping = bookkeeping
         self._inbox = inbox
+        self._offsets = offsets
+        self._rewind_to: datetime | None = None
         self._reference = reference
         self._noted: deque[CommitSpan] = deque()  # since the last look
         self._spans: list[CommitSpan] = []
@@ -117,6 +120,16 @@ class RecentCommits:
                 self._look(conn)
         return self.loss is not None
 
+    def store_loss(self) -> None:
+        """Store the loss, and adopt an earlier time of another process. Raises if the database refuses."""
+        if self._rewind_to is not None:
+            self._note_loss(self._offsets.store_loss(self._rewind_to))
+
+    def _note_loss(self, rewind_to: datetime | None) -> None:
+        if rewind_to is not None and rewind_to != self._rewind_to:
+            self._rewind_to = rewind_to
+            self.loss = _explain(rewind_to, self._reference())
+
     def _look(self, conn: psycopg.Connection[Any]) -> None:
         now = time.monotonic()
         while self._noted:
@@ -126,14 +139,16 @@ class RecentCommits:
         if (conn, server) != (self._conn, self._server):
             # Nothing is merged yet: a commit on the new server would hide the lost ones before it.
             recent = _recent(self._spans, now)
-            if lost := find_loss(recent, self._missing(statements, recent)):
-                self.loss = _explain(lost, self._reference())
+            self._note_loss(find_loss(recent, self._missing(statements, recent)))
         else:
             spans = thinned(self._spans, now)
             deleted = self._missing(statements, spans)
             if deleted and self._identify_server(statements) != server:
                 return  # a pooler has changed the server between the two statements
             self._spans = [replace(s, event_id=None) if s.event_id in deleted else s for s in spans]
+
+        if self.loss is None:
+            self._note_loss(self._offsets.read_loss())
         self._conn, self._server = conn, server
         self._next_look = now + LOOK_SECONDS
 
@@ -156,17 +171,35 @@ def reference_to(application: object) -> str | None:
     return None
 
 
-def _explain(lost: LostCommits, reference: str | None) -> str:
+def _explain(rewind_to: datetime, reference: str | None) -> str:
     application = reference or ShellVariable("APP", "the application as module:name")
-    step = command("outboxctl rewind {} --to {}", application, f"{lost.rewind_to:%Y-%m-%dT%H:%M:%SZ}")
-    advice = "If another process logs an earlier time, use that one."
-    if lost.may_be_older:
-        advice = (
-            "The loss may have begun before this process started: "
-            "if the database has gone back to an earlier time, use that one."
-        )
+    step = command("outboxctl rewind {} --to {}", application, f"{rewind_to:%Y-%m-%dT%H:%M:%SZ}")
+    step = as_invoked(step)
+    settings_module = os.environ.get("DJANGO_SETTINGS_MODULE")
+    if settings_module and step.startswith("outboxctl"):  # it may not be set in the reader's shell
+        step = " ".join([command("env {}", f"DJANGO_SETTINGS_MODULE={settings_module}"), step])
+
     return (
         "The database has lost transactions that this consumer committed, probably in a failover or restore. "
         "No more events are handled, so that none overtakes a lost one. "
-        f"Stop all processes of the consumer, run `{step}`, and start them again. {advice}"
+        f"Stop all processes of the consumer, run `{step}`, and start them again. "
+        "The loss may have begun before the consumer was started: "
+        "if the database has gone back to an earlier time, use that one."
     )
+
+
+@contextmanager
+def explaining_vanished_tables() -> Iterator[None]:
+    """Surround a run that has found its tables. If they vanish, creating them anew is seldom the remedy."""
+    try:
+        yield
+    except (InboxUnusable, psycopg.errors.UndefinedTable) as error:
+        if isinstance(error, InboxDenied):
+            raise
+        problem = error.problem if isinstance(error, InboxUnusable) else error.diag.message_primary
+        raise InboxUnusable(
+            f"the inbox has vanished or changed while it was in use: {problem}",
+            remedy="if a backup is being restored, wait for its end, and run outboxctl rewind with a time "
+            "before the backup, or Kafka will not deliver the later events again (docs/how-to/rewind.md); "
+            "only if the tables are still missing then, first run outboxctl inbox init",
+        ) from error

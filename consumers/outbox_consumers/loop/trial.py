@@ -146,7 +146,7 @@ class Trial:
 
         event._forget_data()
         try:
-            await attempts.make(call, route, [event], None, before=claim)
+            await attempts.make(call, route, [event], claim)
         except OuterTransactionLost:
             raise
         except Exception as error:

@@ -55,6 +55,7 @@ class Unparker:
         self._attempts = attempts
         self._routes = routes
         self._retry = retry
+        self.taken: list[TakenEvent] = []  # and not yet concluded; another thread may copy it
         self._to_give_back: list[ParkedEvent] = []  # taken, without a result; must not count as crashes
 
     def take(self) -> TakenEvent | None:
@@ -67,6 +68,7 @@ class Unparker:
                 return None
             try:
                 if taken := self._for_attempt(parked):
+                    self.taken.append(taken)
                     return taken
             except Exception:
                 self._to_give_back.append(parked)
@@ -102,6 +104,7 @@ class Unparker:
 
     def conclude(self, taken: TakenEvent, error: BaseException | None) -> None:
         """Postpone an event whose attempt has failed, or make it a dead letter. Raises any other error."""
+        self.taken = [other for other in self.taken if other is not taken]
         if error is None:
             return
         self._to_give_back.append(taken.parked)

@@ -49,6 +49,17 @@ class Stall:
     hung: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class ParkedCount:
+    """How many events a consumer has parked, and since when the oldest waits, on the monotonic clock."""
+
+    events: int = 0
+    since: float = 0.0
+
+    def oldest_seconds(self) -> float:
+        return max(0.0, time.monotonic() - self.since) if self.events else 0.0
+
+
 class StallSource(Protocol):
     """Whatever keeps the current `stall` of a process, which is its watchdog."""
 
@@ -61,6 +72,7 @@ class ProcessState:
 
     polled_at: float = 0.0  # monotonic; 0: the loop is not running
     held: int = 0  # records held behind a failing one
+    parked: ParkedCount = field(default_factory=ParkedCount)
     database: bool = True
     lag: dict[tuple[str, int], int] = field(default_factory=dict)
     kafka: bool = False  # whether it answers
@@ -102,6 +114,8 @@ class Health:
     kafka: bool
     problem: str | None
     stalled_seconds: float  # for which the oldest unfinished event has not moved; 0 if there is none
+    parked: int  # events that are parked now, by any process of the consumer
+    oldest_parked_seconds: float  # since the oldest of them first failed or was parked; 0 if there is none
 
 
 class MonitoredConsumer:
@@ -138,6 +152,8 @@ class MonitoredConsumer:
             kafka=state.kafka,
             problem=state.problem or stall.problem,
             stalled_seconds=round(stall.seconds, 3),
+            parked=state.parked.events,
+            oldest_parked_seconds=round(state.parked.oldest_seconds(), 3),
         )
 
     def collect(self) -> Iterator[Metric]:
@@ -169,6 +185,8 @@ class MonitoredConsumer:
         for name, number, text in (
             ("seconds_since_poll", health.seconds_since_poll, "Seconds since the last poll"),
             ("held_records", health.held, "Records held behind a failing one"),
+            ("parked_events", health.parked, "Events that are parked now; the same in all its processes"),
+            ("oldest_parked_seconds", health.oldest_parked_seconds, "Age of the oldest parked event"),
             (
                 "healthy",
                 float(health.healthy),

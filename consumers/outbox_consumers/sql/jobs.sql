@@ -39,11 +39,6 @@ SELECT consumer, count(*) FROM {worker} WHERE alive_until > now() GROUP BY consu
 -- Delete dead jobs. Their inbox rows stay, so a job with the same id is not added again.
 DELETE FROM {job} WHERE state = 'dead' AND position = ANY(%(positions)b::bigint[])
 
--- name: durable_end_session
--- End the session of a handler that has exceeded its time limit. The label shows that it is one of this worker.
-SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-WHERE pid = %(pid)s AND application_name = %(label)s AND usename = session_user
-
 -- name: durable_enqueue
 -- Queue jobs in the given order. A job without a key is ready at once; one with a key is sorted into its queue first.
 -- With `notify`, it also does what durable_notify does.

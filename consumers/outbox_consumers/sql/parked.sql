@@ -21,6 +21,12 @@ SELECT COALESCE(
     (SELECT queue FROM {job} WHERE consumer = %(consumer)s AND state IN ('new', 'waiting') ORDER BY queue LIMIT 1)
 ) IS NOT NULL
 
+-- name: parked_count
+-- Count a consumer's parked events, and read the age of the oldest. Each condition on the state matches an index.
+SELECT count(*), COALESCE(extract(epoch FROM now() - min(created_at)), 0)::float8
+FROM {job}
+WHERE consumer = %(consumer)s AND (state IN ('new', 'waiting') OR state = 'ready' OR state = 'later' OR state = 'leased')
+
 -- name: parked_discard
 -- Delete parked events. Locks them in the order in which a consumer does. A running attempt is then rolled back.
 DELETE FROM {job}
@@ -28,6 +34,11 @@ WHERE position = ANY(ARRAY(
     SELECT position FROM {job} WHERE position = ANY(%(positions)b::bigint[]) ORDER BY position FOR UPDATE
 ))
 RETURNING position, consumer, queue
+
+-- name: parked_excuse
+-- Keep the running attempt of a parked event from counting as a crash if it never ends.
+UPDATE {job} SET suspect = false
+WHERE position = (SELECT position FROM {job} WHERE position = %(position)s AND taken = %(token)s FOR UPDATE SKIP LOCKED)
 
 -- name: parked_find_queues
 -- Return those of these queues that are not empty. For BETWEEN, see durable_advance.
@@ -68,6 +79,18 @@ DELETE FROM {job}
 WHERE position = %(position)s AND taken = %(token)s AND state NOT IN ('new', 'waiting')
 RETURNING queue
 
+-- name: parked_renew
+-- Extend the leases of parked events whose attempts still run. Skips those that are being committed.
+UPDATE {job}
+SET worker = pg_backend_pid(), due_at = now() + make_interval(secs => %(lease)s)
+WHERE position = ANY(ARRAY(
+    SELECT position
+    FROM {job} AS leased
+    JOIN unnest(%(positions)b::bigint[], %(tokens)b::integer[]) AS mine(position, taken) USING (position, taken)
+    WHERE state = 'leased'
+    FOR UPDATE OF leased SKIP LOCKED
+))
+
 -- name: parked_retry
 -- Make parked events due now, and have the waiting ones sorted again. Skips events that are being handled.
 UPDATE {job}
@@ -87,7 +110,8 @@ WHERE state = 'waiting' AND (consumer, queue) IN (SELECT * FROM unnest(%(consume
 -- `taken` counts the attempts that have begun since one last ended: more than one means that a process crashed.
 -- An event waits if an older one of its key was retried and is not sorted yet. For BETWEEN, see durable_advance.
 UPDATE {job}
-SET state = 'leased', worker = pg_backend_pid(), due_at = now() + make_interval(secs => %(lease)s), taken = taken + 1
+SET state = 'leased', worker = pg_backend_pid(), due_at = now() + make_interval(secs => %(lease)s), taken = taken + 1,
+    suspect = true
 WHERE position = (
     SELECT position
     FROM {job} AS head
@@ -106,8 +130,9 @@ RETURNING position, taken, attempts, created_at, uuid_send(event_id) AS event_id
 
 -- name: parked_take_back
 -- Make the leased events ready again whose lease has expired, or whose session has ended, as it does in a crash.
+-- An attempt that parked_excuse has cleared of suspicion is not counted.
 UPDATE {job}
-SET state = 'ready', worker = NULL
+SET state = 'ready', worker = NULL, taken = CASE WHEN suspect THEN taken ELSE taken - 1 END
 WHERE position = ANY(ARRAY(
     SELECT position
     FROM {job} AS leased

@@ -50,6 +50,20 @@ SELECT pg_backend_pid() = %(own_pid)s AND NOT EXISTS (
 -- Cancel the statement of another session, unless a pooler has made up its process id, as it has ours.
 SELECT pg_cancel_backend(CAST(%(pid)s AS integer)) WHERE pg_backend_pid() = %(own_pid)s
 
+-- name: end_session
+-- As cancel_statement, but end the session.
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE pid = %(pid)s AND datname = current_database() AND pg_backend_pid() = %(own_pid)s
+
+-- name: is_waiting_for_lock
+-- Check whether another session waits for a lock. If no session has that process id, a pooler has made it up,
+-- and any session of this database may be the one.
+SELECT EXISTS (
+    SELECT FROM pg_locks JOIN pg_stat_activity USING (pid)
+    WHERE NOT granted AND datname = current_database()
+      AND (pid = %(pid)s OR NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = %(pid)s))
+)
+
 -- name: lock_for_check
 -- Hold a lock for check_sessions, however long the ORM waits for a connection of its pool.
 SELECT pg_advisory_xact_lock(CAST(%(lock)s AS bigint)) IS NULL,

@@ -6,6 +6,16 @@ INSERT INTO {group} AS known VALUES (%(consumer)s, %(cluster)s, %(group)s, %(sta
 ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE SET starts = EXCLUDED.starts || known.starts
 RETURNING starts
 
+-- name: add_group_loss
+-- Record how far a group has to be rewound, and return the earliest such time. The group's row may have been lost too.
+INSERT INTO {group} AS known VALUES (%(consumer)s, %(cluster)s, %(group)s, %(starts)s, %(rewind_to)s)
+ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE SET rewind_to = LEAST(known.rewind_to, EXCLUDED.rewind_to)
+RETURNING extract(epoch FROM rewind_to)::float8
+
+-- name: clear_group_loss
+-- Record that a group has been rewound.
+UPDATE {group} SET rewind_to = NULL WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(group)s
+
 -- name: create_consumer_policy
 -- Restrict a role to the rows of its consumers, for reading and writing.
 CREATE POLICY {policy} ON {table} AS RESTRICTIVE TO {role} USING (consumer IN ({consumers}))
@@ -13,11 +23,13 @@ CREATE POLICY {policy} ON {table} AS RESTRICTIVE TO {role} USING (consumer IN ({
 -- name: create_group
 -- Create the table of consumer groups. Kafka forgets a group's offsets after a week without members, or with their topic.
 -- `starts` has for each topic its id and the offset at which the group began in each partition. Needs CREATE on the schema.
+-- `rewind_to` is set from when the group has found that the database lost its commits until it is rewound.
 CREATE TABLE IF NOT EXISTS {group} (
     consumer text COLLATE "C" NOT NULL,
     cluster_id text NOT NULL,
     group_id text NOT NULL,
     starts jsonb NOT NULL,
+    rewind_to timestamptz,
     PRIMARY KEY (consumer, cluster_id, group_id)
 )
 
@@ -109,6 +121,11 @@ GRANT SELECT, INSERT ON {journal} TO {role}
 -- name: read_group
 -- Read where a consumer group began. A new group has no row.
 SELECT starts FROM {group} WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(group)s
+
+-- name: read_group_loss
+-- Read how far a group has to be rewound, in seconds since the epoch; NULL or no row if it has lost nothing.
+SELECT extract(epoch FROM rewind_to)::float8 FROM {group}
+WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(group)s
 
 -- name: read_index_validity
 -- Read whether an index is valid; no row if it does not exist.

@@ -39,7 +39,8 @@ def rewind_(
     The inbox skips what was applied. So after its next start the consumer handles only the events that it
     had passed over, such as those of a type that had no handler. No offset moves forward.
 
-    Asks for confirmation before it forgets events, and if the inbox does not reach back far enough.
+    Asks for confirmation before it forgets events, if the inbox does not reach back far enough, and if the
+    consumer has found that its database lost commits from before the time.
     """
     since = moment(to, "--to")
     if since is None or since > datetime.now(UTC):
@@ -61,6 +62,8 @@ def rewind_(
         for text in warnings:
             output.warning(text)
         if not dry_run:
+            if plan.gives_up_lost_events:
+                invocation.confirm("Go on without the earlier lost events?", "this rewind", yes=yes)
             if event_type is not None:
                 question = f"Let {app.name} apply {forgotten:,} {event_type} again?"
                 invocation.confirm(question, "rewind --forget", yes=yes)
@@ -113,6 +116,11 @@ def _plan_lines(plan: RewindPlan, event_type: str | None, forgotten: int) -> Lin
 
 
 def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
+    if plan.gives_up_lost_events:
+        yield (
+            f"the database has lost commits, for which the consumer asks to be rewound to "
+            f"{plan.lost_since:%Y-%m-%dT%H:%M:%SZ}; otherwise it goes on without the events in between"
+        )
     truncated = [f"{move.topic}/{move.partition}" for move in plan.moves if move.truncated]
     if truncated:
         yield (

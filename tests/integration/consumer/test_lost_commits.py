@@ -14,6 +14,7 @@ from psycopg.conninfo import make_conninfo
 
 from fixtures.consumer import Bench, running
 from outbox_consumers import Consumer
+from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.loop import recent_commits
 from support.database_copies import physical_copy
 from support.named_application import ApplicationCommands
@@ -89,14 +90,30 @@ def test_a_restore_that_leaves_the_connection_open(
         until(lambda: app.counters.processed == 10)
         bench.run(
             "ALTER TABLE inbox RENAME TO replaced; CREATE TABLE inbox (LIKE replaced INCLUDING ALL); "
-            "TRUNCATE effect"
+            "TRUNCATE effect, inbox_group"
         )
         step = logged_step(app, caplog)
-    assert "may have begun before this process started" in caplog.text
+
+    caplog.clear()
+    send(bench, range(10, 12))
+    with running(as_billing_app(bench.applying(id_retention="forever"), on_app.monkeypatch)) as restarted:
+        assert logged_step(restarted, caplog) == step
+    assert bench.effects() == []
+
+    too_late = f"outboxctl rewind billing:app --to {datetime.now(UTC).isoformat()}"
+    assert "goes on without the events in between" in on_app(bench.applying(), too_late, code=2)
     on_app(bench.applying(id_retention="forever"), step)
     with running(bench.applying(id_retention="forever")):
-        until(lambda: len(bench.effects()) >= 10)
+        until(lambda: len(bench.effects()) >= 12)
     bench.applied_once()
+
+
+def test_an_inbox_that_vanishes_gets_the_advice_about_restores(bench: Bench) -> None:
+    app = bench.app()
+    app.handler("Placed")(lambda conn, event: bench.run("DROP TABLE inbox"))
+    send(bench, range(1))
+    with pytest.raises(InboxUnusable, match=r"vanished.*restored.*outboxctl rewind"):
+        app.run()
 
 
 def test_a_reconnect_after_ids_were_deleted_on_purpose_is_no_loss(

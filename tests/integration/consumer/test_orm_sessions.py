@@ -29,7 +29,7 @@ from uuid_utils.compat import uuid7
 from fixtures.consumer import Bench, running
 from fixtures.stack import Database, Stack
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy, Timeouts
-from outbox_consumers.errors import InboxUnusable, Unreachable, UsageError
+from outbox_consumers.errors import InboxUnusable, Unreachable, UsageError, warn_once
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.handlers.orm.sqlalchemy import adapt
 from outbox_consumers.inbox import job_tables, schema
@@ -279,6 +279,34 @@ def test_a_queue_for_after_the_commit_is_worked_off_as_in_a_plain_session(
         app.handler("Placed")(placed)
         orm.in_a_test(lambda held: app.test([Event("Placed")], held))
     assert sent == wanted != []
+
+
+@pytest.mark.parametrize("writes_again", [False, True])
+def test_after_commit_finds_what_before_commit_has_noted_or_the_log_warns(
+    database: Database, caplog: pytest.LogCaptureFixture, writes_again: bool
+) -> None:
+    noted: dict[str, int] = {}
+    sent: list[int] = []
+
+    def placed(session: Session, event: Event) -> None:
+        events.listen(session, "before_commit", lambda _: noted.update(new=len(session.new)))
+        events.listen(session, "after_commit", lambda _: sent.append(noted.pop("new")))
+        sqlalchemy_handlers.write(session, event)
+        session.commit()
+        session.execute(select(1))
+        if writes_again:
+            sqlalchemy_handlers.write(session, event)
+
+    warn_once.cache_clear()
+    with database.connect() as conn:
+        schema.apply(conn, schema.steps())
+        conn.execute(TABLES)
+    with opened("sync psycopg", database.conninfo) as orm:
+        app = Consumer("billing", kafka={"bootstrap.servers": "-"}, topics=["-"], sessions=orm.sessions)
+        app.handler("Placed")(placed)
+        orm.in_a_test(lambda held: app.test([Event("Placed", {"n": n}) for n in range(2)], held))
+    assert sent == [1, 1]
+    assert caplog.text.count("let it append") == writes_again
 
 
 def test_the_hooks_of_a_session_s_end_are_called_as_in_a_request(database: Database) -> None:

@@ -20,7 +20,9 @@ from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrateg
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.dead_letter import DeadLetterFilter
 from outbox_consumers.failures.parked import Parked
+from outbox_consumers.failures.process_crashes import ProcessCrashes
 from outbox_consumers.handlers.routes import OnFailure, Route, Routes
+from outbox_consumers.handlers.silent_connections import shut_down
 from outbox_consumers.identity import USUAL
 from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import OwnStatements
@@ -270,3 +272,31 @@ def test_the_work_for_one_event_does_not_grow_with_a_queue(
                 conn.execute("UPDATE inbox_job SET due_at = now() WHERE position = 1")
             [(after,)] = conn.execute(rows_read)
     assert after - before < 100
+
+
+def test_parked_events_show_in_the_health_and_outlive_a_dropped_connection(bench: Bench) -> None:
+    app = bench.app()
+    reports: list[Any] = []
+
+    @app.handler("Placed", on_failure="park")
+    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
+        if reports:
+            write_effect(conn, event)
+            return
+
+        if (health := app.health()).parked == 2:
+            reports.append(health)
+            # Without a word from the server, as when a proxy drops it.
+            for own in list(connections):
+                shut_down(own.fileno())
+        raise LookupError
+
+    connections: list[psycopg.Connection[Any]] = []
+    bench.send_many(2, keys=1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ProcessCrashes, "join", lambda self, conn: connections.append(conn))
+        with running(app):
+            until(lambda: app.counters.unparked == 2 and not app.health().parked)
+    assert len(connections) == 2
+    assert reports[0].oldest_parked_seconds > 0 == app.health().oldest_parked_seconds
+    bench.applied_once()

@@ -48,8 +48,8 @@ HANDLERS: Final = {
     "async def": 3,
     "django": 3,
     "sync psycopg": 3,
-    "async psycopg": 5,  # the driver sends BEGIN and COMMIT itself
-    "sync psycopg2": 5,  # the same
+    "async psycopg": 3,
+    "sync psycopg2": 5,  # the driver sends BEGIN and COMMIT itself
     "async asyncpg": 6,  # the same, and its first statement cannot be sent with others
 }
 

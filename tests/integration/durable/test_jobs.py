@@ -327,10 +327,10 @@ def test_a_handler_that_runs_on_after_its_timeout_commits_nothing(jobs_db: JobDa
     jobs_db.add_jobs(1)
     finish(jobs_db, durable)
     assert jobs_db.effects() == []
-    # Either one: the cancel request may arrive while the worker ends the job.
-    assert durable.counters.fenced + durable.counters.transient == 1
+    assert (durable.counters.timeouts, durable.counters.dead, durable.counters.fenced) == (1, 1, 0)
     with psycopg.connect(jobs_db.dsn) as conn:
-        assert [job.error for job in durable.dead(conn)] == ["took longer than 0.3 s"]
+        [job] = durable.dead(conn)
+    assert "took longer than 0.3 s" in str(job.error)
 
 
 def test_old_payloads_are_upcast_to_the_version_of_the_handler(jobs_db: JobDatabase) -> None:

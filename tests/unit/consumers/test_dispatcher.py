@@ -41,7 +41,7 @@ def test_no_offset_passes_an_attempt_that_did_not_commit(failing: int, error: Ba
         dispatcher = Dispatcher(
             tables, executor, Mock(make=make), Mock(suspects=0), Routes(), RetryStrategy(), 9
         )
-        dispatcher._next_unpark = float("inf")
+        dispatcher._next_unpark = dispatcher._next_parked_update = float("inf")
         dispatcher.open(lambda: False)
         dispatcher.schedule.add(("orders", 0), records, events)
         while events[failing] not in attempted:

@@ -170,12 +170,6 @@ def test_the_estimated_duration_falls_slowly_after_a_slow_call() -> None:
     assert route.seconds == 0.001
 
 
-def test_a_job_is_overdue_at_its_time_limit() -> None:
-    limited = JobAttempt(leased(1), Route("Work", print, timeout=5.0), worker=1, began_at=10.0)
-    assert limited.seconds_overdue(14.9) < 0 == limited.seconds_overdue(15.0)
-    assert JobAttempt(leased(1), Route("Work", print), worker=1, began_at=10.0).seconds_overdue(1e9) < 0
-
-
 # -- Names ---------------------------------------------------------------------------------------------
 
 

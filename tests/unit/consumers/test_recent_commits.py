@@ -38,8 +38,7 @@ def test_the_rewind_reaches_every_lost_record(seed: int) -> None:
         lost = find_loss(spans, ids_of(every[first_lost:]))
         assert lost is not None
         oldest = min(span.oldest_record for span in every[first_lost:])
-        assert (lost.rewind_to + REWIND_MARGIN).timestamp() * 1000 <= oldest
-        assert lost.may_be_older or first_lost > 0
+        assert (lost + REWIND_MARGIN).timestamp() * 1000 <= oldest
 
 
 def test_a_short_loss_does_not_rewind_a_day() -> None:
@@ -49,8 +48,7 @@ def test_a_short_loss_does_not_rewind_a_day() -> None:
         spans = thinned(spans + every[start : start + 100], every[start + 99].last)
     lost = find_loss(spans, ids_of(every[-12:]))
     assert lost is not None
-    assert not lost.may_be_older
-    assert EPOCH + every[-1].last - (lost.rewind_to + REWIND_MARGIN).timestamp() < 120
+    assert EPOCH + every[-1].last - (lost + REWIND_MARGIN).timestamp() < 120
 
 
 def test_commits_on_the_new_server_do_not_hide_the_loss() -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
 import psycopg
@@ -80,17 +80,6 @@ class OrmTransaction(HandlerTransaction):
     def begun(self) -> bool:
         return self._raw is not None
 
-    def backend_pid(self) -> int | None:
-        raw = self._raw
-        with suppress(Exception):  # of any driver: the transaction has ended, or has not begun
-            return int(raw.info.backend_pid if hasattr(raw, "info") else raw.get_server_pid())
-        return None
-
-    def socket(self) -> int | None:
-        with suppress(Exception):  # it has ended or not begun, or the driver is asyncpg, which does not tell
-            return int(self._raw.fileno())
-        return None
-
     def held_connection(self) -> object:
         return self._raw
 
@@ -122,9 +111,10 @@ class OrmTransaction(HandlerTransaction):
 
     def _may_commit_first(self) -> bool:
         """Return whether COMMIT may precede the ORM's commit. Other drivers than psycopg would repeat it."""
-        if self._in_test or not isinstance(self._raw, psycopg.Connection):
+        base = psycopg.AsyncConnection if self.asynchronous else psycopg.Connection
+        if self._in_test or not isinstance(self._raw, base):
             return False
-        return not (is_overridden(self._raw, psycopg.Connection, "commit") or self._has_commit_hook())
+        return not (is_overridden(self._raw, base, "commit") or self._has_commit_hook())
 
     def _begin(self) -> None:
         if self.refusal is not None:
@@ -140,12 +130,12 @@ class OrmTransaction(HandlerTransaction):
     def _script(self, statements: Sequence[str]) -> None:
         """Execute statements without parameters, unseen by the ORM."""
         raw = self._raw
-        if not isinstance(raw, psycopg.Connection) or raw.isolation_level or raw.read_only:
+        if not isinstance(raw, psycopg.BaseConnection) or raw.isolation_level or raw.read_only:
             self._script_by_cursor(statements)
             return
         # psycopg would send BEGIN apart, and its cursor takes longer for these statements than the server.
         begin = ["BEGIN"] if self._status() == Status.IDLE else []
-        run_blocking(send(raw.pgconn, ";".join([*begin, *statements]), asynchronous=False))
+        self._complete(send(raw.pgconn, ";".join([*begin, *statements]), asynchronous=self.asynchronous))
 
     def _inspect(self, statement: str) -> None:
         """Precede a statement of the handler."""
@@ -163,6 +153,10 @@ class OrmTransaction(HandlerTransaction):
     async def _io(self, work: Callable[[], T]) -> T:
         """Run `work` where it can use the connection. The methods below are called only there."""
         return work()
+
+    def _complete(self, coroutine: Coroutine[Any, Any, object]) -> object:
+        """Run a coroutine to its end."""
+        return run_blocking(coroutine)
 
     @abstractmethod
     def _connect(self) -> Any:

@@ -192,7 +192,8 @@ class DjangoTransaction(OrmTransaction):
             )
         block = transaction.atomic(self.django_connection.alias)
         try:
-            block.__enter__()
+            with self.stopwatch.paused():  # it may connect, or wait for Django's pool
+                block.__enter__()
         except Error as error:
             if self._in_test:
                 raise

@@ -23,7 +23,8 @@ from sqlalchemy import Connection, Engine, event, inspect
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 
-from outbox_consumers.errors import TransactionEndedByHandler, UsageError
+from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
+from outbox_consumers.errors import TransactionEndedByHandler, UsageError, warn_once
 
 _MOST_FLUSHES: Final = 100  # as in Session.commit: a listener of a flush may add objects
 _QUEUES: Final = (list, set, dict, deque)
@@ -68,7 +69,7 @@ class JoinedSession(Session):
 
     def commit(self) -> None:
         transaction = self.flush_for_commit()
-        self._queues = {key: copy(value) for key, value in self.info.items() if isinstance(value, _QUEUES)}
+        self._queues = self._copy_queues()
         transaction.close()
         self._keep_emptied_queues()
         self.outbox_committed = True
@@ -78,6 +79,13 @@ class JoinedSession(Session):
     def rollback(self) -> None:
         super().rollback()
         self._keep_emptied_queues()
+
+    def _copy_queues(self) -> dict[object, object]:
+        return {key: copy(value) for key, value in self.info.items() if isinstance(value, _QUEUES)}
+
+    def awaits_after_commit(self) -> bool:
+        """Return whether listeners have yet to hear of the last `commit`, and nothing was queued since."""
+        return bool(self.dispatch.after_commit) and self.is_active and self._queues == self._copy_queues()
 
     def _keep_emptied_queues(self) -> None:
         queues = (self._queues or {}).items()
@@ -141,7 +149,7 @@ def _note_connection(session: JoinedSession, transaction: SessionTransaction, co
 
 
 @event.listens_for(JoinedSession, "before_commit")
-def _refuse_early_listeners(session: JoinedSession) -> None:
+def _check_listeners(session: JoinedSession) -> None:
     """SQLAlchemy's own commit leaves our transaction open too, but it calls `after_commit` at once."""
     if not session.outbox_flushing and not session.in_nested_transaction() and session.dispatch.after_commit:
         session.outbox_owner.refusal = TransactionEndedByHandler(
@@ -150,6 +158,14 @@ def _refuse_early_listeners(session: JoinedSession) -> None:
             remedy="write session.commit(), or super().commit() in a subclass",
         )
         raise session.outbox_owner.refusal
+
+    ours = (_check_listeners, refuse_commit_without_await)
+    is_repeated = session._queues is not None and session.dispatch.after_commit
+    if is_repeated and any(listener not in ours for listener in session.dispatch.before_commit):
+        warn_once(
+            "a handler goes on after session.commit(), so before_commit runs again before after_commit has; "
+            "if a listener overwrites what it has noted, let it append instead, or commit only at the end"
+        )
 
 
 @event.listens_for(JoinedSession, "persistent_to_deleted")

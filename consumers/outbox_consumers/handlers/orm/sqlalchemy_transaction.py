@@ -11,7 +11,7 @@ import inspect
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from typing import Any, Final, Protocol, TypeVar
 
 from psycopg.pq import TransactionStatus as Status
@@ -210,6 +210,8 @@ class SqlalchemyTransaction(OrmTransaction):
                 session.rollback()
                 return False
             refuse_commit_without_await(session)  # also if the handler has begun no transaction
+            if session.awaits_after_commit() and not self._has_changes():
+                return False  # it has only read since, and before_commit would overwrite what it noted then
             if session.in_transaction() or (session.autobegin and not session.outbox_committed):
                 if self._overrides("commit"):
                     return True
@@ -276,6 +278,9 @@ class SqlalchemyTransaction(OrmTransaction):
         result: T = await self._given.run_unnoted(lambda _: work())
         return result
 
+    def _complete(self, coroutine: Coroutine[Any, Any, object]) -> object:
+        return _await(coroutine) if self.asynchronous else super()._complete(coroutine)
+
     def _connect(self) -> Any:
         if self._connection is None:
             self._connection = self._source if isinstance(self._source, Connection) else self._check_out()
@@ -295,7 +300,8 @@ class SqlalchemyTransaction(OrmTransaction):
 
     def _check_out(self) -> Connection:
         try:
-            connection = self._connect_within_limit()
+            with self.stopwatch.paused():
+                connection = self._connect_within_limit()
         except Exception as error:
             self.refusal = no_connection(error)
             raise self.refusal from error
@@ -387,6 +393,7 @@ class SqlalchemyTransaction(OrmTransaction):
         finally:
             if self._abandoned or (self.begun and self._status() != Status.IDLE):
                 connection.invalidate()
+            self._raw = None  # so that the time limit leaves the connection's next user alone
             with suppress(SQLAlchemyError):
                 connection.close()
 
@@ -404,8 +411,5 @@ class SqlalchemyTransaction(OrmTransaction):
 
 
 def _execute(pooled: Any, text: str) -> None:
-    cursor = pooled.cursor()
-    try:
+    with closing(pooled.cursor()) as cursor:
         cursor.execute(text)
-    finally:
-        cursor.close()
