@@ -26,7 +26,9 @@ from benchmarks.rounds import Bench
 from outbox_consumers import Consumer, Event
 
 SYNC, ASYNC, DJANGO = "SQLAlchemy on psycopg", "SQLAlchemy on asyncpg", "Django"
-WORKS = {orm: Work(f"consumer: {orm}", "events/s") for orm in (SYNC, ASYNC, DJANGO)}
+ASYNC_PSYCOPG = "SQLAlchemy's AsyncSession on psycopg"
+_ASYNC_DRIVERS = {ASYNC: "asyncpg", ASYNC_PSYCOPG: "psycopg"}
+WORKS = {orm: Work(f"consumer: {orm}", "events/s") for orm in (SYNC, ASYNC_PSYCOPG, ASYNC, DJANGO)}
 USUAL = "a transaction for each event"
 GOALS = tuple(goal for work in WORKS.values() for goal in consumers.at_both_distances(work, USUAL, 1.1))
 _RECORD_ID = sqlalchemy.text(RECORD_ID.replace("%s", ":id"))
@@ -48,7 +50,8 @@ def measure(bench: Bench) -> list[Figure]:
     events, figures = bench.events(5000), []
     topic = load.filled_topic(bench.servers, events, keys=events)
     for orm, work in WORKS.items():
-        variants = {how: (WORKING_TREE, (__name__, orm, how)) for how in (OURS, USUAL)}
+        variants = {code.name: (code, (__name__, orm, OURS)) for code in bench.codes}
+        variants[USUAL] = WORKING_TREE, (__name__, orm, USUAL)
         figures += consumers.compared(bench, work, variants, topic, events)
     return figures
 
@@ -80,7 +83,7 @@ async def _usual_async(sessions: Any, records: Iterator[tuple[UUID, str, str]]) 
 
 
 def _usual(orm: str, sessions: Any, save: Any, records: Iterator[tuple[UUID, str, str]]) -> None:
-    if orm == ASYNC:
+    if orm in _ASYNC_DRIVERS:
         asyncio.run(_usual_async(sessions, records))
         return
     for identifier, key, payload in records:
@@ -101,8 +104,8 @@ def main(orm: str, how: str, topic: str) -> None:
     save = _django() if orm == DJANGO else _add
     if orm == SYNC:
         sessions = sessionmaker(sqlalchemy.create_engine(f"postgresql+psycopg:///{DATABASE}"))
-    elif orm == ASYNC:
-        sessions = async_sessionmaker(create_async_engine(f"postgresql+asyncpg:///{DATABASE}"))
+    elif orm in _ASYNC_DRIVERS:
+        sessions = async_sessionmaker(create_async_engine(f"postgresql+{_ASYNC_DRIVERS[orm]}:///{DATABASE}"))
     app = Consumer(NAME, kafka=kafka(), topics=[topic], sessions=sessions)
 
     def placed(session: Any, event: Event) -> None:
@@ -111,7 +114,7 @@ def main(orm: str, how: str, topic: str) -> None:
     async def awaited(session: Any, event: Event) -> None:
         placed(session, event)
 
-    app.handler("OrderPlaced")(awaited if orm == ASYNC else placed)
+    app.handler("OrderPlaced")(awaited if orm in _ASYNC_DRIVERS else placed)
     records = ((event_id(one), text(one.key()), text(one.value())) for [one] in batches(topic, 1))
     app.run() if how == OURS else _usual(orm, sessions, save, records)
 
