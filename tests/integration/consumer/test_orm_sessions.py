@@ -8,7 +8,6 @@ import logging
 import ssl
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -178,8 +177,6 @@ def test_callbacks_run_once_after_the_real_commit(bench: Bench, orm: Orm) -> Non
 @pytest.mark.slow
 def test_the_statement_of_an_overdue_job_is_cancelled(bench: Bench, orm: Orm) -> None:
     durable, ended = DurableInbox("jobs", sessions=orm.sessions, retry=ONCE, lease=3600), threading.Event()
-    skipped = 0
-    durable._now = lambda: time.monotonic() + skipped
     sleeping = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
 
     def placed(held: Any, event: Event) -> None:
@@ -192,7 +189,9 @@ def test_the_statement_of_an_overdue_job_is_cancelled(bench: Bench, orm: Orm) ->
     durable.handler("Placed", timeout=600)(orm.handler(placed))
     with working(bench, durable):
         until(lambda: bench.query(sleeping))
-        skipped = 601
+        watchdog: Any = durable._state.watchdog
+        [attempt] = watchdog.running
+        attempt.stopwatch.began_at -= 601
         until(ended.is_set)
     assert (bench.query("SELECT state FROM inbox_job"), outcomes(bench)) == ([("dead",)], [])
 
@@ -304,7 +303,7 @@ def test_after_commit_finds_what_before_commit_has_noted_or_the_log_warns(
     with opened("sync psycopg", database.conninfo) as orm:
         app = Consumer("billing", kafka={"bootstrap.servers": "-"}, topics=["-"], sessions=orm.sessions)
         app.handler("Placed")(placed)
-        orm.in_a_test(lambda held: app.test([Event("Placed", {"n": n}) for n in range(2)], held))
+        orm.in_a_test(lambda held: app.test([Event("Placed", {"n": n}, offset=n) for n in (0, 1)], held))
     assert sent == [1, 1]
     assert caplog.text.count("let it append") == writes_again
 
