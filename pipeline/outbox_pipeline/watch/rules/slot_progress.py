@@ -373,7 +373,9 @@ def _keeps_up(facts: Facts) -> bool:
     """Return whether the unconfirmed WAL only waits for Connect's next offset flush, and is no backlog."""
     if not _has_read_all(facts):
         return False
-    if delivery.comparison_age(facts) is not None:
+
+    status = facts.sample.reconciliation
+    if status is not None and status.covers_every_event:
         return delivery.is_current(facts)
 
     tables = facts.arrivals.tables
