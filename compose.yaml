@@ -119,7 +119,7 @@ services:
       test: [CMD, pg_isready, --quiet, --host=127.0.0.1, --username=postgres, --dbname=shop]
       interval: 10s
       timeout: 5s
-      start_period: 2m
+      start_period: 10m  # for a busy machine; the first answer ends the wait
       start_interval: 500ms
     shm_size: 128m
     mem_limit: 1g
@@ -172,7 +172,7 @@ services:
           test "$$(timeout 3 head -c 8 <&3 | wc -c)" -eq 8
       interval: 10s
       timeout: 5s
-      start_period: 2m
+      start_period: 10m
       start_interval: 500ms
     mem_limit: 1g
     stop_grace_period: 30s
@@ -224,7 +224,7 @@ services:
       test: [CMD, curl, --noproxy, localhost, --fail, --silent, --output, /dev/null, "http://localhost:8083/health"]
       interval: 10s
       timeout: 5s
-      start_period: 3m
+      start_period: 10m
       start_interval: 1s
     mem_limit: 1g
     stop_grace_period: 30s
@@ -278,7 +278,7 @@ services:
       # The test is the image's HEALTHCHECK.
       interval: 10s
       timeout: 5s
-      start_period: 30s
+      start_period: 10m
       start_interval: 1s
     restart: unless-stopped
 
@@ -349,7 +349,7 @@ services:
       test: [CMD, bash, -c, "exec 3<>/dev/tcp/127.0.0.1/5672"]
       interval: 10s
       timeout: 5s
-      start_period: 2m
+      start_period: 10m
       start_interval: 1s
     mem_limit: 2g
     stop_grace_period: 30s

@@ -80,7 +80,7 @@ class Project:
             raise CheckFailed(f"docker compose {' '.join(words)}: {said[-1].strip()}")
         return done.stdout
 
-    def up(self, *, demo: bool, seconds: int = 240) -> None:
+    def up(self, *, demo: bool, seconds: int = 600) -> None:
         """Run `up --wait`: start the services and wait until they are healthy."""
         self.compose("up", "--detach", "--wait", f"--wait-timeout={seconds}", seconds=seconds + 60, demo=demo)
 

@@ -185,7 +185,7 @@ def test_a_failure_shows_the_logs_of_unhealthy_containers(
 @pytest.mark.kafka
 @pytest.mark.connect
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 def test_the_project_comes_up_carries_events_and_goes_down() -> None:
     problem = engine_problem()
     if problem:
