@@ -22,6 +22,8 @@ PROGRAM = (ROOT / "examples" / "first_event.py").read_text("utf-8")
 MARK = "tested by tests/acceptance/test_quick_start.py"
 START = ["outboxctl init shop --compose", "docker compose up --wait", "outboxctl apply"]
 RUN = "python first_event.py"
+# It may warn that the consumer has ended, but must not be critical.
+STATUS = "outboxctl status || [ $? = 4 ]"
 LOGIN = "host=127.0.0.1 port=17432 dbname=shop user=postgres passfile=.outbox/pgpass"
 
 
@@ -58,7 +60,7 @@ def test_on_docker_with_the_wheel_alone(tmp_path: Path, monkeypatch: pytest.Monk
     with terminal_with_docker(folder) as terminal:
         install_wheel(tmp_path / "venv")
         terminal.environ["PATH"] = f"{tmp_path / 'venv' / 'bin'}{os.pathsep}{os.environ['PATH']}"
-        for command in (*START, "outboxctl status"):
+        for command in (*START, STATUS):
             terminal.run(command)
         (folder / "first_event.py").write_text(PROGRAM, "utf-8")
         assert terminal.run(RUN) == "invoice for order 1: 99\n"
@@ -71,14 +73,14 @@ def test_on_docker_with_the_wheel_alone(tmp_path: Path, monkeypatch: pytest.Monk
         with psycopg.connect(LOGIN) as conn:
             assert conn.execute("SELECT * FROM invoice ORDER BY 1").fetchall() == [(1, 99), (2, 99)]
         terminal.run("outboxctl plan")
-        terminal.run("outboxctl status")
+        terminal.run(STATUS)
         terminal.run(clean_up)
 
         # The new servers repeat the WAL positions that `status` has left in the same home folder.
-        for command in (*START[1:], "outboxctl status", "outboxctl status"):
+        for command in (*START[1:], STATUS, STATUS):
             terminal.run(command)
         assert terminal.run(RUN) == "invoice for order 1: 99\n"
-        terminal.run("outboxctl status")
+        terminal.run(STATUS)
 
 
 @pytest.mark.slow
