@@ -55,7 +55,7 @@ def _module(name: str) -> ModuleType:
         raise UsageError(f"module {name} needs {error.name}, which is not installed") from error
     except Exception as error:
         if type(error).__module__ == "django.core.exceptions" and _DJANGO_SETTINGS not in os.environ:
-            remedy = f"set {_DJANGO_SETTINGS}, or run manage.py consume"
+            remedy = f"set {_DJANGO_SETTINGS}, or run this command through manage.py"
             raise UsageError(f"module {name} needs Django's settings", remedy=remedy) from error
         raise UsageError(f"module {name} cannot be imported: {type(error).__name__}: {error}") from error
 

@@ -66,7 +66,7 @@ def switch_(
         return _from_poller(invocation, published, dry_run)
     with invocation.pipeline() as pipeline:
         try:
-            identity.refuse_copy(pipeline)
+            identity.refuse_copy(pipeline, ask_connect=publisher == "cdc" or not switch.is_relayed(pipeline))
         except Unreachable:
             switch.check_relay(pipeline)  # a pipeline that has never had a connector may have no Connect
             raise

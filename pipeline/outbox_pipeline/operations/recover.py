@@ -138,11 +138,7 @@ def check_identity(pipeline: Pipeline, *, moved: bool) -> None:
     if moved:
         identity.refuse_other_address(pipeline.conn, pipeline.definition, pipeline.client)
     else:
-        refuse_copy(pipeline, ask_connect=not _is_relayed(pipeline))
-
-
-def _is_relayed(pipeline: Pipeline) -> bool:
-    return publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
+        refuse_copy(pipeline, ask_connect=not switch.is_relayed(pipeline))
 
 
 def plan(pipeline: Pipeline, *, moved: bool = False) -> RecoveryPlan:
@@ -153,7 +149,7 @@ def plan(pipeline: Pipeline, *, moved: bool = False) -> RecoveryPlan:
     respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
-    if _is_relayed(pipeline):
+    if switch.is_relayed(pipeline):
         return _with_missing_events(pipeline, _relay_plan(conn, definition))
     debezium_connector.refuse_old_versions(pipeline)
     shard_layout.refuse_other(conn, definition)
@@ -399,7 +395,7 @@ def recover(
             cutover.await_writers(pipeline, new_slot=bool(recovery.lost_shards))
         if moved:
             origin.record(conn, definition)
-        relayed = _is_relayed(pipeline)
+        relayed = switch.is_relayed(pipeline)
         if not relayed:
             publisher.store_connector(conn, definition, publisher.Why.RECOVERED)
         has_gap_table = gap_table.exists(conn, definition)

@@ -82,7 +82,7 @@ def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> int:
         moved = 0 if delivered_until is None else _archive_until(pipeline, delivered_until)
         moved += _archive_published(pipeline, refuses=True)
         on_progress(f"{moved:,} delivered, superseded or written-off rows moved to the history table")
-        if publisher.read_current(conn, definition) is not Publisher.RELAY:
+        if not is_relayed(pipeline):
             # The offset belongs to the slot, which is dropped too.
             for shard in pipeline.shards:
                 detach(shard, shard.client.reset_offsets, again="switch")
@@ -113,6 +113,11 @@ def _record_events_without_rows(shard: Pipeline) -> None:
         gap_table.record(conn, definition, gap_table.Gap(gap_table.EVENTS_MISSING, cause))
 
 
+def is_relayed(pipeline: Pipeline) -> bool:
+    """Return whether the relay is the outbox's publisher. Asks only PostgreSQL."""
+    return publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
+
+
 def check_to_relay(pipeline: Pipeline) -> None:
     """Check that the relay can take over from the connector. Changes nothing.
 
@@ -125,17 +130,21 @@ def check_to_relay(pipeline: Pipeline) -> None:
     """
     definition = pipeline.definition
     check_relay(pipeline)
+    if is_relayed(pipeline):
+        # Only rows are moved, as after a restore. Such a pipeline may have no Kafka Connect at all.
+        _preflight(pipeline, changes_slots=False)
+        return
+
     refuse_old_versions(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
     _preflight(pipeline)
-    replaces = publisher.read_current(pipeline.conn, definition) is not Publisher.RELAY
-    if replaces and (reason := cutover.why_table_is_not_enough(pipeline)):
+    if reason := cutover.why_table_is_not_enough(pipeline):
         raise Refused(
             f"a relay cannot replace this connector: {reason}",
             where=f"connector {definition.connect.connector}",
             remedy="nothing was changed; keep the connector",
         )
-    if replaces and not delete_trigger.is_enabled(pipeline.conn, definition.outbox.table):
+    if not delete_trigger.is_enabled(pipeline.conn, definition.outbox.table):
         raise Refused(
             "the application may delete rows, and a relay cannot publish a row that is gone",
             where=f"table {definition.outbox.table}",
@@ -159,19 +168,19 @@ def check_to_cdc(pipeline: Pipeline) -> None:
     check_relay(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
     provision.check(pipeline, error=Refused)
-    if publisher.read_current(pipeline.conn, definition) is Publisher.RELAY:
+    if is_relayed(pipeline):
         _refuse_waiting_rows(pipeline, "relay_count_blocked")
     _preflight(pipeline)
 
 
-def _preflight(pipeline: Pipeline) -> None:
+def _preflight(pipeline: Pipeline, *, changes_slots: bool = True) -> None:
     names = relay_names(pipeline.definition)
     wanted = {
         names.outbox: ("SELECT", "DELETE"),
         names.history: ("SELECT", "INSERT"),
         names.settings: ("SELECT", "UPDATE"),
     }
-    preflight.before_cutover(pipeline, wanted)
+    preflight.before_cutover(pipeline, wanted, changes_slots=changes_slots)
 
 
 def check_relay(pipeline: Pipeline) -> None:
@@ -244,7 +253,7 @@ def _archive_published(pipeline: Pipeline, *, refuses: bool) -> int:
     if first is None:
         return 0
     with compare(definition, after=first - 1, final=True, lock_holder=conn.info.backend_pid) as found:
-        if refuses and publisher.read_current(conn, definition) is not Publisher.RELAY:
+        if refuses and not is_relayed(pipeline):
             _refuse_unknown(pipeline, shape, found)
         batches = ([row.id for row in rows] for rows in found.rows(*delivery.DELETABLE))
         return sum(_archive(pipeline, shape, ids) for ids in batches)

@@ -40,6 +40,7 @@ def before_cutover(
     *,
     new_tables: Sequence[str] = (),
     creates_topics: bool = False,
+    changes_slots: bool = True,
 ) -> None:
     """Check what a recovery or a switch needs, and raise the first error with the others in its message.
 
@@ -51,9 +52,13 @@ def before_cutover(
         types = aggregate_types(conn, outbox_shape.read(conn, outbox), identifier(outbox.table))
         event_topics(definition, types, creates=creates_topics)
 
+    def check_slot_rights() -> None:
+        if changes_slots:
+            slot_rights(conn, definition)
+
     found: list[OutboxError] = []
     for check in (
-        partial(slot_rights, conn, definition),
+        check_slot_rights,
         partial(table_rights, conn, outbox.table.schema, rights),
         partial(wide_publications.refuse_new_tables, conn, outbox.table, *new_tables),
         topics,

@@ -136,3 +136,19 @@ def test_a_topic_of_numbers_that_lost_partitions_blames_no_row(
     relayed.until_empty()
     ledger = relayed.ledger()
     assert (ledger.missing, ledger.unexpected) == (0, 0)
+
+
+@pytest.mark.slow
+def test_the_step_after_a_restore_needs_no_connect(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(stripes=1, archive=True, connect={"url": "http://127.0.0.1:1"})
+    relayed.write(20)
+    relayed.copied()
+    relayed.until_empty("--mode", "delete")
+    relayed.restored()
+    relayed.write(5)
+
+    switched = relayed.outboxctl("switch", "--to", "relay")
+
+    assert switched.returncode == ExitCode.OK, switched.stderr
+    assert relayed.until_empty()["published"] == 5
+    assert relayed.ledger().clean
