@@ -104,7 +104,9 @@ def example_connectors_deliver(project: Project) -> str:
     for line in (ROOT / "connectors/README.md").read_text("utf-8").splitlines():
         if line.startswith("docker compose "):
             command, _, file = line.removeprefix("docker compose ").partition(" < ")
-            project.compose(*shlex.split(command), stdin=(ROOT / file).read_text("utf-8"))
+            project.compose(
+                *shlex.split(command), seconds=WAIT_SECONDS, stdin=(ROOT / file).read_text("utf-8")
+            )
 
     def has_written(name: str, topic: str) -> bool:
         url = f"http://127.0.0.1:{project.ports['OUTBOX_CONNECT_PORT']}/connectors/{name}/topics"

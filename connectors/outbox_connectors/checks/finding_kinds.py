@@ -254,7 +254,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "no_row_trigger": (
         Severity.WARNING,
-        "find out whether the table is written with COPY; if so, use Debezium 3.7.1 or later",
+        "nothing to do on Debezium 3.7.1 or later, or if the table is never written with COPY; else upgrade",
     ),
 }
 # These findings are harmless with a custom format: they concern only our own format, or a workable default.
