@@ -14,7 +14,7 @@ from typing import Final
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.record_format import PLACEMENT
-from outbox_connectors.connector.versions import mode_without_snapshot
+from outbox_connectors.connector.versions import FIXES_COPY_PAGES, mode_without_snapshot
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.record import COLUMNS, Place
 
@@ -304,6 +304,8 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
 
 
 def _only_differs(finding: Finding, view: View) -> bool:
+    if finding.code == "no_row_trigger":
+        return view.debezium is not None and not view.older_than(FIXES_COPY_PAGES)
     if finding.kind is FindingKind.LOSES_EVENTS:
         return False
     if finding.code == "publication_autocreate":

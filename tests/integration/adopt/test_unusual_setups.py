@@ -44,7 +44,6 @@ def test_looking_needs_only_name_and_address(
     assert existing.name in existing.run(*look, "slots", exits=None).out
     assert "RUNNING" in existing.run(*look, "connectors", "status").out
     doctor = existing.run(*look, "doctor", exits=ExitCode.WARNING).out
-    assert "no_row_trigger" in doctor
     assert "literal_secret" in doctor
     assert not re.search(r"\b(connector_|task_failed)", doctor)
     assert existing.run(*look, "--json", "audit").document()["delivered"] == len(existing.written)

@@ -301,6 +301,16 @@ def test_partitions_may_be_captured_by_a_pattern(captured: str, cause: str) -> N
     )
 
 
+@pytest.mark.parametrize(("debezium", "is_harmless"), [(None, False), (V370, False), (V371, True)])
+def test_a_foreign_table_needs_no_trigger_once_copy_is_fixed(
+    debezium: Version | None, is_harmless: bool
+) -> None:
+    table = replace(TABLE, columns=TABLE.columns[1:], has_row_trigger=False)
+    findings = check(GOOD, debezium=debezium, table=table, own_format=True)
+    kinds = {finding.code: finding.kind for finding in findings}
+    assert (kinds["no_row_trigger"] is FindingKind.DIFFERS) == is_harmless
+
+
 def test_the_contracts_table_is_clean() -> None:
     assert check(GOOD, debezium=V370, postgres_major=18, table=TABLE) == []
 
