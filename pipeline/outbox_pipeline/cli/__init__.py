@@ -102,7 +102,7 @@ _SELECTING_OPTIONS = (
     *("--inbox", "--key", "--notify", "--on-change", "--scope", "--slot", "--standby", "--table", "--topic"),
     *("--type", "--url"),
 )
-_OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have their own --file option
+_OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have their own --file and --url
 
 
 @dataclass(frozen=True, slots=True)
@@ -398,19 +398,18 @@ def checked_url(url: str | None) -> str | None:
 
 
 def _hoisted(arguments: list[str]) -> list[str]:
-    """Move -f, --disk-size, --json and --debug to the front, so that they may also follow the command."""
+    """Move global options to the front, so that they may also follow a command that has no namesake."""
+    with_value = ["-f", "--disk-size"]
+    if _OWN_FILE_OPTION.isdisjoint(arguments):
+        with_value += ["--file", "--connector", "--url"]
+
     end = arguments.index("--") if "--" in arguments else len(arguments)
-    file_options = ("-f", "--file") if _OWN_FILE_OPTION.isdisjoint(arguments) else ("-f",)
     front, rest, words = [], [], arguments[:end]
     while words:
         word = words.pop(0)
-        if word in (*file_options, "--disk-size") and words:
+        if word in with_value and words:
             front += [word, words.pop(0)]
-        elif (
-            word.startswith("--disk-size=")
-            or word in ("--json", "--debug")
-            or (word.startswith("--file=") and "--file" in file_options)
-        ):
+        elif word in ("--json", "--debug") or ("=" in word and word.partition("=")[0] in with_value):
             front.append(word)
         else:
             rest.append(word)

@@ -33,6 +33,12 @@ def test_the_file_may_follow_the_command(line: str, capsys: Capture) -> None:
     assert "a.yaml: is empty" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("line", ["doctor --connector a", "status --connector=a"])
+def test_the_connector_may_follow_the_command(line: str, capsys: Capture) -> None:
+    assert outboxctl(line) == 2
+    assert "--connector and --url must be used together" in capsys.readouterr().err
+
+
 def test_a_misspelt_command_gets_a_suggestion(capsys: Capture) -> None:
     assert outboxctl("pln") == 2
     assert capsys.readouterr().err == "error: No such command 'pln'; did you mean plan?\n"
