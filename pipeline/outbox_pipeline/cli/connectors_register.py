@@ -309,11 +309,17 @@ def _outcome(deployment: _Deployment, dry_run: bool, wait_seconds: float) -> Com
             line += f"; FAILED: {registration.explain(status)}"
         elif registration.is_working(status):
             line += "; its task is running"
+        elif status.stopped and finding is not None:
+            codes.append(ExitCode.WARNING)
+            line += "; STOPPED"  # the finding knows more about its slot than the status does
         elif wait_seconds >= registration.SETTLED_SECONDS or status.state in ("PAUSED", "STOPPED"):
             codes.append(ExitCode.WARNING)
             line += f"; {status.state}: {registration.explain(status)}"
         else:
             line += "; its task has not started yet"
+
+    if checks.worst(list(deployment.plan.findings)) is Severity.CRITICAL:
+        line += "; it has a critical finding, shown above"
 
     lines = [line, *_finding_lines([finding] if finding else [])]
     return CommandResult(document, lines, output.most_important(codes))

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from outbox_connectors.connector import changes
-from outbox_connectors.connector.config_view import View, passes_filters
+from outbox_connectors.connector.config_view import FILTER_LISTS, View, passes_filters
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.connector.wire_form import deviations
@@ -222,6 +222,27 @@ def _is_grave(finding: Finding) -> bool:
     """Return whether a finding stops the connector or loses events, be it only after another fault."""
     can_lose = finding.kind is FindingKind.LOSES_EVENTS and finding.code not in _OF_TUNING
     return can_lose or finding.severity is Severity.CRITICAL
+
+
+def contend_for_publication(first: Mapping[str, str], second: Mapping[str, str]) -> bool:
+    """Return whether one of two connectors may remove the other's tables from a shared publication. Pure."""
+    if publication_of(first) is None or publication_of(first) != publication_of(second):
+        return False
+    if changes.server_of(first) != changes.server_of(second):
+        return False
+    if first.get("database.dbname") != second.get("database.dbname"):
+        return False
+    return _unpublishes(first, second) or _unpublishes(second, first)
+
+
+def _unpublishes(config: Mapping[str, str], other: Mapping[str, str]) -> bool:
+    # In this mode, Debezium replaces the publication's tables with its own whenever it starts.
+    if View(config).get("publication.autocreate.mode") != "filtered":
+        return False
+
+    if tables := changes.named_tables(other):
+        return not all(passes_filters(config, table) for table in tables)
+    return any(config.get(key) and config[key] != other.get(key) for key in FILTER_LISTS)
 
 
 def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime) -> Path:

@@ -68,7 +68,8 @@ def review(target: Target, config: Mapping[str, str]) -> Registration:
     login = _find_login(config, client, target.definition)
     database = _read_database(login, config)
     wanted = _check(config, database, debezium, target.pipeline)
-    findings = (*wanted.findings, *_table_findings(config, database))
+    will_start = live is None or bool(registration.differences(live, config))
+    findings = (*wanted.findings, *_table_findings(config, database, will_start=will_start))
     plan = Registration(target.name, config, live, (), findings, login=login)
     if live is None or not plan.changes:
         return plan
@@ -187,7 +188,9 @@ def _read_database(login: Secret | None, config: Mapping[str, str]) -> _Database
     return _Database()
 
 
-def _table_findings(config: Mapping[str, str], database: _Database) -> Iterator[Finding]:
+def _table_findings(
+    config: Mapping[str, str], database: _Database, *, will_start: bool = True
+) -> Iterator[Finding]:
     """Yield the tables whose changes would not arrive, and a note about what could not be checked."""
     view = View(config)
     if not view.reads_postgres:
@@ -213,10 +216,11 @@ def _table_findings(config: Mapping[str, str], database: _Database) -> Iterator[
         step = NextStep("create it for the connector's tables, with CREATE PUBLICATION ... FOR TABLE")
         yield Finding("publication_missing", Severity.CRITICAL, cause, step, kind=FindingKind.STOPS)
 
+    will_publish = will_start and _publishes_by_itself(view)  # Debezium does so only when its task starts
     commands = CommandTarget.of_login(database.login, view.get("database.dbname"), is_foreign=True)
     for skipped in captured_table.skipped(database.tables):
         finding = skipped.finding
-        if not (_publishes_by_itself(view) and finding.code in ("not_published", "nothing_captured")):
+        if not (will_publish and finding.code in ("not_published", "nothing_captured")):
             yield replace(finding, next_step=commands.address(finding.next_step))
 
 

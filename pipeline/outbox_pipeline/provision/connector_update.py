@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -60,8 +60,8 @@ def refuse_change(target: Target, plan: Registration, others: Mapping[str, Mappi
     if plan.live is None and target.pipeline is None:  # apply would create the pipeline's own as it is
         critical = [finding for finding in plan.findings if finding.severity is Severity.CRITICAL]
         reasons += [f"start with a critical finding: {finding.cause}" for finding in critical]
-    if plan.live is None and (rival := _find_rival(target, plan.config, others)):
-        reasons.append(f"share its slot with connector {rival}, and only one can read it (set slot.name)")
+    if plan.action != "none" and View(plan.config).reads_postgres:
+        reasons += _find_conflicts(target, plan, others)
 
     if reasons:
         subject = "the new connector" if plan.live is None else "the update"
@@ -72,25 +72,32 @@ def refuse_change(target: Target, plan: Registration, others: Mapping[str, Mappi
         )
 
 
-def _find_rival(
-    target: Target, config: Mapping[str, str], others: Mapping[str, Mapping[str, str]]
-) -> str | None:
-    """Return another connector that names the same slot on the same server, and is not stopped."""
-    if not View(config).reads_postgres:
-        return None
-
-    configs = dict(others)
+def _find_conflicts(
+    target: Target, plan: Registration, others: Mapping[str, Mapping[str, str]]
+) -> Iterator[str]:
+    """Yield what the connector would begin to compete for with another, each as a phrase after "would"."""
+    stored: Mapping[str, Mapping[str, str]] = {}
     with suppress(Unreachable):  # a proxy may offer only one connector
-        configs = target.client.stored_configs() | configs
+        stored = target.client.stored_configs()
 
-    for name, other in configs.items():
-        is_same_slot = other.get("slot.name", "debezium") == config.get("slot.name", "debezium")
-        is_same_server = changes.server_of(other) == changes.server_of(config)
-        if name != target.name and is_same_slot and is_same_server and View(other).reads_postgres:
+    for name, other in {**stored, **others}.items():
+        if name == target.name or not View(other).reads_postgres:
+            continue
+
+        is_same_slot = other.get("slot.name", "debezium") == plan.config.get("slot.name", "debezium")
+        if is_same_slot and changes.server_of(other) == changes.server_of(plan.config):
             status = target.client.status(name)
-            if status is None or not status.stopped:
-                return name
-    return None
+            if plan.live is None and (status is None or not status.stopped):
+                yield f"share its slot with connector {name}, and only one can read it (set slot.name)"
+            continue
+
+        did_contend = registration.contend_for_publication(plan.live or {}, stored.get(name, {}))
+        if not did_contend and registration.contend_for_publication(plan.config, other):
+            yield (
+                f"share its publication with connector {name}, and with publication.autocreate.mode=filtered "
+                "one removes the other's tables from it, whose changes are then lost (set publication.name "
+                "for a new connector, or else publication.autocreate.mode=disabled for both)"
+            )
 
 
 def refuse_restart(target: Target, plan: Registration) -> None:
@@ -163,7 +170,7 @@ def create(target: Target, plan: Registration, options: Sequence[str]) -> Findin
 def _judge_inherited_offset(target: Target, plan: Registration, options: Sequence[str]) -> Finding:
     cause = "it inherits the stored offset of a deleted connector of this name, and so takes no snapshot"
     if doubt := _doubt_offset(target, plan):
-        step = _start_afresh(target, options)
+        step = _start_afresh(target, plan, options)
         return Finding(
             "inherited_offset", Severity.CRITICAL, f"{cause}; {doubt}, so it was left stopped", step
         )
@@ -186,7 +193,7 @@ def explain_stopped(target: Target, plan: Registration, options: Sequence[str]) 
     has_offset = View(plan.config).reads_postgres and target.client.offsets(plan.name) is not None
     if has_offset and (doubt := _doubt_offset(target, plan)):
         cause = f"it is stopped and has a stored offset; {doubt}"
-        return Finding("left_stopped", Severity.CRITICAL, cause, _start_afresh(target, options))
+        return Finding("left_stopped", Severity.CRITICAL, cause, _start_afresh(target, plan, options))
 
     resume = shell.command("outboxctl {} connectors resume {}", options, plan.name)
     return Finding("left_stopped", Severity.WARNING, "it stays stopped", NextStep(commands=(resume,)))
@@ -204,7 +211,7 @@ def _doubt_offset(target: Target, plan: Registration) -> str | None:
     return "whether its slot has kept the changes since that offset could not be checked"
 
 
-def _start_afresh(target: Target, options: Sequence[str]) -> NextStep:
+def _start_afresh(target: Target, plan: Registration, options: Sequence[str]) -> NextStep:
     if target.pipeline is not None:
         recover = shell.command("outboxctl {} recover", target.pipeline.selected_by)
         return NextStep("publish the missing events", (recover,))
@@ -217,4 +224,9 @@ def _start_afresh(target: Target, options: Sequence[str]) -> NextStep:
         "delete the offset, so that it starts as a new connector does, with a snapshot unless snapshot.mode "
         "forbids one. If its slot is lost, drop that first"
     )
+    if plan.login is None:
+        advice = (
+            "run connectors offsets show where the database can be reached: if the slot has kept the "
+            f"changes, connectors resume is enough. Otherwise {advice}"
+        )
     return NextStep(advice, commands)

@@ -34,10 +34,42 @@ def test_no_connector_is_changed_unless_all_can_be(existing: ExistingOutbox) -> 
     assert lines[-2:] == [f"{name}: would be created" for name in names]
 
 
+def test_a_connector_may_not_unpublish_the_tables_of_another(existing: ExistingOutbox) -> None:
+    existing.sql("CREATE TABLE a (id int PRIMARY KEY)")
+    existing.sql("CREATE TABLE b (id int PRIMARY KEY)")
+    config = existing.config(tables_connector(**{"publication.autocreate.mode": "filtered"}))
+    save(existing.name + "a", config | {"table.include.list": "public.a"})
+    second = config | {"table.include.list": "public.b", "slot.name": existing.name + "b"}
+    register = (*REGISTER, "--file", ".", "--dry-run")
+
+    save(existing.name + "b", second)
+    assert "share its publication" in existing.run(*register, exits=ExitCode.REFUSED).err
+
+    save(existing.name + "b", second | {"publication.name": "b"})
+    existing.run(*register)
+
+
+@pytest.mark.slow
+def test_only_a_restart_publishes_a_new_table(existing: ExistingOutbox) -> None:
+    properties = tables_connector(
+        **{"publication.autocreate.mode": "filtered", "table.include.list": "public.a,public.b"}
+    )
+    existing.start_tables("CREATE TABLE a (id int PRIMARY KEY)", properties)
+    existing.sql("CREATE TABLE b (id int PRIMARY KEY)")
+
+    config = existing.config(properties)
+    existing.run("connectors", "validate", *save(existing.name, config), exits=ExitCode.CRITICAL)
+    config["max.batch.size"] = "1000"
+    existing.run("connectors", "validate", *save(existing.name, config), exits=ExitCode.WARNING)
+
+
 def test_a_publication_that_nobody_creates_is_critical(existing: ExistingOutbox) -> None:
     config = existing.config(tables_connector(**{"publication.autocreate.mode": "disabled"}))
     answer = existing.run("connectors", "validate", *save(existing.name, config), exits=ExitCode.CRITICAL)
     assert "publication dbz_publication does not exist" in answer.err
+
+    accepted = existing.run(*REGISTER, *save(existing.name, config), "--accept-change", "--dry-run")
+    assert "critical" in accepted.out.splitlines()[-1]
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from outbox_pipeline.connect.connector_files import read_file
 from outbox_pipeline.connect.registration import (
     CheckedConfig,
     Difference,
+    contend_for_publication,
     differences,
     explain,
     literal_secrets,
@@ -35,6 +36,29 @@ def test_differences_are_field_by_field_with_secrets_hidden() -> None:
         Difference("new", None, "y"),
     )
     assert differences(have, have) == ()
+
+
+@pytest.mark.parametrize(
+    ("change", "contend"),
+    [
+        ({}, False),
+        ({"table.include.list": "public.b, public.a"}, False),
+        ({"table.include.list": "public.a"}, True),
+        ({"table.include.list": "public.a", "publication.autocreate.mode": "disabled"}, False),
+        ({"table.include.list": "public.*", "publication.autocreate.mode": "disabled"}, True),
+        ({"table.include.list": "public.c", "publication.name": "other"}, False),
+        ({"table.include.list": "public.c", "database.dbname": "other"}, False),
+        ({"table.include.list": "public.c", "database.hostname": "other"}, False),
+    ],
+)
+def test_who_can_share_a_filtered_publication(change: dict[str, str], contend: bool) -> None:
+    config = {
+        "plugin.name": "pgoutput",
+        "publication.autocreate.mode": "filtered",
+        "table.include.list": "public.a,public.b",
+    }
+    assert contend_for_publication(config, config | change) is contend
+    assert contend_for_publication(config | change, config) is contend
 
 
 def test_literal_secrets_are_found() -> None:
