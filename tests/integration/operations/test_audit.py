@@ -19,6 +19,7 @@ from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.relay import Mode
 from support.aged import KEPT
+from support.erasing import on_purpose
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS
 
@@ -99,7 +100,9 @@ def test_an_outbox_of_many_days(new_relayed: NewRelayed) -> None:
     relayed.carry(Mode.ARCHIVE)
     relayed.write(400)
     with relayed.connect() as conn:
-        conn.execute("UPDATE outbox SET occurred_at = now() + interval '1 day' WHERE mod(position, 2) = 0")
+        conn.execute(
+            on_purpose("UPDATE outbox SET occurred_at = now() + interval '1 day' WHERE mod(position, 2) = 0")
+        )
     books = audited(relayed)
     assert (books.written, books.delivered, books.missing) == (900, 500, 400)
 

@@ -60,6 +60,7 @@ def delivered_by_a_connector(relayed: Relayed, count: int) -> None:
 def age(relayed: Relayed, by: str, limit: int) -> None:
     """Let the first rows be older, by their own clock."""
     with relayed.connect() as conn:
+        conn.execute("SET outbox.allow_delete = on")  # a row may move to another partition
         conn.execute(
             "UPDATE outbox SET occurred_at = occurred_at - %s::interval"
             " WHERE position IN (SELECT position FROM outbox ORDER BY position LIMIT %s)",

@@ -40,6 +40,8 @@ PUBLISHER_TABLE: LiteralString = (
 TRIGGER: LiteralString = " FOR EACH ROW EXECUTE FUNCTION public.attack();"
 # What the role makes before anybody ran `apply`.
 EARLY: dict[str, LiteralString] = {
+    "function that keeps rows": "CREATE FUNCTION public.outbox_keep_rows() RETURNS trigger LANGUAGE plpgsql"
+    " AS $$ BEGIN RETURN NULL; END $$;",
     "trigger on the outbox": (
         "CREATE TABLE public.outbox (id uuid PRIMARY KEY); CREATE TRIGGER a BEFORE INSERT ON public.outbox"
         + TRIGGER
@@ -62,8 +64,6 @@ LATE: dict[str, LiteralString] = {
     "CREATE TRIGGER a BEFORE INSERT ON public.outbox_relay" + TRIGGER,
     "dead letters": "CREATE TABLE public.outbox_dead_letter (id uuid);",
     "log of replays": "CREATE TABLE public.outbox_replay (id uuid);",
-    "function that keeps rows": "CREATE FUNCTION public.outbox_keep_rows() RETURNS trigger LANGUAGE plpgsql"
-    " AS $$ BEGIN RETURN NULL; END $$;",
     "wake-up function": "CREATE FUNCTION public.outbox_wake_relay() RETURNS trigger LANGUAGE plpgsql AS"
     " $$ BEGIN INSERT INTO public.proof VALUES (current_user); RETURN NEW; END $$;",
 }

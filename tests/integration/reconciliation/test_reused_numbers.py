@@ -122,7 +122,7 @@ def test_deletes_do_not_hide_a_row_behind_the_checkpoint(
     by_hand.decided()
     by_hand.run(on_purpose("DELETE FROM outbox WHERE position = ANY (%s)"), deleted)
     late = insert_late(by_hand, 2)
-    by_hand.run("UPDATE outbox SET occurred_at = '2001-01-01' WHERE id = %s", late)
+    by_hand.run(on_purpose("UPDATE outbox SET occurred_at = '2001-01-01' WHERE id = %s"), late)
     if trimmed:
         by_hand.trim("order", OFFSET_END)
     with compare(by_hand.definition, final=True) as found:
