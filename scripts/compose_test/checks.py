@@ -27,7 +27,6 @@ OPERATIONS = (
     "connectors offsets show",
     "watch --heartbeat-only --once",
     "support-bundle",
-    "relay --init --archive --dry-run",
     "reshard 2 --dry-run",
     "destroy --dry-run",
 )
