@@ -28,7 +28,7 @@ from benchmarks.rounds import Bench
 from benchmarks.servers import ROOT, started
 from local_stack.java import FLAGS_VARIABLE
 
-# The parts of the page's first table. The first three warm the servers up for the others.
+# The parts of the page's full table. The first three warm the servers up for the others.
 DEFAULT = ("connector", "relay", "effect", "writer", "consumers", "concurrency", "jobs", "durable", "orm")
 OTHERS = ("audit", "orm-writes", "webhooks", "faststream", "exactly-once")
 # The arguments of `scripts/stack up` and its environment, for parts that do not run on the usual stack.

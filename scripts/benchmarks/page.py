@@ -86,7 +86,8 @@ def generated(stored: str) -> dict[Path, str]:
         raise ValueError("a run with so few rounds means nothing, and does not belong on the page")
     figures = _pooled(runs)
     blocks = {
-        "summary": summary.first_table(figures),
+        "main": summary.main_table(figures),
+        "summary": summary.full_table(figures),
         "origin": "\n\n".join(map(_origin, runs)) or NO_RUN,
         "goals": _goals(runs) if runs else NO_RUN,
         "sizing": _sizing(figures),
@@ -130,10 +131,10 @@ def _origin(run: Run) -> str:
 
 def _for_readme(runs: Sequence[Run], figures: Figures) -> str:
     link = f"[Performance]({PAGE.relative_to(ROOT)})"
-    paragraph = summary.for_readme(figures)
-    if not paragraph:
+    main = summary.main_table(figures)
+    if not main:
         return f"{link} says how `make bench` measures latency and throughput, beside the peers."
-    return f"{paragraph}\nAll on one machine with {runs[0].cores} cores; {link} has the method and the peers."
+    return f"{main}\n\nAll on one machine with {runs[0].cores} cores; {link} has the method and the peers."
 
 
 def _charts(figures: Figures) -> dict[str, tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""The first table of the page on performance, and the figures of the README. No I/O."""
+"""The tables of figures on the page on performance and in the README. No I/O."""
 
 from __future__ import annotations
 
@@ -67,9 +67,21 @@ ROWS = (
     SummaryRow("a transaction with `outbox.add`", writer.TIME[1], (writer.BY_HAND, writer.NO_EVENT)),
     SummaryRow("the same with 8 writers", writer.TIME[8], (writer.BY_HAND, writer.NO_EVENT)),
 )
+# Each with a label that needs no context, and a text with a place for each of its references.
+MAIN_ROWS = (
+    (
+        EFFECT,
+        f"commit to a batch handler's effect, 99th percentile at {effect.RATES[0]} events/s",
+        "{} for a dual write, which can lose events",
+    ),
+    (CONNECTOR, "commit to Kafka, 99th percentile", "{} for Debezium tuned by hand, {} for its defaults"),
+    (BACKLOG, "publishing a backlog", "{} for Debezium tuned by hand"),
+    (EACH_EVENT, "a handler for each event", "{} for a hand-written loop with a transaction for each event"),
+    (BATCHES, "a batch handler", "{} for a hand-written loop that does not deduplicate"),
+)
 
 
-def first_table(figures: Figures) -> str:
+def full_table(figures: Figures) -> str:
     """Render every row, with `not measured` where no run has a figure."""
     cells = []
     for row in ROWS:
@@ -84,26 +96,17 @@ def first_table(figures: Figures) -> str:
     return table(("work", "ours", "beside", "ours / that"), cells)
 
 
-def for_readme(figures: Figures) -> str:
-    """Render a few figures as a paragraph, or nothing unless all of them are measured."""
-    if not all(_is_measured(row, figures) for row in (EFFECT, CONNECTOR, BACKLOG, EACH_EVENT, BATCHES)):
-        return ""
+def main_table(figures: Figures) -> str:
+    """Render the five main figures, or nothing unless all of them are measured."""
+    cells = []
+    for row, label, compared_with in MAIN_ROWS:
+        if not _is_measured(row, figures):
+            return ""
 
-    def of(row: SummaryRow, variant: str | None = None) -> str:
-        return _median(figures[row.work][variant or row.variant])
-
-    far = _distant(EACH_EVENT)
-    at_a_distance = ""
-    if _is_measured(far, figures):
-        at_a_distance = f" With the database at 1 ms: {of(far)}, by hand {of(far, consumers.USUAL)}."
-    return (
-        f"Through Debezium and a batch handler, at {effect.RATES[0]} events a second, 99 % of events "
-        f"take effect within **{of(EFFECT)}** of their commit. "
-        "They reach Kafka within "
-        f"**{of(CONNECTOR)}**, with Debezium's defaults within {of(CONNECTOR, connector.DEFAULTS)}.\n"
-        f"A backlog is published at **{of(BACKLOG)}**. On loopback a handler applies **{of(EACH_EVENT)}**, "
-        f"a batch handler {of(BATCHES)}.{at_a_distance}"
-    )
+        by_variant = figures[row.work]
+        references = [_median(by_variant[name]) for name in row.references]
+        cells.append((label, f"**{_median(by_variant[row.variant])}**", compared_with.format(*references)))
+    return table(("what is measured", "outbox-pipeline", "compared with"), cells)
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -25,7 +25,7 @@ BY_COMMAND = "jobs"
 
 
 def check_figures(run: Run) -> None:
-    """Every goal has its ratio, and the first table finds its rows."""
+    """Every goal has its ratio, and the full table finds its rows."""
     assert [outcome.goal for outcome in run.outcomes()] == list(run.goals)
     measured = {(figure.work, figure.variant) for figure in run.figures}
     works = {work for work, _ in measured}

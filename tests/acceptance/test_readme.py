@@ -79,7 +79,7 @@ def test_commands_run_as_written(shell_environment: dict[str, str], tmp_path: Pa
 def test_the_case_is_made_in_a_screen_and_a_half() -> None:
     """The promise with its limit, the three uses, a slot's output, the comparison and the figures."""
     case = (ROOT / "README.md").read_text("utf-8").split("\n## What is in it")[0]
-    assert case.count("\n") < 144
+    assert case.count("\n") < 150
     assert [block.language for block in pages.blocks(case)] == ["sh", "python", "sh", "sh", "text", "python"]
     for part in ("exactly once", "its PostgreSQL", "your own code", "<!-- measured: readme -->"):
         assert part in case
