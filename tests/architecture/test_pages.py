@@ -24,7 +24,14 @@ RUNBOOK_HEADINGS = [
     "When it is over",
 ]
 OTHER_TEXTS = [
-    ROOT / name for name in ("CONTRIBUTING.md", "SECURITY.md", "scripts/README.md", "examples/README.md")
+    ROOT / name
+    for name in (
+        "ARCHITECTURE.md",
+        "CONTRIBUTING.md",
+        "SECURITY.md",
+        "scripts/README.md",
+        "examples/README.md",
+    )
 ]
 TEXTS = {path.relative_to(ROOT): path.read_text("utf-8") for path in (*pages.ALL, *OTHER_TEXTS)}
 BLOCKS = [(path.name, block) for path in pages.ALL for block in pages.blocks(path.read_text("utf-8"))]

@@ -1,4 +1,4 @@
-"""Read the documentation, so that tests run what it says. CONTRIBUTING.md describes the marks."""
+"""Read the documentation, so that tests run what it says. docs/project/documentation.md has the marks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page for contributors names packages and files that exist, and leaves no package out."""
+"""The page on the architecture names packages and files that exist, and leaves no package out."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
+GUIDE = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
 PACKAGES = ("pipeline/outbox_pipeline/", "consumers/outbox_consumers/")
 
 
@@ -30,6 +30,12 @@ def test_map_leads_to_places_that_exist() -> None:
     assert places
     assert all(places)
     assert [path for place in places for path in place if not (ROOT / path).exists()] == []
+
+
+def test_the_way_of_an_event_passes_through_modules_that_exist() -> None:
+    modules = re.findall(r"`(outbox_(\w+)/[^`]*)`", GUIDE)
+    assert modules
+    assert [module for module, folder in modules if not (ROOT / folder / module).exists()] == []
 
 
 @pytest.mark.parametrize("package", PACKAGES)
