@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import threading
 import time
@@ -277,7 +278,7 @@ class AgingPipeline(OperatedPipeline):
         print(said)
         assert "Traceback" not in said
         ids = {event_id for (event_id,) in set(self.sql(stored)) - before}
-        if ids or "events written off" in said:
+        if ids or re.search(r"(events|gaps?) written off", said):
             with self._lock:
                 self.update_ledger()
                 self.ledger.note_write_off(status, ids, pasted_at)

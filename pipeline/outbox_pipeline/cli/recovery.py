@@ -9,7 +9,7 @@ from itertools import chain
 
 import click
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.shared.text.formatting import count
 from outbox_pipeline.cli import Invocation, output, pass_invocation
@@ -110,7 +110,7 @@ def recover_(
         title = f"{done.published:,} events published; {unread}"
         return CommandResult(done.document(), [title, *done.instructions], done.exit_code)
     lines = list(audit_lines(done.report, f"{done.published:,} events published; "))
-    if done.report.unexpected:
+    if done.report.unexpected and pipeline.definition.outbox.rows is RowPolicy.KEPT:
         why = "unexpected records have no row: their rows were deleted early, or lost in a restore"
         lines.append(output.warning_line(why))
     return CommandResult(done.document(), lines, done.exit_code)
@@ -225,7 +225,12 @@ def _write_off_lines(
     invocation: Invocation, done: WriteOff, local_gaps: tuple[Gap, ...], *, dry_run: bool
 ) -> list[str | output.Line]:
     gaps = (*done.gaps, *local_gaps)
-    what = count(len(gaps), "gap") if invocation.observes else f"{done.events:,} events"
+    what = f"{done.events:,} events"
+    if gaps and done.events:
+        what = f"{count(len(gaps), 'gap')} and {what}"
+    elif gaps or invocation.observes:  # nobody knows how many events a gap has cost, so do not say "0 events"
+        what = count(len(gaps), "gap")
+
     lines: list[str | output.Line] = [f"{what} {'would be ' if dry_run else ''}written off"]
     lines += [*id_lines("event", done.ids, done.events), *(f"gap: {gap}" for gap in gaps)]
     if dry_run and done.rows:

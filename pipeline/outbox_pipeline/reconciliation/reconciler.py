@@ -94,6 +94,8 @@ def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -
     if state.sequence is None:
         why = f"table {table} has no column that a sequence fills in the order of the INSERTs"
         remedy = "set outbox.add_position: true and run outboxctl apply"
+        if definition.observed:
+            remedy = f"write a definition with outboxctl adopt, {remedy}"
         if "position" in shape.columns:
             remedy = (
                 f"make column {shape.columns['position']} NOT NULL, and let a sequence that it owns fill it, "

@@ -208,6 +208,8 @@ def test_a_lost_slot_with_events_that_have_no_row_stays_until_it_is_written_off(
     done = pipeline.run("recover")
     assert (done.code, "outboxctl write-off" in done.err) == (ExitCode.WARNING, True), done.err
     assert "was lost or missing" in pipeline.run("doctor").out
+    assert "unexpected records" not in done.err  # records without rows are normal in this mode
+    assert "1 gap would be written off" in pipeline.run("write-off", "--reason", "lost", "--dry-run").out
     write_off = ("--json", "write-off", "--reason", "sent again by hand", "--yes")
     assert len(pipeline.run(*write_off, "--dry-run").document()["gaps"]) == len(gaps(pipeline)) == 1
     assert pipeline.run(*write_off).code == ExitCode.OK

@@ -38,6 +38,8 @@ def test_a_table_without_a_position_is_compared_only_at_once(
     assert missing(definition) == [rows[0][2], rows[1][2]]
     with Reconciler(definition) as reconciler:
         assert "no column that a sequence fills" in reconciler.step().unavailable
+    with Reconciler(replace(definition, observed=True)) as reconciler:  # there is no file to edit yet
+        assert reconciler.step().remedy.startswith("write a definition with outboxctl adopt, set ")
 
 
 def test_serial_ids_of_an_earlier_life_prove_nothing(relayed: Relayed) -> None:
