@@ -175,7 +175,11 @@ def same_containers(before: Mapping[str, Container], after: Mapping[str, Contain
 
 def events_survive_restart(project: Project, before: set[str]) -> str:
     """Check that events survive `down` and `up` without --volumes."""
-    require(before <= events_in_kafka(project), "events are missing after down and up")
+    require(bool(before), "no event could be read before down")
+
+    # One reading lasts three seconds, in which a broker that has just started may not answer.
+    survived = until(lambda: before <= events_in_kafka(project), WAIT_SECONDS)
+    require(survived, "events are missing after down and up")
     return f"{len(before)} events are still there"
 
 
