@@ -52,13 +52,13 @@ def main() -> None:
 def arrange(point: str, die: Callable[..., None]) -> None:
     """Call `die` whenever a worker comes to the point."""
     read, call, send, take = (
-        RelaySession.next_rows,
+        RelaySession.take_next_rows,
         StripeProducer._call,
         StripeProducer._produce,
         StripeProducer.take_over,
     )
 
-    def next_rows(self: RelaySession, *args: Any, **kwargs: Any) -> Any:
+    def take_next_rows(self: RelaySession, *args: Any, **kwargs: Any) -> Any:
         publishes = kwargs["published"] is not None
         if point == "before read" or (point == "before delete" and publishes):
             die()
@@ -88,7 +88,7 @@ def arrange(point: str, die: Callable[..., None]) -> None:
             die()
         return found
 
-    mock.patch.object(RelaySession, "next_rows", next_rows).start()
+    mock.patch.object(RelaySession, "take_next_rows", take_next_rows).start()
     mock.patch.object(StripeProducer, "_call", transactional).start()
     mock.patch.object(StripeProducer, "_produce", produce).start()
     mock.patch.object(StripeProducer, "take_over", take_over).start()

@@ -116,9 +116,9 @@ def adopt(
         raise UsageError("the address of Kafka Connect is not known", remedy=_URL_OR_TABLE)
     choices = AdoptionChoices(access.keys, managed_by=_managed_by(file, access.connect.url), **chosen)
     if polled:
-        described, result = adoption.of_table(access, choices, polled, topic, column)
+        described, result = adoption.adopt_table(access, choices, polled, topic, column)
     else:
-        described, result = adoption.of_connector(access, choices, name, file, resolve, table)
+        described, result = adoption.adopt_connector(access, choices, name, file, resolve, table)
     if not dry_run:
         report.refuse_foreign_code(result)
         starting_file.write(invocation.file, described.text)

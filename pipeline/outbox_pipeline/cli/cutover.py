@@ -129,7 +129,7 @@ def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bo
     Then restart outboxctl watch.
     """
     definition, begin = invocation.definition(), moment(since)
-    with invocation.pipeline() as pipeline, reshard.locked(pipeline):
+    with invocation.pipeline() as pipeline, reshard.hold_lock(pipeline):
         identity.refuse_copy(pipeline)
         planned = reshard.plan(pipeline, shards)
         show = invocation.tell if dry_run else output.progress

@@ -78,7 +78,7 @@ def send(
     if not definition.ownership.our_table:
         own_id = fields["event_id"] is not None
         with invocation.pipeline() as pipeline:
-            table, row = sending.to_custom_table(pipeline, event, own_id=own_id, dry_run=dry_run)
+            table, row = sending.write_to_custom_table(pipeline, event, own_id=own_id, dry_run=dry_run)
         topic = definition.kafka.topic_of(event.aggregate_type)
         title = "nothing was written; the row would be" if dry_run else f"written to {table}"
         lines = [output.hint(title), *_fields(row.items())]

@@ -57,7 +57,7 @@ def replay_(
         selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
         relayed = publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
         identity.refuse_copy(pipeline, ask_connect=not relayed)
-        selection = replay.keeping_keys(pipeline, selection)
+        selection = replay.add_newest_of_keys(pipeline, selection)
         published = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run)
     document = {"events": published, "published": not dry_run, "selection": str(selection)}
     events = "1 event" if published == 1 else f"{published:,} events"

@@ -118,7 +118,7 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
                 history_file=history.of_shard(file, shard.shard),
                 sleep=sleep,
                 wait_seconds=options.wait,
-                note_gaps=GapMemory(shard, store=store).noted,
+                note_gaps=GapMemory(shard, store=store).record_gaps,
             )
 
     # Only the calling thread counts towards the concurrency limit, so only the first shard uses turns.sleep.

@@ -192,7 +192,7 @@ def _heartbeat_only(invocation: Invocation, options: WatchOptions, once: bool) -
             remedy="set watch.heartbeat_interval: 10s and run apply, or do not run watch --heartbeat-only",
         )
     if once:
-        send_heartbeat = partial(heartbeat_sender.once, only_ours=options.only_ours)
+        send_heartbeat = partial(heartbeat_sender.send_once, only_ours=options.only_ours)
         sent = [background_thread.start(partial(send_heartbeat, shard)) for shard in definition.shards]
         wait(sent)  # let every shard finish before raising the error of any one shard
         counts = heartbeat_sender.total([one.result() for one in sent])

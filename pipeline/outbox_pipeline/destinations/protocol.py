@@ -209,7 +209,7 @@ class Destination(ABC):
     def admit(self, stripes: int, *, transactions: bool) -> None:
         """Raise OutboxError unless a relay that starts now can publish."""
 
-    def last_published(self, stripes: int, seconds: float, *, transactions: bool) -> dict[int, int]:
+    def read_last_published(self, stripes: int, seconds: float, *, transactions: bool) -> dict[int, int]:
         """Return the last batch number of each stripe that has one. Raises Unreachable after `seconds`."""
         return {}
 
@@ -218,7 +218,7 @@ class Destination(ABC):
         return None
 
     @abstractmethod
-    def producers(
+    def open_producers(
         self, on_progress: OnProgress, *, transactions: bool
     ) -> AbstractContextManager[NewProducer]:
         """Open what the stripes of a worker share, and give the function that creates a stripe's producer."""

@@ -22,7 +22,7 @@ from outbox_connectors.record import time_text
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, spool
-from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, temporary_spool
+from outbox_pipeline.operations.spool import ExpectedEvents, InboxIds, Spool, open_spool
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.reconciliation import Comparison, Outcome, ReasonCode, Reconciler, compare
@@ -142,7 +142,7 @@ def audit(
     complete = since is None and after is None
     holder, send_heartbeat = conn.info.backend_pid, delivery.heartbeat_sender(conn, definition)
     with ExitStack() as opened:
-        rowless_ids, pruned_ids, *spools = (opened.enter_context(temporary_spool()) for _ in range(5))
+        rowless_ids, pruned_ids, *spools = (opened.enter_context(open_spool()) for _ in range(5))
         expected = ExpectedEvents(inbox.inbox_ids, *spools) if inbox else None
         records = _Records(pipeline, shape, expected, rowless_ids, pruned_ids)
         if not publisher.outbox_is_empty(conn, definition):
@@ -313,7 +313,7 @@ def _await_applied(
 ) -> None:
     deadline = time.monotonic() + seconds
     while True:
-        with temporary_spool() as stored:
+        with open_spool() as stored:
             spool.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored, inbox.since)
             count_applied(conn, shape, report, expected.compare(stored))
         if not report.unapplied or time.monotonic() >= deadline:
@@ -374,14 +374,14 @@ def audit_confirms(
     )
     unpublished = [names.qualified(names.outbox), names.qualified(names.dead_letter)]
     tables = [*unpublished, names.qualified(names.history)] if live.history else unpublished
-    with temporary_spool() as written, temporary_spool() as handled:
+    with open_spool() as written, open_spool() as handled:
         spool.read_events(conn, shape, tables, since, (), written)
         if inbox:
             spool.read_events(conn, shape, tables, since, types, handled)
         deadline = time.monotonic() + settle_seconds
         while True:
             report = AuditReport(limits=limits)
-            with temporary_spool() as waiting:
+            with open_spool() as waiting:
                 spool.read_events(conn, shape, unpublished, since, (), waiting)
                 report.missing_ids = id_texts(conn, shape, _count_waiting(report, written, waiting))
                 if inbox:
@@ -408,7 +408,7 @@ def _applied(
 
     Each pair covers a fraction of the ids, to limit memory use.
     """
-    with temporary_spool() as stored:
+    with open_spool() as stored:
         spool.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
         buckets = (map(set, spool.buckets()) for spool in (written, waiting, handled, stored))
         for rows, left, wanted, claimed in zip(*buckets, strict=True):

@@ -78,14 +78,14 @@ def publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: 
         rows = [row for row in rows if row.id in alarmed]
         if len(rows) == len(missing):
             return missing
-    held = set(compaction.followed_by_others(pipeline.conn, pipeline.definition, rows))
+    held = set(compaction.find_followed_by_others(pipeline.conn, pipeline.definition, rows))
     if held:
         held.difference_update(chain.from_iterable(comparison.rows(Outcome.MISSING)))
     return [row for row in rows if row not in held]
 
 
 @contextmanager
-def not_overtaken(
+def prevent_overtaking(
     pipeline: Pipeline, rows: list[OutboxRow], *, include_unknown: bool = False
 ) -> Iterator[list[OutboxRow]]:
     """Yield those of `rows` that may be published beside a running publisher.
@@ -94,7 +94,7 @@ def not_overtaken(
     topic is among them, the publisher is paused until the block ends, and the rows are compared once more.
     """
     definition = pipeline.definition
-    if not (rows and compaction.compacted_topics(definition, (row.topic for row in rows))):
+    if not (rows and compaction.find_compacted_topics(definition, (row.topic for row in rows))):
         yield rows
         return
     relayed = publisher.read_current(pipeline.conn, definition) is Publisher.RELAY
@@ -107,7 +107,7 @@ def not_overtaken(
     pipeline.on_progress("pausing the publisher: rows of a compacted topic must not follow newer ones")
     with ExitStack() as paused:
         if relayed:
-            paused.enter_context(switch.workers_kept_out(pipeline.conn, relay_names(definition)))
+            paused.enter_context(switch.keep_workers_out(pipeline.conn, relay_names(definition)))
         else:
             for shard in definition.shards:
                 paused.callback(pipeline.client.resume, shard.connect.connector)
@@ -139,7 +139,9 @@ def publish(
     """
     definition, on_progress = pipeline.definition, pipeline.on_progress
     on_progress(definition.about(f"{len(rows):,} rows are not in any topic"))
-    if rows and (held := {row.id for row in compaction.possibly_superseded(pipeline.conn, definition, rows)}):
+    if rows and (
+        held := {row.id for row in compaction.find_possibly_superseded(pipeline.conn, definition, rows)}
+    ):
         on_progress(
             f"warning: {len(held):,} of them are not published: their compacted topic has a record of the "
             "key that may be newer; decide with outboxctl replay or outboxctl write-off"
@@ -238,7 +240,7 @@ def write_off(
         comparison = None
         has_rows = "id" in shape.columns and tables.read(conn, definition.outbox.table) is not None
         if has_rows and (only_unknown or not scope):
-            comparison = opened.enter_context(_compared(pipeline, dry_run=dry_run))
+            comparison = opened.enter_context(_open_comparison(pipeline, dry_run=dry_run))
             opened.callback(comparison.update_checkpoint, reconciler)  # also what a refusal has found out
             numbers = comparison.numbers(*outcomes)
             if scope:
@@ -284,7 +286,7 @@ def _count_with_row(reconciler: Reconciler, losses: Sequence[OutcomeGroup]) -> i
     return sum(group.counted().count for group in losses) - reconciler.count_without_row(losses)
 
 
-def _compared(pipeline: Pipeline, *, dry_run: bool) -> AbstractContextManager[Comparison]:
+def _open_comparison(pipeline: Pipeline, *, dry_run: bool) -> AbstractContextManager[Comparison]:
     conn, definition = pipeline.conn, pipeline.definition
     send_heartbeat = None if dry_run else delivery.heartbeat_sender(conn, definition)
     return compare(

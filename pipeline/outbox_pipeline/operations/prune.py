@@ -164,7 +164,7 @@ class _Run:
         row = self.pipeline.conn.execute(query, {"before": self.before}).fetchone()
         return bool(row and row[0])
 
-    def over_old(
+    def run_on_old(
         self, name: LiteralString, table: str, moment: sql.Composable, pages: Pages, **places: sql.Composable
     ) -> tuple[Any, ...]:
         query = self.shape.statement(name, table=self.names.qualified(table), moment=moment, **places)
@@ -175,7 +175,7 @@ class _Run:
         """Count the old rows in some pages, and return the condition for those that may go, if any may."""
         assert self.deletable is not None
         rows = self.deletable.rows
-        old, first, last = self.over_old("prune_read_span", table, moment, pages, number=rows.number)
+        old, first, last = self.run_on_old("prune_read_span", table, moment, pages, number=rows.number)
         numbers = self.deletable.numbers.within(first, last) if old else PositionSet()
         return old, rows.among(numbers) if numbers else None
 
@@ -226,7 +226,7 @@ def _drop(run: _Run, name: str, size: int) -> None:
 
     def counts() -> tuple[Any, ...]:
         selected = condition or sql.SQL("false")
-        return run.over_old("prune_count", name, run.occurred_at, EVERY_ROW, deletable=selected)
+        return run.run_on_old("prune_count", name, run.occurred_at, EVERY_ROW, deletable=selected)
 
     count, deletable = counts()
     if deletable < count:
@@ -266,7 +266,7 @@ def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
             run.done.unverified += old
             continue
         if run.dry_run:
-            old, rows = run.over_old("prune_count", name, moment, pages, deletable=condition)
+            old, rows = run.run_on_old("prune_count", name, moment, pages, deletable=condition)
             run.done.rows += rows
             run.done.unverified += old - rows
             continue
@@ -275,7 +275,7 @@ def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
         if run.done.stopped:
             return
         with delete_trigger.allow_deletes(run.pipeline.conn):
-            rows, size = run.over_old("prune_delete", name, moment, pages, deletable=condition)
+            rows, size = run.run_on_old("prune_delete", name, moment, pages, deletable=condition)
         run.done.rows += rows
         if rows < old:  # counted again, since another prune may have deleted the others
             run.done.unverified += run.select(name, moment, pages)[0]

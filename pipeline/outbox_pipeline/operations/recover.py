@@ -441,7 +441,9 @@ def _publish_beside_publisher(
     if rows and not missing.relayed:
         _record_unseen_fault(pipeline)
 
-    with missing_rows.not_overtaken(pipeline, rows, include_unknown=missing.include_unknown) as still_missing:
+    with missing_rows.prevent_overtaking(
+        pipeline, rows, include_unknown=missing.include_unknown
+    ) as still_missing:
         missing.publish(pipeline, cause, still_missing)
 
 

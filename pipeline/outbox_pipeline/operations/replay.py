@@ -105,7 +105,7 @@ def replay(
             "outboxctl replay --since" if selection.since else "outboxctl replay --until", "occurred_at"
         )
     types = _preflight(conn, definition, names, selection)
-    keyed = compaction.compacted_topics(definition, map(definition.kafka.topic_of, types))
+    keyed = compaction.find_compacted_topics(definition, map(definition.kafka.topic_of, types))
     if selection.until and keyed:
         pipeline.on_progress(
             f"topic {keyed[0]} is compacted: later events are published too, so that no key goes back"
@@ -130,13 +130,13 @@ def replay(
     return sent
 
 
-def keeping_keys(pipeline: Pipeline, selection: Selection) -> Selection:
+def add_newest_of_keys(pipeline: Pipeline, selection: Selection) -> Selection:
     """Add to a selection by id the newest event of each key in a compacted topic, so that none goes back."""
     conn, definition = pipeline.conn, pipeline.definition
     if not selection.ids:
         return selection
     types = _preflight(conn, definition, relay_names(definition), selection)
-    keyed = compaction.compacted_topics(definition, map(definition.kafka.topic_of, types))
+    keyed = compaction.find_compacted_topics(definition, map(definition.kafka.topic_of, types))
     if not keyed:
         return selection
     newest = compaction.newest_of_keys(conn, definition, selection.ids)
@@ -210,7 +210,7 @@ class _RowProducer:
     def __init__(self, rows: RowFormat, undeliverable: Undeliverable) -> None:
         self._rows, self._undeliverable = rows, undeliverable
         self._topics = TopicNames(administrator(rows.definition.kafka))
-        self._groups, self._singles = self._new_producer(gapless=True), self._new_producer(gapless=False)
+        self._groups, self._singles = self._open_producer(gapless=True), self._open_producer(gapless=False)
 
     def publish(self, rows: Sequence[Row]) -> int:
         """Publish `rows`, wait for the broker, and return how many it accepted. Raises Failed.
@@ -230,7 +230,7 @@ class _RowProducer:
             if len(accepted) == len(some):
                 continue
             if len(some) > 1:
-                self._groups = self._new_producer(gapless=True)
+                self._groups = self._open_producer(gapless=True)
                 waiting = [row_record for at, row_record in enumerate(some) if at not in accepted] + waiting
             elif error is not None and fault_of(error.code()) is Fault.ROW:
                 self._undeliverable(some[0][0], f"topic {some[0][1].topic} refuses it: {error.str()}")
@@ -251,7 +251,7 @@ class _RowProducer:
         self._undeliverable(row.id, cause)
         return None
 
-    def _new_producer(self, *, gapless: bool) -> Producer:
+    def _open_producer(self, *, gapless: bool) -> Producer:
         """Create a producer. A `gapless` one stops before a record can overtake a refused one.
 
         That stop is a fatal error, with which confluent-kafka drops delivery reports (measured), so only

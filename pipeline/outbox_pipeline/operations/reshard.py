@@ -113,7 +113,7 @@ def _connectors(shards: tuple[Definition, ...]) -> str:
     return f"connector {first}" if first == last else f"connectors {first} to {last}"
 
 
-def locked(pipeline: Pipeline) -> AbstractContextManager[None]:
+def hold_lock(pipeline: Pipeline) -> AbstractContextManager[None]:
     """Return a context manager that holds the pipeline's lock. Call `plan` and `reshard` inside it.
 
     If another session holds the lock, entering waits for up to LOCK_SECONDS and then raises Refused.

@@ -24,7 +24,7 @@ def write(pipeline: Pipeline, event: OutboxEvent, table: OutboxTable | None = No
         raise _refused(error, pipeline.definition, event) from error
 
 
-def to_custom_table(
+def write_to_custom_table(
     pipeline: Pipeline, event: OutboxEvent, *, own_id: bool, dry_run: bool
 ) -> tuple[str, dict[str, object]]:
     """Commit `event` to an outbox with custom columns, and return the table's name and the row."""

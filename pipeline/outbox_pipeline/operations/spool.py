@@ -88,7 +88,7 @@ class Spool:
 
 
 @contextmanager
-def temporary_spool() -> Iterator[Spool]:
+def open_spool() -> Iterator[Spool]:
     """Create a Spool, an on-disk collection of ids, and delete its files after the `with` block."""
     with tempfile.TemporaryDirectory(prefix="outbox-ids-", dir=find_temporary_folder()) as folder:
         yield Spool(Path(folder))
@@ -118,7 +118,7 @@ class ExpectedEvents:
         Yields pairs of sets: (outbox ids of applied events, outbox ids of the other events). To save memory,
         each pair covers only a portion of the events.
         """
-        with temporary_spool() as applied:
+        with open_spool() as applied:
             buckets = self.pairs.buckets(2 * ID_BYTES), inbox.buckets(), self.reused.buckets()
             for pairs, entries, reused in zip(*buckets, strict=True):
                 stored = set(entries).difference(reused)

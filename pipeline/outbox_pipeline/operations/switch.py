@@ -296,7 +296,7 @@ def to_cdc(pipeline: Pipeline) -> int:
     check_to_cdc(pipeline)
     if slots.find_any(conn, definition) is None:
         cutover.await_writers(pipeline, new_slot=True)  # the relay goes on meanwhile
-    with pipeline.locked(), workers_kept_out(conn, relay_names(definition)):
+    with pipeline.locked(), keep_workers_out(conn, relay_names(definition)):
         until = _read_cutover(pipeline)
         slot = slots.find_any(conn, definition)
         stored = publisher.read_stored(conn, definition)
@@ -311,7 +311,7 @@ def to_cdc(pipeline: Pipeline) -> int:
                 provision.apply_postgres(pipeline)
                 until = _set_cutover(pipeline)
             except TransactionStaysOpen:
-                _back_to_relay(pipeline)
+                _return_to_relay(pipeline)
                 raise
             on_progress(f"the relay publishes the rows up to position {until}")
         elif lost := _lost_slots(pipeline):
@@ -354,7 +354,7 @@ def _keep_connector(pipeline: Pipeline) -> int:
 
 
 @contextmanager
-def workers_kept_out(conn: Connection, names: RelayNames) -> Iterator[None]:
+def keep_workers_out(conn: Connection, names: RelayNames) -> Iterator[None]:
     """Terminate the relay workers' database sessions and lock the workers out until the context exits."""
     lock = {"lock": names.lock}
     for _ in backoff.attempts(WORKERS_EXIT_SECONDS, 0.05):
@@ -388,7 +388,7 @@ def _set_cutover(pipeline: Pipeline) -> int:
     return until
 
 
-def _back_to_relay(pipeline: Pipeline) -> None:
+def _return_to_relay(pipeline: Pipeline) -> None:
     """Call off a switch that has no cutover yet. No connector has read its slots."""
     _drop_slot(pipeline)
     publisher.write(pipeline.conn, pipeline.definition, Publisher.RELAY, publisher.Why.SWITCH_ABANDONED)

@@ -114,7 +114,9 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
         no_record = (
             "no record" if search.complete else "unknown: not among the records that were read in time"
         )
-        return Traces(_with_groups(definition, _with_outcomes(definition, found)), no_record, search.complete)
+        return Traces(
+            _add_group_offsets(definition, _with_outcomes(definition, found)), no_record, search.complete
+        )
     except Unreachable as error:
         return Traces(tuple(events), "unknown: Kafka cannot be read", complete=False, unreachable=error)
 
@@ -266,7 +268,7 @@ def _with_outcomes(definition: Definition, events: Sequence[Trace]) -> list[Trac
         ]
 
 
-def _with_groups(definition: Definition, events: Sequence[Trace]) -> tuple[Trace, ...]:
+def _add_group_offsets(definition: Definition, events: Sequence[Trace]) -> tuple[Trace, ...]:
     topics = {record.topic for event in events for record in event.records}
     committed: dict[str, dict[Partition, int]] = {}
     for group in definition.watch.groups if topics else ():

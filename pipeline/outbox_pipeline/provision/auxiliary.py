@@ -24,7 +24,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.provision.tables import Change, LiveTable
-from outbox_pipeline.reconciliation.reconciler import stored_missing
+from outbox_pipeline.reconciliation.reconciler import count_stored_missing
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka.topic_reader import aggregate_type_of
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
@@ -247,7 +247,7 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
 
 def missing_events(pipeline: Pipeline) -> str | None:
     """Describe in one line the events that the checkpoint or a gap records as missing, if there are any."""
-    if missing := stored_missing(pipeline.conn, pipeline.definition):
+    if missing := count_stored_missing(pipeline.conn, pipeline.definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
     gaps = gap_table.open_gaps(pipeline.conn, pipeline.definition)
     return gap_table.described(gaps) if gaps else None

@@ -26,7 +26,7 @@ Rank = Decimal | float  # see `Rows`
 Ranks = Callable[[Sequence[bytes]], Mapping[int, Rank]]  # by the index of each id that has a row
 
 
-def compacted_topics(definition: Definition, names: Iterable[str]) -> list[str]:
+def find_compacted_topics(definition: Definition, names: Iterable[str]) -> list[str]:
     """Return those of these topics that exist and are compacted. Raises Unreachable."""
     with kafka_lender(definition)() as kafka:
         described = kafka.describe(set(names))
@@ -34,7 +34,7 @@ def compacted_topics(definition: Definition, names: Iterable[str]) -> list[str]:
         return [name for name in existing if kafka.retention(name, required=True).may_compact]
 
 
-def possibly_superseded(
+def find_possibly_superseded(
     conn: Connection, definition: Definition, rows: Sequence[OutboxRow]
 ) -> list[OutboxRow]:
     """Return the rows whose key has a record in a compacted topic that is not known to be older.
@@ -43,12 +43,14 @@ def possibly_superseded(
     a record behind it in its partition is. Reads those topics once; raises Unreachable and Failed.
     """
     held: list[OutboxRow] = []
-    for name in compacted_topics(definition, (row.topic for row in rows)):
-        session = _session(conn, definition)
-        ranked = _ranked(session, [row for row in rows if row.topic == name])
+    for name in find_compacted_topics(definition, (row.topic for row in rows)):
+        session = _read_rows(conn, definition)
+        ranked = _read_ranks(session, [row for row in rows if row.topic == name])
         keys = {(row.key or "").encode() for row, _ in ranked}
         with kafka_lender(definition)() as kafka:
-            newest = _newest(kafka, Routing.of(definition, session.shape).form, name, keys, session.ranks)
+            newest = _read_newest_ranks(
+                kafka, Routing.of(definition, session.shape).form, name, keys, session.ranks
+            )
         for row, rank in ranked:  # in the order in which they would be published
             key = (row.key or "").encode()
             if rank is None or newest.get(key, -inf) > rank:
@@ -58,34 +60,34 @@ def possibly_superseded(
     return held
 
 
-def followed_by_others(
+def find_followed_by_others(
     conn: Connection, definition: Definition, rows: Sequence[OutboxRow]
 ) -> list[OutboxRow]:
     """Return those rows of compacted topics whose key has a later row that is not among `rows`.
 
     The later row may be a tombstone that Kafka has removed together with the key.
     """
-    compacted = compacted_topics(definition, (row.topic for row in rows))
+    compacted = find_compacted_topics(definition, (row.topic for row in rows))
     keyed = [row for row in rows if row.topic in compacted]
     if not keyed:
         return []
-    session = _session(conn, definition)
+    session = _read_rows(conn, definition)
     latest = session.latest_others(keyed)
-    ranked = _ranked(session, keyed)
+    ranked = _read_ranks(session, keyed)
     return [row for row, rank in ranked if rank is None or latest.get((row.topic, row.key), -inf) > rank]
 
 
 def newest_of_keys(conn: Connection, definition: Definition, ids: Sequence[object]) -> list[OutboxRow]:
     """Return the newest row of each aggregate that has one of these ids. Reads all rows."""
-    return _session(conn, definition).newest_of_keys(ids)
+    return _read_rows(conn, definition).newest_of_keys(ids)
 
 
 def is_ordered_by_time(conn: Connection, definition: Definition) -> bool:
     """Return whether the positions do not say which row is later, as after a restart of their sequence."""
-    return _session(conn, definition).state.sequence is None
+    return _read_rows(conn, definition).state.sequence is None
 
 
-def _session(conn: Connection, definition: Definition) -> Rows:
+def _read_rows(conn: Connection, definition: Definition) -> Rows:
     shape = outbox_shape.read(conn, definition.outbox)
     rows = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
     count, numbers = 0, PositionSet()
@@ -95,12 +97,12 @@ def _session(conn: Connection, definition: Definition) -> Rows:
     return rows.if_renumbered(share_positions=count > len(numbers))
 
 
-def _ranked(session: Rows, rows: Sequence[OutboxRow]) -> list[tuple[OutboxRow, Rank | None]]:
+def _read_ranks(session: Rows, rows: Sequence[OutboxRow]) -> list[tuple[OutboxRow, Rank | None]]:
     ranks = session.ranks([str(row.id).encode() for row in rows])
     return [(row, ranks.get(index)) for index, row in enumerate(rows)]
 
 
-def _newest(
+def _read_newest_ranks(
     kafka: Topics, form: RecordForm, name: str, keys: Collection[bytes], ranks: Ranks
 ) -> dict[bytes, Rank]:
     """Return for each key with a record the highest rank that the row of its last record can have had."""

@@ -26,7 +26,7 @@ from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint, Ma
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import APPLICATION, Reconciler
 from outbox_pipeline.reconciliation.records import OnRecords, RecordIds, Topics
-from outbox_pipeline.reconciliation.rounds import Round, Routing, attempts_until, kafka_lender
+from outbox_pipeline.reconciliation.rounds import Round, Routing, kafka_lender, poll_until
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.status import (
     UNRESOLVED,
@@ -125,10 +125,10 @@ def compare(
     """
     whole = definition.whole
     with Reconciler(whole, store=False) as reconciler:
-        stored = reconciler.stored_checkpoint()
+        stored = reconciler.load_checkpoint()
         if stored and stored.former_topics:  # only a step finds the last rows that were sent there
             reconciler.step()
-            stored = reconciler.stored_checkpoint()
+            stored = reconciler.load_checkpoint()
     with postgres.as_admin(whole, APPLICATION) as conn:
         try:
             shape = open_session(conn, whole, 0)
@@ -237,13 +237,13 @@ class ComparisonRun:
         )
         checkpoint.relayed = not final and round_.is_relayed()
         deadline = inf
-        for attempt, _ in enumerate(attempts_until(inf, send_heartbeat, lambda: not checkpoint.relayed)):
+        for attempt, _ in enumerate(poll_until(inf, send_heartbeat, lambda: not checkpoint.relayed)):
             rows.refresh()
             rows.state = replace(rows.state, sequence=sequence)
             shards = self._definition.postgres.shards
             confirmed = [MAX_BIGINT] * shards if final else round_.confirmed(lock_holder)
             mark = Mark(
-                rows.state.at, confirmed, round_.ends(), checkpoint.position, writers=[], lsn=self._lsn
+                rows.state.at, confirmed, round_.read_ends(), checkpoint.position, writers=[], lsn=self._lsn
             )
             checkpoint.marks = [mark]
             self._take_round(round_, mark, first=attempt == 0)
@@ -257,7 +257,7 @@ class ComparisonRun:
                 self._judge_passed(round_, mark)
                 break
         checkpoint.advance_compared_until()
-        return self._result()
+        return self._conclude()
 
     def _judge_passed(self, round_: Round, mark: Mark) -> None:
         """Judge the rows that the stored checkpoint has decided, even if the slot is behind them now."""
@@ -418,7 +418,7 @@ class ComparisonRun:
             groups.append((name, ReasonCode.REMOVED_AFTER_DELIVERY, removed))
         return groups
 
-    def _result(self) -> Comparison:
+    def _conclude(self) -> Comparison:
         checkpoint, rows = self._checkpoint, self._rows
         duplicated = max(0, self._matched - checkpoint.delivered)
         once_delivered = self._once_delivered()

@@ -25,7 +25,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation import doubt, kept_rows, stored_form
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, OutcomeGroup
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.rounds import Round, Routing, attempts_until, kafka_lender
+from outbox_pipeline.reconciliation.rounds import Round, Routing, kafka_lender, poll_until
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
 from outbox_pipeline.reconciliation.status import PUBLISHER, OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
@@ -144,7 +144,7 @@ def with_limits(
     return replace(status, remedy=status.remedy or opt_in)
 
 
-def stored_missing(conn: Connection, definition: Definition) -> int:
+def count_stored_missing(conn: Connection, definition: Definition) -> int:
     """Return how many events the stored checkpoint calls missing; 0 if it cannot be read or trusted."""
     table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
     name = sql.Identifier(table.schema, table.name)
@@ -213,7 +213,7 @@ class Reconciler:
         def awaits_slot() -> bool:
             return self._checkpoint.waiting_for == PUBLISHER and not self._checkpoint.relayed
 
-        with self._loaded() as rows:
+        with self._connect_and_load() as rows:
             if self._blocker:
                 if self._checkpoint.started_over:  # store it now: its cause may not show after the blocker
                     self._save(rows)
@@ -222,7 +222,7 @@ class Reconciler:
             began = rows.state.at
             checkpoint = self._checkpoint
             routing = self._database.routing
-            for _ in attempts_until(deadline, send_heartbeat, awaits_slot):
+            for _ in poll_until(deadline, send_heartbeat, awaits_slot):
                 with self._borrow_kafka() as kafka:
                     Round(self._definition, routing, checkpoint, rows, kafka, deadline).run(self._lock_holder)
                 if (checkpoint.compared_until or 0) >= began:
@@ -237,12 +237,12 @@ class Reconciler:
 
     def status(self) -> ReconciliationStatus:
         """Return the result of the last step, whoever took it. Does not contact Kafka."""
-        with self._loaded() as rows:
+        with self._connect_and_load() as rows:
             return self._status(rows)
 
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
         """Yield the existing rows with these outcomes (not DELIVERED) in batches, by position."""
-        with self._loaded() as rows:
+        with self._connect_and_load() as rows:
             positions = self._checkpoint.positions(*outcomes)
             if Outcome.IN_FLIGHT in outcomes:
                 positions |= self._checkpoint.in_flight
@@ -250,16 +250,16 @@ class Reconciler:
 
     def outcome_of(self, position: int) -> Outcome:
         """Return the outcome of the existing row at `position`, as of the last step."""
-        with self._loaded():
+        with self._connect_and_load():
             return Outcome.UNKNOWN if self._blocker else self._checkpoint.outcome_of(position)
 
     def apply_comparison(self, compared: Checkpoint, found: PositionSet) -> bool:
         """Store the result of a comparison in the checkpoint. Returns whether that is possible."""
-        stored = self.stored_checkpoint()
+        stored = self.load_checkpoint()
         if stored and self._store and stored.needs_step_before(compared, found):
             self.step()
         while True:  # again if another process has stored a checkpoint first
-            with self._loaded() as rows:
+            with self._connect_and_load() as rows:
                 if self._blocker or not self._stores(rows.state):
                     return False
                 self._checkpoint.apply_comparison(compared, found, rows.state.at)
@@ -269,7 +269,7 @@ class Reconciler:
     def note_pruned(self, verified: PositionSet) -> None:
         """Store that a comparison had `verified` these positions, whose rows may be gone now."""
         while True:  # again if another process has stored a checkpoint first
-            with self._loaded() as rows:
+            with self._connect_and_load() as rows:
                 self._checkpoint.note_found(verified)
                 if self._blocker or self._save(rows):
                     return
@@ -277,7 +277,7 @@ class Reconciler:
     def note_published(self, positions: PositionSet) -> None:
         """End the alarm for the missing rows among these, whose records Kafka has just acknowledged."""
         while True:  # again if another process has stored a checkpoint first
-            with self._loaded() as rows:
+            with self._connect_and_load() as rows:
                 if self._blocker:
                     return
                 self._checkpoint.note_found(positions & self._checkpoint.positions(Outcome.MISSING))
@@ -286,18 +286,18 @@ class Reconciler:
 
     def losses(self, *outcomes: Outcome) -> list[OutcomeGroup]:
         """Return the events that have these outcomes now."""
-        with self._loaded():
+        with self._connect_and_load():
             return self._checkpoint.losses(*outcomes)
 
     def losses_in(self, part: ScopePart) -> list[OutcomeGroup]:
         """Return the events that a part of a scope names; none if they are no longer as they were shown."""
-        with self._loaded():
+        with self._connect_and_load():
             losses = self._checkpoint.losses(Outcome(part.kind), up_to=part.number)
             return losses if self._checkpoint.scope_of(part.kind, losses) == part else []
 
     def count_without_row(self, losses: Sequence[OutcomeGroup]) -> int:
         """Count those of these events that have no row, and that `compare` therefore misses."""
-        with self._loaded() as rows:
+        with self._connect_and_load() as rows:
             positions = PositionSet.union(group.positions for group in losses)
             gone = PositionSet() if self._blocker else positions - rows.existing(positions)
             return len(gone) + sum(group.unlisted for group in losses)
@@ -305,7 +305,7 @@ class Reconciler:
     def write_off(self, reason: str, losses: Sequence[OutcomeGroup]) -> None:
         """End the alarm for these events. Raises Refused if that cannot be stored."""
         while True:  # again if another process has stored a checkpoint first
-            with self._loaded() as rows:
+            with self._connect_and_load() as rows:
                 changed = deepcopy(self._checkpoint)
                 changed.write_off(losses, f"{reason} ({rows.state.role})", rows.state.at)
                 if changed == self._checkpoint:
@@ -324,16 +324,16 @@ class Reconciler:
                     "session that keeps it locked",
                 )
 
-    def stored_checkpoint(self) -> Checkpoint | None:
+    def load_checkpoint(self) -> Checkpoint | None:
         """Return the checkpoint, or None if it says nothing about the present rows."""
-        with self._loaded():
+        with self._connect_and_load():
             return None if self._blocker else self._checkpoint
 
     @contextmanager
-    def _loaded(self) -> Iterator[Rows]:
+    def _connect_and_load(self) -> Iterator[Rows]:
         """Connect, read the stored checkpoint, and check that it still applies to this server and table."""
         try:
-            rows = self._connected()
+            rows = self._connect()
             state = rows.state
             self._blocker = blocker_of(state, self._definition, rows.shape)
             self._load(rows)
@@ -359,7 +359,7 @@ class Reconciler:
         remedy = "move the sequence past these rows; if a topic is compacted, recover missing events first"
         return Blocker(why, remedy, (psql(statement),))
 
-    def _connected(self) -> Rows:
+    def _connect(self) -> Rows:
         definition = self._definition
         if self._database:
             conn, shape = self._database.conn, self._database.shape

@@ -220,7 +220,7 @@ class KafkaClients(Topics):
 
         It ends early at records that retention has just removed, and at a transaction that stays open.
         """
-        consumer = self._consumer = self._consumer or self._new_consumer()
+        consumer = self._consumer = self._consumer or self._open_consumer()
         consumer.assign([TopicPartition(*partition, offsets.start) for partition, offsets in ranges.items()])
         reading = _Reading(
             consumer, {partition: offsets.stop for partition, offsets in ranges.items()}, form, messages
@@ -260,7 +260,7 @@ class KafkaClients(Topics):
             elif not error.retriable() and error.code() not in _HARMLESS:
                 raise unreachable(self.servers, [error])
 
-    def _new_consumer(self) -> Consumer:
+    def _open_consumer(self) -> Consumer:
         settings = {
             **TO_THE_END,
             "auto.offset.reset": "error",

@@ -117,11 +117,11 @@ def kafka_lender(definition: Definition) -> Callable[[], AbstractContextManager[
     """
     if not definition.has_kafka:
         return lambda: nullcontext(Topics())
-    return partial(_borrowed, POOLS.of(definition.kafka), definition.kafka)
+    return partial(_borrow_clients, POOLS.of(definition.kafka), definition.kafka)
 
 
 @contextmanager
-def _borrowed(pool: ClientPool[KafkaClients], settings: Kafka) -> Iterator[KafkaClients]:
+def _borrow_clients(pool: ClientPool[KafkaClients], settings: Kafka) -> Iterator[KafkaClients]:
     with pool.borrowed(partial(KafkaClients, settings)) as kafka:
         try:
             yield kafka
@@ -129,7 +129,7 @@ def _borrowed(pool: ClientPool[KafkaClients], settings: Kafka) -> Iterator[Kafka
             raise Unreachable(error.args[0].str(), where=kafka.servers, remedy="run it again") from error
 
 
-def attempts_until(
+def poll_until(
     deadline: float, send_heartbeat: Callable[[], object] | None, wanted: Callable[[], bool]
 ) -> Iterator[None]:
     """Yield at once, and then after each short pause until `deadline`. Sends heartbeats if `wanted`."""
@@ -180,7 +180,7 @@ class Round:
         mark = Mark(  # the order of these readings matters
             at=state.at,
             confirmed=self.confirmed(lock_holder),
-            ends=self.ends(),
+            ends=self.read_ends(),
             position=rows.last_position(),
             writers=rows.writers(),
         )
@@ -211,7 +211,7 @@ class Round:
             return []
         return confirmed(own_slots(state, self.definition), self.definition.postgres.shards)
 
-    def ends(self) -> dict[str, list[int]]:
+    def read_ends(self) -> dict[str, list[int]]:
         """Read where the partitions end, and notice those that have lost records."""
         checkpoint = self.checkpoint
         for name in self.routing.declared:
@@ -498,7 +498,7 @@ class Round:
         ]
         for group in missing:
             if group.topic in self._lowest_found:
-                self._without_compacted(
+                self._decide_compacted(
                     group.topic, group.positions, self._lowest_found[group.topic], first_time=False
                 )
 
@@ -509,7 +509,7 @@ class Round:
         """Give an outcome to a topic's rows that are due, trying each harmless explanation first."""
         due -= self.note_written_off(name, due)
         if due:
-            due = self._without_compacted(name, due, due.first, first_time=True)
+            due = self._decide_compacted(name, due, due.first, first_time=True)
         partitions = self.checkpoint.topics[name].partitions
         old = due.up_to(max((partition.expired_position for partition in partitions), default=0))
         expired = expiry.possibly_expired(partitions, self.rows.keys_and_times(old, keyed=self.routing.keyed))
@@ -553,7 +553,7 @@ class Round:
                 due[group.topic] |= group_due
         return due, gone
 
-    def _without_compacted(
+    def _decide_compacted(
         self, name: str, numbers: PositionSet, after: int, *, first_time: bool
     ) -> PositionSet:
         """Decide those of these rows whose records compaction may have removed, and return the others."""

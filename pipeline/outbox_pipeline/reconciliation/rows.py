@@ -197,7 +197,7 @@ class Rows:
         return "relay" in self.state.present
 
     def last_position(self) -> int:
-        return int(self._one("reconcile_read_sequence", {"sequence": self.state.sequence})[0])
+        return int(self._fetch_one("reconcile_read_sequence", {"sequence": self.state.sequence})[0])
 
     def writers(self) -> list[str]:
         """Read the transactions that may have rows which are not visible yet."""
@@ -206,12 +206,12 @@ class Rows:
 
     def log_end(self) -> int:
         """Read a WAL position after the commit of every visible row."""
-        return int(self._one("reconcile_read_log_end", {})[0])
+        return int(self._fetch_one("reconcile_read_log_end", {})[0])
 
     def unchanged_in(self, conn: Connection) -> Rows:
         """Return, for another session, the rows that have stayed at their numbers since this snapshot."""
         values = {"leaves": list(self.state.leaves)}
-        following, open_ones, files = map(sql.Literal, self._one("reconcile_read_snapshot", values))
+        following, open_ones, files = map(sql.Literal, self._fetch_one("reconcile_read_snapshot", values))
         unchanged = statements.compose(
             "reconcile_unchanged", following=following, open=open_ones, files=files
         )
@@ -225,13 +225,13 @@ class Rows:
         )
 
     def first_after(self, number: int) -> int | None:
-        next_number: int | None = self._one("reconcile_read_next", {"after": number})[0]
+        next_number: int | None = self._fetch_one("reconcile_read_next", {"after": number})[0]
         return next_number
 
     def fingerprint(self, number: int) -> str | None:
         """Read a digest of what identifies a row, or None if it does not exist."""
         values = {"number": number, "only_id": self.shape.id_kind is IdKind.UUID}
-        digest: str | None = self._one("reconcile_read_fingerprint", values)[0]
+        digest: str | None = self._fetch_one("reconcile_read_fingerprint", values)[0]
         return digest
 
     def last_number(self) -> int:
@@ -247,7 +247,7 @@ class Rows:
         if "dead_letter" not in self.state.readable or self.state.sequence is None:
             return PositionSet()
         table = self.names.qualified(self.names.dead_letter)
-        return PositionSet.of(self._one("reconcile_read_dead_letters", {}, dead_letter=table)[0] or ())
+        return PositionSet.of(self._fetch_one("reconcile_read_dead_letters", {}, dead_letter=table)[0] or ())
 
     def groups(
         self,
@@ -355,11 +355,11 @@ class Rows:
             "last": span[1],
         }
         if self.state.ids_indexed:
-            columns = self._one("reconcile_match", values, fence=sql.SQL("OFFSET 0"))
+            columns = self._fetch_one("reconcile_match", values, fence=sql.SQL("OFFSET 0"))
         else:
             with self.conn.transaction():
                 self.conn.execute(statements.get("reconcile_set_hash_join"))
-                columns = self._one("reconcile_match", values, fence=sql.SQL(""))
+                columns = self._fetch_one("reconcile_match", values, fence=sql.SQL(""))
         return Matches(*(column or [] for column in columns))
 
     def id_array(self, ids: Sequence[bytes]) -> str | list[str]:
@@ -393,11 +393,13 @@ class Rows:
             "later_last": later[1],
             "tombstones_ms": tombstones_ms if "payload" in self.shape.columns else None,
         }
-        superseded, deleted = self._one("reconcile_read_compacted", values)
+        superseded, deleted = self._fetch_one("reconcile_read_compacted", values)
         return PositionSet.of(superseded or ()), PositionSet.of(deleted or ())
 
     def numbers_of(self, ids: Sequence[object]) -> PositionSet:
-        return PositionSet.of(self._one("reconcile_read_numbers", {"ids": list(map(str, ids))})[0] or ())
+        return PositionSet.of(
+            self._fetch_one("reconcile_read_numbers", {"ids": list(map(str, ids))})[0] or ()
+        )
 
     def listed(self, numbers: PositionSet) -> Iterator[list[OutboxRow]]:
         """Yield the rows that still exist, in batches and in the order in which they were written."""
@@ -429,7 +431,7 @@ class Rows:
         id_type = sql.SQL(self.shape.id_kind.value)
         return statements.compose(name, rows=self._rows, id_type=id_type, **placeholders)
 
-    def _one(
+    def _fetch_one(
         self, name: LiteralString, values: Mapping[str, Any], **placeholders: sql.Composable
     ) -> tuple[Any, ...]:
         # A generic plan would not know how few rows the range holds.

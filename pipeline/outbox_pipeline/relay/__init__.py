@@ -23,7 +23,7 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Unreachable
 from outbox_pipeline.relay import admission
-from outbox_pipeline.relay.health import MonitoredRelay, RelayCounters, serving_relay
+from outbox_pipeline.relay.health import MonitoredRelay, RelayCounters, serve_health
 from outbox_pipeline.relay.settings import Mode, OnPoison, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
@@ -74,5 +74,5 @@ def run(
         )
     worker = RelayWorker(definition, stripes, settings, on_progress=on_progress, waiter=waiter, stop=stop)
     shown = MonitoredRelay(definition.pipeline, 1, lambda: (worker.report,))
-    with serving_relay(shown, listen, on_progress):
+    with serve_health(shown, listen, on_progress):
         return worker.run()

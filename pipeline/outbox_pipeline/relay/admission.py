@@ -83,7 +83,9 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
     identity.refuse_other_database(conn, definition, None)
     publisher.refuse_relay_while_connected(conn, definition)
     destination.admit(stripes, transactions=settings.transactions)
-    published = destination.last_published(stripes, START_TIMEOUT_SECONDS, transactions=settings.transactions)
+    published = destination.read_last_published(
+        stripes, START_TIMEOUT_SECONDS, transactions=settings.transactions
+    )
     admit(conn, definition, names, published)
     return stripes
 
@@ -101,7 +103,7 @@ def open_session(
     Other failures raise Unreachable or psycopg.Error.
     """
     destination, names = destination_of(definition), relay_names(definition)
-    published = destination.last_published(stripes, SESSION_TIMEOUT_SECONDS, transactions=transactions)
+    published = destination.read_last_published(stripes, SESSION_TIMEOUT_SECONDS, transactions=transactions)
     session = RelaySession.open(definition, stripes)
     try:
         while not session.try_enter():
@@ -115,7 +117,7 @@ def open_session(
         publisher.check_still_relay(session.conn, definition)
         tables.refuse_referenced(session.conn, definition.outbox.table)  # it may have been added since
         _refuse_other_destination(session.conn, definition, names)
-        if stripes_ahead(session.conn, names, published):
+        if find_stripes_ahead(session.conn, names, published):
             # `admit` reads all topics, which takes longer than a worker's session may be idle.
             with postgres.as_admin(definition, "outboxctl relay") as conn:
                 admit(conn, definition, names, published)
@@ -155,7 +157,7 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
 
     Raises Refused if rows could be published twice, and Unreachable if a server does not respond.
     """
-    found = stripes_ahead(conn, names, published)
+    found = find_stripes_ahead(conn, names, published)
     if found:
         refuse_relay_elsewhere(conn, definition)
     admit_relay(conn, definition, restored=bool(found))
@@ -179,12 +181,12 @@ def refuse_relay_elsewhere(conn: Connection, definition: Definition) -> None:
     first: dict[int, int] | None = None
     for _ in backoff.attempts(OTHER_RELAY_SECONDS, 1.0):
         try:
-            published = destination_of(definition).last_published(
+            published = destination_of(definition).read_last_published(
                 settings[1], SESSION_TIMEOUT_SECONDS, transactions=True
             )
         except OutboxError:
             return  # a relay without transactions stores no numbers
-        ahead = stripes_ahead(conn, names, published)
+        ahead = find_stripes_ahead(conn, names, published)
         if not ahead:
             return
         first = first or ahead
@@ -192,7 +194,7 @@ def refuse_relay_elsewhere(conn: Connection, definition: Definition) -> None:
             raise identity.refusal(conn, definition, "its relay is publishing from another database")
 
 
-def stripes_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:
+def find_stripes_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:
     """Find the entries of `published`, Kafka's last batch numbers by stripe, that are ahead of PostgreSQL.
 
     The caller reads Kafka first, and this function reads PostgreSQL afterwards. The order matters: if

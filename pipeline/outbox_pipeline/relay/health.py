@@ -136,7 +136,7 @@ class MonitoredRelay:
 
 
 @contextmanager
-def serving_relay(
+def serve_health(
     shown: MonitoredRelay, listen: tuple[str, int] | None, on_progress: OnProgress
 ) -> Iterator[None]:
     """Serve /health and /metrics on `listen` until the context exits, and print the URL."""

@@ -91,7 +91,7 @@ class RelayWorker:
         Waits while the database or a broker is unavailable. Raises OutboxError on a permanent failure.
         """
         destination = destination_of(self._definition)
-        with destination.producers(
+        with destination.open_producers(
             self._on_progress, transactions=self._settings.transactions
         ) as self._new_producer:
             return self._run()
@@ -212,7 +212,7 @@ class RelayWorker:
         for stripe in todo.release:
             self._mine[stripe].to_release = True
         for stripe in todo.take:
-            if session.try_stripe(stripe):
+            if session.try_lock_stripe(stripe):
                 self.counters.taken += 1
                 self._take_over(session, stripe)
 
@@ -224,9 +224,9 @@ class RelayWorker:
         This worker's database session must already hold the lock on the stripe.
         """
         producer = self._new_producer(stripe, session.row_format)
-        self._mine[stripe] = StripePublisher(stripe, producer, self._in_thread(producer.take_over))
+        self._mine[stripe] = StripePublisher(stripe, producer, self._run_in_thread(producer.take_over))
 
-    def _in_thread(self, function: Callable[..., int | None], *args: Any) -> Future[int | None]:
+    def _run_in_thread(self, function: Callable[..., int | None], *args: Any) -> Future[int | None]:
         """Run a blocking broker call in a background thread, and return a future for its result.
 
         The thread is a daemon, so a hung call cannot prevent the process from exiting.
@@ -264,11 +264,11 @@ class RelayWorker:
             except Abandoned:
                 owned.phase = Phase.READY
             except RefusedBatch as error:
-                self._refused(session, owned, error)
+                self._handle_refusal(session, owned, error)
             except Unreachable as error:
                 self._wait_for_broker(owned, error)
             else:
-                self._succeeded(session, owned, answer)
+                self._handle_success(session, owned, answer)
 
     def _wait_for_broker(self, owned: StripePublisher, error: Unreachable) -> None:
         if owned.phase is Phase.TAKING or isinstance(error, AccessDenied):
@@ -278,14 +278,14 @@ class RelayWorker:
             owned.attempts = error.attempts_to_count(owned.attempts)
         owned.pause(time.monotonic())
 
-    def _succeeded(self, session: RelaySession, owned: StripePublisher, answer: int | None) -> None:
+    def _handle_success(self, session: RelaySession, owned: StripePublisher, answer: int | None) -> None:
         if owned.phase is Phase.TAKING:
             # If the query below succeeds, this session still held the stripe's lock after init_transactions.
             # From then on, only a later owner can fence this producer.
             owned.phase = Phase.READY
-            owned.progress = resume(session.noted(owned.stripe), answer)
+            owned.progress = resume(session.read_noted_number(owned.stripe), answer)
             if owned.progress.unsent is not None:
-                owned.rows = session.noted_rows(owned.stripe)
+                owned.rows = session.read_noted_rows(owned.stripe)
                 self.counters.sent_again += len(owned.rows)
                 self._check_and_send(session, owned)
             else:
@@ -294,9 +294,9 @@ class RelayWorker:
         self.counters.published += len(owned.rows)
         self.counters.batches += 1
         owned.search = owned.search.sent(len(owned.rows))
-        self._finished(owned)
+        self._finish_batch(owned)
 
-    def _finished(self, owned: StripePublisher) -> None:
+    def _finish_batch(self, owned: StripePublisher) -> None:
         last = owned.progress.last
         owned.progress = Progress(last=last, published=last)
         owned.rows, owned.attempts, owned.phase = [], 0, Phase.READY
@@ -315,7 +315,7 @@ class RelayWorker:
             new = self._mine[owned.stripe]
             new.search, new.attempts, new.resume_at = owned.search, owned.attempts, owned.resume_at
 
-    def _refused(self, session: RelaySession, owned: StripePublisher, error: RefusedBatch) -> None:
+    def _handle_refusal(self, session: RelaySession, owned: StripePublisher, error: RefusedBatch) -> None:
         self.counters.refused += 1
         decision = refusals.decide(owned.rows, owned.search, error, self._settings.on_poison)
         n = owned.progress.last
@@ -345,10 +345,10 @@ class RelayWorker:
 
     def _send(self, owned: StripePublisher) -> None:
         if not owned.rows:
-            self._finished(owned)
+            self._finish_batch(owned)
             return
         owned.phase = Phase.SENDING
-        owned.future = self._in_thread(owned.producer.send, owned.rows, owned.progress.last)
+        owned.future = self._run_in_thread(owned.producer.send, owned.rows, owned.progress.last)
 
     def _find_stripes_with_rows(self, session: RelaySession) -> None:
         ready = [c.stripe for c in self._mine.values() if c.phase is Phase.READY and not c.may_have_rows]
@@ -391,7 +391,7 @@ class RelayWorker:
     def _read(self, session: RelaySession, owned: StripePublisher) -> None:
         progress = owned.progress
         n = progress.last + 1
-        rows = session.next_rows(
+        rows = session.take_next_rows(
             owned.stripe,
             n,
             owned.search.limit(self._settings.batch),
@@ -409,7 +409,7 @@ class RelayWorker:
     def _check_and_send(self, session: RelaySession, owned: StripePublisher) -> None:
         broken = refusals.broken(owned.rows, session.row_format.why_undeliverable)
         if broken:
-            self._refused(session, owned, broken)
+            self._handle_refusal(session, owned, broken)
         elif owned.rows and time.monotonic() < owned.resume_at:
             owned.phase = Phase.PAUSING  # the previous producer's backoff has not ended
         else:

@@ -27,7 +27,7 @@ from outbox_pipeline.relay.health import (
     MonitoredRelay,
     RelayCounters,
     WorkerReport,
-    serving_relay,
+    serve_health,
 )
 from outbox_pipeline.relay.settings import RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
@@ -73,7 +73,7 @@ def supervise(
         longest_pause=LONGEST_PAUSE_SECONDS,
     )
     shown = MonitoredRelay(definition.pipeline, settings.workers, processes.current, lambda: processes.total)
-    with serving_relay(shown, listen, on_progress):
+    with serve_health(shown, listen, on_progress):
         supervisor.run(stop.is_set, waiter)
     if processes.failure:
         raise processes.failure

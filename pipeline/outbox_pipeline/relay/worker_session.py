@@ -108,7 +108,7 @@ class RelaySession:
         workers, held, mine, slot = next(iter(self.conn.execute(statements.get("relay_read_workers"), asked)))
         return WorkersSeen(workers, frozenset(held), frozenset(mine), slot)
 
-    def try_stripe(self, stripe: int) -> bool:
+    def try_lock_stripe(self, stripe: int) -> bool:
         self._starts.forget(stripe)
         return self._lock("relay_try_stripe_lock", stripe=stripe)
 
@@ -161,16 +161,16 @@ class RelaySession:
             found for (found,) in self.conn.execute(self._statement("relay_read_waiting_stripes"), values)
         )
 
-    def noted(self, stripe: int) -> int | None:
+    def read_noted_number(self, stripe: int) -> int | None:
         """Return the stripe's last batch number in PostgreSQL, or None if there has been no batch."""
         row = self.conn.execute(self._statement("relay_read_batch"), {"stripe": stripe}).fetchone()
         return int(row[0]) if row else None
 
-    def noted_rows(self, stripe: int) -> list[Row]:
+    def read_noted_rows(self, stripe: int) -> list[Row]:
         with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
             return cursor.execute(self._statement("relay_read_batch_rows"), {"stripe": stripe}).fetchall()
 
-    def next_rows(
+    def take_next_rows(
         self,
         stripe: int,
         n: int,

@@ -123,15 +123,15 @@ def test_a_key_that_is_written_during_a_recovery_is_not_taken_back(
     connected: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, other = skip(connected, "k0", "other", aggregate_type="price")
-    not_overtaken = missing_rows.not_overtaken
+    prevent_overtaking = missing_rows.prevent_overtaking
 
     def write_first(*arguments: Any, **options: Any) -> Any:
         connected.write(1, aggregate_type="price")
         newest = list(connected.written)[-1]
         until(lambda: newest in {arrival(one).header("id") for one in connected.read()}, "the newer record")
-        return not_overtaken(*arguments, **options)
+        return prevent_overtaking(*arguments, **options)
 
-    monkeypatch.setattr(missing_rows, "not_overtaken", write_first)
+    monkeypatch.setattr(missing_rows, "prevent_overtaking", write_first)
     done = run(connected, "recover", *LONG_WAIT)
     assert (done["published"], done["audit"]["superseded"]) == (1, 1)
     on_kafka = {arrival(message).header("id") for message in connected.read()}

@@ -18,7 +18,7 @@ from outbox_pipeline.operations import audit, delivery, missing_rows, prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, stored_form
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.reconciler import stored_missing
+from outbox_pipeline.reconciliation.reconciler import count_stored_missing
 from outbox_pipeline.reconciliation.rows import open_session, read_state
 from outbox_pipeline.servers.state import scope
 from support.erasing import on_purpose
@@ -246,7 +246,7 @@ def test_a_locked_checkpoint_stops_no_audit(by_hand: HandPublished) -> None:
     by_hand.decided()
     with by_hand.relayed.connect() as conn, conn.transaction(), by_hand.relayed.site.admin() as own:
         conn.execute("LOCK TABLE outbox_checkpoint")
-        assert stored_missing(own, by_hand.definition) == 0
+        assert count_stored_missing(own, by_hand.definition) == 0
         assert audited(by_hand).missing_ids == lost
 
 

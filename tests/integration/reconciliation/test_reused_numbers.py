@@ -214,4 +214,4 @@ def test_after_a_restart_an_older_row_supersedes_no_newer_one(relayed: Relayed, 
         found = missing_rows.find(Pipeline(conn, by_hand.definition))
         rows = [row for row in found if row.topic == by_hand.topic("state")]
         assert [str(row.id) for row in rows] == [newest, earlier]
-        assert compaction.possibly_superseded(conn, by_hand.definition, rows) == rows[1:]
+        assert compaction.find_possibly_superseded(conn, by_hand.definition, rows) == rows[1:]

@@ -40,4 +40,4 @@ def test_the_last_number_is_found_behind_aborted_batches_and_foreign_records(
     producer.commit_transaction(PATIENCE_SECONDS)
     write({1: [b"10"] * many, 3: [b"1"] * many})
     producer.abort_transaction(PATIENCE_SECONDS)
-    assert progress.last_published(definition, 5, PATIENCE_SECONDS) == {0: 7, 1: 8, 2: 9}
+    assert progress.read_last_published(definition, 5, PATIENCE_SECONDS) == {0: 7, 1: 8, 2: 9}

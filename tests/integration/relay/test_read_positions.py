@@ -40,8 +40,8 @@ class Reader:
         self.published: dict[int, int | None] = {}
         self.last: dict[int, int] = {}
         for stripe in range(STRIPES):
-            assert self.session.try_stripe(stripe)
-            self.last[stripe] = self.session.noted(stripe) or 0
+            assert self.session.try_lock_stripe(stripe)
+            self.last[stripe] = self.session.read_noted_number(stripe) or 0
 
     def read(self, limit: int = 1000) -> list[Row]:
         """Clear away the last batches and read the next."""
@@ -49,7 +49,7 @@ class Reader:
         self.session.notified()
         for stripe in range(STRIPES):
             n = self.last[stripe] + 1
-            rows = self.session.next_rows(
+            rows = self.session.take_next_rows(
                 stripe, n, limit, published=self.published.get(stripe), unwritable=(), mode=Mode.DELETE
             )
             self.published[stripe] = n if rows else None
@@ -163,7 +163,9 @@ def test_a_retried_row_is_in_the_very_next_read(relayed: Relayed, reader: Reader
     read = [
         row.id
         for stripe in range(STRIPES)
-        for row in reader.session.next_rows(stripe, 99, 100, published=None, unwritable=(), mode=Mode.DELETE)
+        for row in reader.session.take_next_rows(
+            stripe, 99, 100, published=None, unwritable=(), mode=Mode.DELETE
+        )
     ]
     assert (read[0], len(read) > 1) == (first.id, blocking)
 

@@ -52,7 +52,7 @@ def another_owner(relayed: Relayed) -> Iterator[RelaySession]:
     with closing(RelaySession.open(relayed.definition, 4)) as other:
         other.conn.execute("SET idle_session_timeout = 0")
         assert other.try_enter()
-        assert other.try_stripe(0)
+        assert other.try_lock_stripe(0)
         yield other
 
 
@@ -92,7 +92,7 @@ def test_it_waits_for_the_stripe_of_another_relay_and_reports_its_dead_letter(
     with another_owner(relayed) as other:
         process = relayed.start("--until-empty", log=log)
         until(lambda: "waiting for other workers" in log.read_text(), "it says why it waits")
-        (row,) = other.next_rows(0, 1, 1, published=None, unwritable=(), mode=Mode.DELETE)
+        (row,) = other.take_next_rows(0, 1, 1, published=None, unwritable=(), mode=Mode.DELETE)
         other.add_dead_letter(row, "too large", attempts=1, blocks=False)
     assert process.wait(PATIENCE_SECONDS) == ExitCode.WARNING
     assert "rows that became dead letters: 1" in log.read_text()

@@ -36,8 +36,8 @@ def test_missing_events_are_remembered_without_a_comparison(relayed: Relayed) ->
     nowhere = replace(by_hand.definition.kafka, client={"bootstrap.servers": f"127.0.0.1:{free_port()}"})
     with closing(ReconciliationSource(replace(by_hand.definition, destination=nowhere))) as source:
         source.begin()
-        assert until(lambda: source.result(0.1).missing_ids, "the stored result") == tuple(lost)
-        blind = source.result(PATIENCE_SECONDS)
+        assert until(lambda: source.await_result(0.1).missing_ids, "the stored result") == tuple(lost)
+        blind = source.await_result(PATIENCE_SECONDS)
     assert (blind.missing, blind.waiting_for.startswith("a server")) == (3, True)
 
 
@@ -51,7 +51,7 @@ def test_a_role_that_may_only_read_compares_and_writes_nothing(relayed: Relayed)
         ReconciliationSource(replace(by_hand.definition, postgres=replace(postgres, admin=admin)))
     ) as source:
         source.settle(PATIENCE_SECONDS, send_heartbeats=True)
-        status = source.result(PATIENCE_SECONDS)
+        status = source.await_result(PATIENCE_SECONDS)
     assert (status.delivered, status.in_flight, status.stored) == (5, 0, False)
     assert by_hand.run("SELECT * FROM outbox_checkpoint") == []
 
@@ -65,7 +65,7 @@ def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed
         """Look as a new process does."""
         with Sampler.of(definition, only_postgres=True) as sampler:
             sample = replace(sampler.take(longest_seconds=PATIENCE_SECONDS), reconciliation=uncompared)
-        facts = GapMemory(definition).noted(facts_of(history_of([sample]), sample, Thresholds()))
+        facts = GapMemory(definition).record_gaps(facts_of(history_of([sample]), sample, Thresholds()))
         return {found.code: found.cause for found in findings_of(facts)}
 
     with relayed.connect() as conn:

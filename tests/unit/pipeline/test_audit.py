@@ -10,7 +10,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli import output
 from outbox_pipeline.cli.audit import audit_lines
 from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.operations.spool import temporary_spool
+from outbox_pipeline.operations.spool import open_spool
 from outbox_pipeline.servers.state.gap_table import Gap, described
 
 
@@ -21,7 +21,7 @@ def ids(*numbers: int) -> list[bytes]:
 def test_every_id_comes_back_and_equal_ids_meet_in_one_bucket() -> None:
     rng = random.Random(7)
     some = [rng.randbytes(16) for _ in range(60_000)]
-    with temporary_spool() as first, temporary_spool() as second:
+    with open_spool() as first, open_spool() as second:
         first.add(some)
         second.add(reversed(some))
         assert first.count == len(some)
@@ -48,7 +48,7 @@ def test_not_known_is_not_fine(report: AuditReport, code: ExitCode) -> None:
 
 def test_a_bucket_that_is_partly_on_disk_keeps_its_order() -> None:
     some = ids(*range(0, 256 * 9000, 256))
-    with temporary_spool() as spool:
+    with open_spool() as spool:
         for at in range(0, len(some), 1000):
             spool.add(some[at : at + 1000])
         assert next(spool.buckets()) == some

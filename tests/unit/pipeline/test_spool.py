@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.errors import Failed
-from outbox_pipeline.operations.spool import Spool, temporary_spool
+from outbox_pipeline.operations.spool import Spool, open_spool
 
 
 def test_no_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -16,7 +16,7 @@ def test_no_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> None:
         raise FileNotFoundError("No usable temporary directory found")
 
     monkeypatch.setattr(tempfile, "gettempdir", find_none)
-    with pytest.raises(Failed, match="set TMPDIR"), temporary_spool():
+    with pytest.raises(Failed, match="set TMPDIR"), open_spool():
         pass
 
 

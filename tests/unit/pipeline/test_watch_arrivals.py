@@ -94,7 +94,7 @@ def test_skipped_rows_stay_a_warning_until_they_are_written_off(
     afterwards: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    assessor = Assessor(Thresholds(), note_gaps=GapMemory(OF_TABLES, store=False).noted)
+    assessor = Assessor(Thresholds(), note_gaps=GapMemory(OF_TABLES, store=False).record_gaps)
     *_, skipping, later_on = (assessor.step(sample).verdict for sample in (*loss(), afterwards))
     assert (skipping.evidence["tables"], skipping.findings) == (["s.orders"], ())
     assert (later_on.key, later_on.severity) == ("events_unknown", Severity.WARNING)

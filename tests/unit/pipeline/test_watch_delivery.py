@@ -165,7 +165,7 @@ def test_a_fault_from_before_the_trigger_counted_is_remembered(
     kept_since: float | None, key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    watch = Assessor(Thresholds(), note_gaps=GapMemory(DEFINITION, store=False).noted)
+    watch = Assessor(Thresholds(), note_gaps=GapMemory(DEFINITION, store=False).record_gaps)
     broken = with_postgres(HEALTHY, publication=replace(PUBLICATION, covers_table=False))
     assert watch.step(with_reconciliation(broken, kept_since=kept_since)).verdict.key == "table_not_published"
 

@@ -91,7 +91,7 @@ def test_an_offset_beyond_the_wal_is_a_gap_although_rows_are_compared() -> None:
 
 def remembering(*samples: Sample, definition: Definition = DEFINITION) -> Verdict:
     """Assess the samples in a new process that may not write to the database."""
-    assessor = Assessor(Thresholds(), note_gaps=GapMemory(definition, store=False).noted)
+    assessor = Assessor(Thresholds(), note_gaps=GapMemory(definition, store=False).record_gaps)
     return [assessor.step(sample) for sample in samples][-1].verdict
 
 

@@ -81,8 +81,8 @@ class KafkaDestination(Destination):
             raise Failed(have, where=f"topic {name}", remedy="run outboxctl relay --init")
         _check_rights(self.definition, name)
 
-    def last_published(self, stripes: int, seconds: float, *, transactions: bool) -> dict[int, int]:
-        return progress.last_published(self.definition, stripes, seconds) if transactions else {}
+    def read_last_published(self, stripes: int, seconds: float, *, transactions: bool) -> dict[int, int]:
+        return progress.read_last_published(self.definition, stripes, seconds) if transactions else {}
 
     def count_published(self, conn: Connection) -> int:
         """Count the outbox rows that have reached Kafka, or that a compacted topic has superseded."""
@@ -92,7 +92,7 @@ class KafkaDestination(Destination):
             published = comparison.rows(Outcome.DELIVERED, Outcome.SUPERSEDED)
             return sum(1 for _ in in_outbox(conn, self.definition, published))
 
-    def producers(
+    def open_producers(
         self, on_progress: OnProgress, *, transactions: bool
     ) -> AbstractContextManager[NewProducer]:
         kind = StripeProducer if transactions else PlainProducer

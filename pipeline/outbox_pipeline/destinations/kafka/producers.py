@@ -273,7 +273,7 @@ class StripeProducer(protocol.Producer):
     def _abort(self) -> None:
         self._call(self._producer.abort_transaction)
 
-    def _aborted(self) -> bool:
+    def _try_abort(self) -> bool:
         """Abort the transaction of a rejected batch, and return whether the abort succeeded.
 
         The abort fails if the broker does not know the transaction.
@@ -297,7 +297,7 @@ class StripeProducer(protocol.Producer):
                     raise Fenced(reason.str()) from error
                 if reason.txn_requires_abort():
                     raise RefusedBatch(
-                        fault_of(reason.code()), reason.str(), spent=not self._aborted()
+                        fault_of(reason.code()), reason.str(), spent=not self._try_abort()
                     ) from error
                 if not reason.retriable() and reason.code() != KafkaError._TIMED_OUT:
                     raise Fenced(reason.str()) from error

@@ -113,7 +113,7 @@ def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int |
     """
     low, end = watermarks(consumer, part.topic, part.partition, CALL_SECONDS)
     for begin in search_starts(low, end):
-        number = _last_between(consumer, part, begin, end, abandoned)
+        number = _read_last_between(consumer, part, begin, end, abandoned)
         if number is not None:
             return number
     return None
@@ -133,7 +133,7 @@ def parse_number(value: Any) -> int | None:
     return int(value) if value and value.isdigit() and len(value) < 20 else None
 
 
-def _last_between(
+def _read_last_between(
     consumer: Consumer, part: TopicPartition, begin: int, end: int, abandoned: Event
 ) -> int | None:
     consumer.assign([TopicPartition(part.topic, part.partition, begin)])
@@ -155,7 +155,7 @@ def _last_between(
     raise Abandoned("the worker has stopped waiting")
 
 
-def last_published(definition: Definition, stripes: int, timeout_seconds: float) -> dict[int, int]:
+def read_last_published(definition: Definition, stripes: int, timeout_seconds: float) -> dict[int, int]:
     """Return {stripe: number of its last committed batch}, read from the relay's progress topic in Kafka.
 
     A stripe without a committed batch is left out. Raises Unreachable.
@@ -175,7 +175,7 @@ def last_published(definition: Definition, stripes: int, timeout_seconds: float)
             if stripe not in found and (begin := next(starts, None)) is not None
         ]:
             consumer.assign(tails)
-            found |= _last_numbers(consumer, len(tails), servers, timeout_seconds)
+            found |= _read_last_numbers(consumer, len(tails), servers, timeout_seconds)
         return found
     except KafkaException as error:
         raise unreachable(servers, [error.args[0]]) from error
@@ -183,7 +183,7 @@ def last_published(definition: Definition, stripes: int, timeout_seconds: float)
         consumer.close()
 
 
-def _last_numbers(
+def _read_last_numbers(
     consumer: Consumer, partitions: int, servers: str, timeout_seconds: float
 ) -> dict[int, int]:
     found: dict[int, int] = {}

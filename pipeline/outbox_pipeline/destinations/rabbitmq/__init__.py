@@ -70,7 +70,7 @@ class RabbitMQDestination(Destination):
         client.require_writable(self._broker)
 
     @contextmanager
-    def producers(self, on_progress: OnProgress, *, transactions: bool) -> Iterator[NewProducer]:
+    def open_producers(self, on_progress: OnProgress, *, transactions: bool) -> Iterator[NewProducer]:
         from outbox_pipeline.destinations.rabbitmq.producer import ExchangeProducer, SharedExchange
 
         with closing(SharedExchange(self._broker, self.definition.pipeline, on_progress)) as exchange:

@@ -151,13 +151,13 @@ class ExchangeClient:
         self._answer: Any = None
 
     def require(self) -> None:
-        with self._channel() as channel:
+        with self._use_channel() as channel:
             self._declare(channel, passive=True)
 
     def require_queues(self) -> None:
         """Raise QueueUnusable unless each queue of `relay.queues` exists. AMQP cannot read its bindings."""
         for name in self._broker.queues:
-            with self._channel() as channel:
+            with self._use_channel() as channel:
                 try:
                     self._wait(partial(channel.queue_declare, name, passive=True))
                 except exceptions.ChannelClosedByBroker as error:
@@ -172,12 +172,12 @@ class ExchangeClient:
                     ) from error
 
     def declare(self) -> None:
-        with self._channel() as channel:
+        with self._use_channel() as channel:
             self._declare(channel)
 
     def delete(self) -> None:
         """Delete the exchange. Raises StillUsed if anything is bound to it."""
-        with self._channel() as channel:
+        with self._use_channel() as channel:
             try:
                 self._wait(partial(channel.exchange_delete, self._broker.exchange, if_unused=True))
             except exceptions.ChannelClosedByBroker as error:
@@ -192,7 +192,7 @@ class ExchangeClient:
         expected settings, and sees whether the broker objects. Returns "" if the settings match. Also returns
         "" if the user lacks the `configure` permission, without which nothing can be checked.
         """
-        with self._channel() as channel:
+        with self._use_channel() as channel:
             try:
                 self._declare(channel)
             except exceptions.ChannelClosedByBroker as error:
@@ -200,7 +200,7 @@ class ExchangeClient:
                     return error.reply_text
         return ""
 
-    def is_blocked(self) -> bool:
+    def probe_blocked(self) -> bool:
         """Return whether RabbitMQ is blocking publishers because of a memory or disk alarm.
 
         RabbitMQ checks alarms and permissions only when a client publishes. This method therefore publishes
@@ -208,7 +208,7 @@ class ExchangeClient:
 
         Raises ExchangeMissing if the exchange does not exist, and AccessDenied if a permission is missing.
         """
-        with self._channel() as channel:
+        with self._use_channel() as channel:
             try:
                 self._wait(channel.tx_select)
                 channel.basic_publish(self._broker.exchange, "", b"")
@@ -234,7 +234,7 @@ class ExchangeClient:
         self._wait(partial(channel.exchange_declare, broker.exchange, "topic", passive, durable=True))
 
     @contextmanager
-    def _channel(self) -> Iterator[Channel]:
+    def _use_channel(self) -> Iterator[Channel]:
         """Open a new AMQP channel for the duration of a `with` block.
 
         Channels are not reused: RabbitMQ caches permissions per channel, so an old channel could miss a
@@ -255,15 +255,15 @@ class ExchangeClient:
     def _open_channel(self) -> Channel:
         if self._connection is not None:
             with suppress(*CLIENT_ERRORS):  # no heartbeats are sent between calls, so it may have closed
-                return self._new_channel(self._connection)
+                return self._request_channel(self._connection)
             self.close()
         settings = parameters(self._broker, "outboxctl")
         settings.blocked_connection_timeout = 0
         self._connection = pika.SelectConnection(settings, self._on_answer, self._on_answer, self._on_answer)
         self._wait(lambda callback: None)
-        return self._new_channel(self._connection)
+        return self._request_channel(self._connection)
 
-    def _new_channel(self, connection: pika.SelectConnection) -> Channel:
+    def _request_channel(self, connection: pika.SelectConnection) -> Channel:
         channel: Channel = self._wait(lambda callback: connection.channel(on_open_callback=callback))
         return channel
 
@@ -339,7 +339,7 @@ def require_writable(broker: RabbitMQ) -> None:
     make this check fail.
     """
     with closing(ExchangeClient(broker)) as client:
-        client.is_blocked()
+        client.probe_blocked()
         client.require_queues()
 
 
@@ -365,7 +365,7 @@ class RabbitMQSource:
     def look(self) -> DestinationSample:
         broker = self._broker
         try:
-            state = "blocked" if self._exchange.is_blocked() else "writable"
+            state = "blocked" if self._exchange.probe_blocked() else "writable"
             self._exchange.require_queues()
         except (ExchangeMissing, QueueUnusable, AccessDenied) as error:
             step = (

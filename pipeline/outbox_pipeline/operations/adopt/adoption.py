@@ -25,7 +25,7 @@ from outbox_pipeline.servers.postgres import logins
 from outbox_pipeline.servers.postgres.logins import ADMIN_VARIABLE
 
 
-def of_connector(
+def adopt_connector(
     access: ServerAccess,
     choices: AdoptionChoices,
     name: str | None,
@@ -39,20 +39,20 @@ def of_connector(
         raise UsageError("--resolve has no value", remedy="write --resolve PROPERTY=VALUE")
     if file is None:
         with ConnectClient(access.connect) as client:
-            return _of_existing(access, choices, client, _registered(client, name, resolved), table)
+            return _adopt_existing(access, choices, client, _fetch_registered(client, name, resolved), table)
     connector = survey.existing_connector(*connector_files.read_file(file, name), resolved)
     if choices.managed_by is ManagedBy.EXTERNAL:
-        return _of_existing(access, choices, None, connector, table)
+        return _adopt_existing(access, choices, None, connector, table)
     with ConnectClient(access.connect) as client:
         try:
             client.names()
         except Unreachable as error:
             remedy = f"{error.remedy}; if it has no REST API, leave out --url and $OUTBOX_CONNECT_URL"
             raise Unreachable(error.problem, where=error.where, remedy=remedy) from error
-        return _of_existing(access, choices, client, connector, table)
+        return _adopt_existing(access, choices, client, connector, table)
 
 
-def _of_existing(
+def _adopt_existing(
     access: ServerAccess,
     choices: AdoptionChoices,
     client: ConnectClient | None,
@@ -66,7 +66,7 @@ def _of_existing(
             remedy="docs/how-to/move-to-pgoutput.md moves it over without losing an event; status, watch, "
             "doctor, slots and audit work as it is",
         )
-    with _session(
+    with _open_session(
         connector.config["database.dbname"], logins.admin_variable(connector.view, os.environ)
     ) as conn:
         found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
@@ -77,19 +77,21 @@ def _of_existing(
             return described, report.build(conn, as_described, found, described)
 
 
-def of_table(
+def adopt_table(
     access: ServerAccess, choices: AdoptionChoices, table: str, topic: str | None, columns: Sequence[str]
 ) -> tuple[Description, AdoptionReport]:
     """Adopt a table that no connector reads. Changes nothing."""
     given = {field: column for field, _, column in (entry.partition("=") for entry in columns)}
-    with _session(None) as conn:
+    with _open_session(None) as conn:
         described = polled_table.describe(
             conn, TableName.parse(table), given, topic, choices, {**os.environ, **access.secrets}
         )
         return described, polled_table.report(conn, described.definition)
 
 
-def _registered(client: ConnectClient, name: str | None, resolved: Mapping[str, str]) -> ExistingConnector:
+def _fetch_registered(
+    client: ConnectClient, name: str | None, resolved: Mapping[str, str]
+) -> ExistingConnector:
     names = (name,) if name else client.names()
     if len(names) != 1:
         problem = f"there are {len(names)} connectors"
@@ -104,5 +106,5 @@ def _registered(client: ConnectClient, name: str | None, resolved: Mapping[str, 
     return survey.existing_connector(names[0], stored, resolved)
 
 
-def _session(database: str | None, variable: str = ADMIN_VARIABLE) -> Connection:
+def _open_session(database: str | None, variable: str = ADMIN_VARIABLE) -> Connection:
     return postgres.admin_session(Secret(os.environ.get(variable, "")), database)

@@ -72,9 +72,9 @@ class Observer:
         Raises UsageError if the command cannot work on it, and Unreachable.
         """
         if slot and not name:
-            return self._of_slot(slot)
+            return self._observe_slot(slot)
         access = access_from(self.environ, self.url)
-        configs = self._configs(access)
+        configs = self._fetch_configs(access)
         ours = [found for found, config in configs.items() if _reads_postgres(config)]
         there = ", ".join(ours) or "there is none"
         if name is None and len(ours) != 1:
@@ -85,12 +85,14 @@ class Observer:
             raise UsageError(
                 f"connector {name} {problem}", remedy=f"give one that reads PostgreSQL ({there})"
             )
-        return self._of_connector(access, name, configs[name], slot, one_server=True)
+        return self._observe_connector(access, name, configs[name], slot, one_server=True)
 
     def all(self) -> DefinitionSet:
         """Return a definition for each connector for PostgreSQL. Raises UsageError if there is none."""
         access = access_from(self.environ, self.url)
-        configs = {name: config for name, config in self._configs(access).items() if _reads_postgres(config)}
+        configs = {
+            name: config for name, config in self._fetch_configs(access).items() if _reads_postgres(config)
+        }
         if not configs:
             raise UsageError("there is no Debezium connector for PostgreSQL", where=access.connect.url)
         servers = {
@@ -98,7 +100,7 @@ class Observer:
         }
         asked = {
             name: background_thread.start(
-                partial(self._of_connector, access, name, config, None, len(servers) == 1)
+                partial(self._observe_connector, access, name, config, None, len(servers) == 1)
             )
             for name, config in configs.items()
         }
@@ -115,18 +117,20 @@ class Observer:
                 continue
             unique = found.pipeline + (f"_{len(definitions)}" if found.pipeline in definitions else "")
             definitions[unique] = replace(found, pipeline=unique)
-        slots = _unread_slots(list(definitions.values())) if self.command == "status" else []
+        slots = _find_unread_slots(list(definitions.values())) if self.command == "status" else []
         return DefinitionSet((*definitions.values(), *slots), rejected)
 
     def login(self, name: str) -> Secret:
         """Return how to connect to the database of a connector. Raises UnknownServer."""
         access = access_from(self.environ, self.url)
-        login = self._login(survey.with_defaults(name, self._configs(access).get(name, {}), {}), access, True)
+        login = self._find_login(
+            survey.with_defaults(name, self._fetch_configs(access).get(name, {}), {}), access, True
+        )
         if login.doubt is not None:
             raise login.doubt
         return Secret(login.conninfo)
 
-    def _configs(self, access: ServerAccess) -> dict[str, dict[str, str]]:
+    def _fetch_configs(self, access: ServerAccess) -> dict[str, dict[str, str]]:
         try:
             with ConnectClient(access.connect) as client:
                 return client.stored_configs()
@@ -134,14 +138,14 @@ class Observer:
             remedy = f"{error.remedy}; --slot NAME shows a slot without Kafka Connect".removeprefix("; ")
             raise Unreachable(error.problem, where=error.where, remedy=remedy) from error
 
-    def _of_connector(
+    def _observe_connector(
         self, access: ServerAccess, name: str, stored: Mapping[str, str], slot: str | None, one_server: bool
     ) -> Definition:
         connector = survey.with_defaults(name, stored, {"slot.name": slot} if slot else {})
         if not connector.view.get("slot.name"):
             problem = "slot.name is a reference that only Kafka Connect can resolve"
             raise UsageError(problem, where=f"connector {name}", remedy="give it with --connector and --slot")
-        login = self._login(connector, access, one_server)
+        login = self._find_login(connector, access, one_server)
         if login.doubt is not None and self.command not in _WORK_ON_ANY_SERVER:
             raise login.doubt
         admin = login.conninfo
@@ -149,9 +153,9 @@ class Observer:
         found = None
         if needs_outbox or (login.verified and connector.view.routers and connector.uses_pgoutput):
             with suppress(*(() if needs_outbox else (OutboxError, psycopg.Error))):
-                found = self._of_outbox(access, name, stored, admin)
+                found = self._observe_outbox(access, name, stored, admin)
         found = found or replace(
-            self._of_tables(access, connector, admin), unverified_server=not login.verified
+            self._observe_tables(access, connector, admin), unverified_server=not login.verified
         )
         # An address from the environment may contain a password, and need not be repeated.
         url = () if self.url == self.environ.get("OUTBOX_CONNECT_URL") else ("--url", str(self.url))
@@ -162,19 +166,19 @@ class Observer:
             selected_by=("--connector", name, *url, *(("--slot", slot) if slot else ())),
         )
 
-    def _of_outbox(
+    def _observe_outbox(
         self, access: ServerAccess, name: str, stored: Mapping[str, str], admin: str
     ) -> Definition:
         connector = survey.existing_connector(name, stored, {})
         with (
             ConnectClient(access.connect, timeout=time_limits.SAMPLE_ANSWER) as client,
-            _session(Secret(admin), connector.config["database.dbname"]) as conn,
+            _open_session(Secret(admin), connector.config["database.dbname"]) as conn,
         ):
             found = survey.read(conn, client, connector)
         environ = {**self.environ, **access.secrets, ADMIN_VARIABLE: admin}
         return describe(found, AdoptionChoices(access.keys, correct=False), environ).definition
 
-    def _of_tables(self, access: ServerAccess, connector: ExistingConnector, admin: str) -> Definition:
+    def _observe_tables(self, access: ServerAccess, connector: ExistingConnector, admin: str) -> Definition:
         view = connector.view
         slot = view.get("slot.name")
         database = view.get("database.dbname") or _locate(admin, slot)[1]
@@ -187,10 +191,10 @@ class Observer:
             captured=Capture.TABLES,
             postgres=replace(base.postgres, login=login, publication=view.get("publication.name")),
             connect=replace(access.connect, connector=connector.name, config=config, adopted=True),
-            destination=replace(access.kafka, topic=topic, client=self._kafka(access, connector.name)),
+            destination=replace(access.kafka, topic=topic, client=self._probe_kafka(access, connector.name)),
         )
 
-    def _of_slot(self, slot: str) -> Definition:
+    def _observe_slot(self, slot: str) -> Definition:
         if self.command not in POSSIBLE[Capture.UNKNOWN]:
             raise UsageError(f"{self.command} needs more than --slot", remedy="give --connector and --url")
         admin = self.environ.get(ADMIN_VARIABLE, "")
@@ -199,7 +203,9 @@ class Observer:
             _bare(slot, admin, slot, database), source=f"/{server}/{slot}", selected_by=("--slot", slot)
         )
 
-    def _login(self, connector: ExistingConnector, access: ServerAccess, one_server: bool) -> _ChosenLogin:
+    def _find_login(
+        self, connector: ExistingConnector, access: ServerAccess, one_server: bool
+    ) -> _ChosenLogin:
         """Return the first login that is known to lead to the connector's server.
 
         Without one, returns the first that has reached some server, or else the environment's.
@@ -213,7 +219,7 @@ class Observer:
             if login.source is LoginSource.FOR_SERVER:
                 return _ChosenLogin(login.conninfo.value, verified=True)
             try:
-                with _session(login.conninfo, view.get("database.dbname") or None) as conn:
+                with _open_session(login.conninfo, view.get("database.dbname") or None) as conn:
                     source_server.verify(conn, connect, self.environ)
                     if login.is_connectors_own:
                         self.on_progress(
@@ -232,7 +238,7 @@ class Observer:
             self.on_progress(f"{connector.name}: {why}; {logins.remedy(view)}")
         return doubted[0] if doubted else _ChosenLogin(self.environ.get(ADMIN_VARIABLE, ""), verified=False)
 
-    def _kafka(self, access: ServerAccess, name: str) -> Mapping[str, str]:
+    def _probe_kafka(self, access: ServerAccess, name: str) -> Mapping[str, str]:
         """Return the settings of Kafka's clients; none if the address was guessed, and wrongly.
 
         Kafka Connect cannot read a stored offset without Kafka, which tells a wrong guess from an outage.
@@ -256,7 +262,7 @@ def _reads_postgres(config: Mapping[str, str]) -> bool:
     return config.get("connector.class", "").rpartition(".")[2] in ("PostgresConnector", "Postgres")
 
 
-def _session(conninfo: Secret, database: str | None) -> Connection:
+def _open_session(conninfo: Secret, database: str | None) -> Connection:
     return postgres.admin_session(conninfo, database, answer_seconds=time_limits.POSTGRES_FIRST_ANSWER)
 
 
@@ -276,7 +282,7 @@ def _result(answer: Future[Definition]) -> Definition:
         raise Failed(problem, remedy="look at it alone, with --connector and --debug") from error
 
 
-def _unread_slots(connectors: Sequence[Definition]) -> list[Definition]:
+def _find_unread_slots(connectors: Sequence[Definition]) -> list[Definition]:
     """Return a definition for each slot on the connectors' servers that none of them reads."""
     read = {one.postgres.slot for one in connectors}
     by_login = {one.postgres.admin.value: one for one in connectors if not one.unverified_server}
@@ -285,7 +291,7 @@ def _unread_slots(connectors: Sequence[Definition]) -> list[Definition]:
         # A server that does not answer is reported in the line of its connector.
         with (
             suppress(OutboxError, psycopg.Error),
-            _session(Secret(admin), connector.postgres.database) as conn,
+            _open_session(Secret(admin), connector.postgres.database) as conn,
         ):
             ((_, port, system_identifier, _),) = conn.execute(sql.get("read_server_address"))
             for slot in catalog.read_slots(conn).values():
@@ -300,7 +306,7 @@ def _unread_slots(connectors: Sequence[Definition]) -> list[Definition]:
 
 def _locate(admin: str, slot: str) -> tuple[str, str]:
     """Return the slot's server and database; the session's database if the slot has none."""
-    with _session(Secret(admin), None) as conn:
+    with _open_session(Secret(admin), None) as conn:
         live = catalog.read_slot(conn, slot)
         return f"{conn.info.host}:{conn.info.port}", (live and live.database) or conn.info.dbname
 

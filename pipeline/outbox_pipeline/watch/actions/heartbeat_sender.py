@@ -46,7 +46,7 @@ def total(shards: Sequence[HeartbeatCounts]) -> HeartbeatCounts:
     )
 
 
-def once(shard: Definition, *, only_ours: bool) -> HeartbeatCounts:
+def send_once(shard: Definition, *, only_ours: bool) -> HeartbeatCounts:
     """Send a heartbeat. Raises Refused if it could block the connector, Failed if it cannot be written."""
     with postgres.as_admin(shard, APPLICATION_NAME) as conn:
         with closing(heartbeats.HeartbeatCheck(shard)) as check:

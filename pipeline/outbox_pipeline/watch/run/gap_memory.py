@@ -100,7 +100,7 @@ class GapMemory:
         self._expiry = UnreadExpiry(definition)
         self._compared = definition.ownership.has_outbox and definition.outbox.rows is RowPolicy.KEPT
 
-    def noted(self, facts: Facts) -> Facts:
+    def record_gaps(self, facts: Facts) -> Facts:
         """Store the gaps that `facts` shows, and return `facts` with all open gaps in its sample."""
         seen, status = facts.postgres, facts.sample.reconciliation
         if seen is not None and seen.outbox is not None:  # the rows of a renamed table are compared later

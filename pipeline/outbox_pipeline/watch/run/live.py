@@ -159,7 +159,7 @@ class _WatchedShard:
         past = history.load(self._history_file) if self._history_file else history.History()
         memory = GapMemory(definition, store=options.store)
         limits = thresholds_of(definition.watch, options.interval_seconds)
-        self._assessor = Assessor(limits, past, memory.noted, extends_trend=True)
+        self._assessor = Assessor(limits, past, memory.record_gaps, extends_trend=True)
         self._clock_origin = time.time() - time.monotonic()
         self.restarts = FailedTaskRestarts(
             definition.connect.connector,
@@ -196,7 +196,7 @@ class _WatchedShard:
     def send_heartbeats(self) -> None:
         with closing(HeartbeatCheck(self._definition)) as check:
             heartbeat_sender.run(
-                self._heartbeat_session,
+                self._open_heartbeat_session,
                 self._definition,
                 interval_seconds=self.heartbeat_seconds,
                 stopped=self._stopped.is_set,
@@ -208,7 +208,7 @@ class _WatchedShard:
                 why_not=lambda: self._why_no_heartbeat(check),
             )
 
-    def _heartbeat_session(self) -> psycopg.Connection[TupleRow]:
+    def _open_heartbeat_session(self) -> psycopg.Connection[TupleRow]:
         try:
             return postgres.as_admin(self._definition, HEARTBEAT_SENDER)
         except Refused as error:  # a pooler, for example; the heartbeat sender retries only after Unreachable

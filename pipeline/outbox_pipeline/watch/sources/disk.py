@@ -78,7 +78,7 @@ class SizedDisk:
         if (self._measuring is None or self._measuring.done()) and time.monotonic() >= self._due_at:
             self._measuring = background_thread.start(self._measure)
 
-    def result(self, seen: PostgresSample, seconds: float) -> DiskSample:
+    def await_result(self, seen: PostgresSample, seconds: float) -> DiskSample:
         """Return the room that is left, after waiting at most `seconds` for the first measurement."""
         if self._measuring is not None:
             with suppress(TimeoutError):

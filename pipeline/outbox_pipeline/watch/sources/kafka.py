@@ -179,10 +179,11 @@ class KafkaSource:
             admin.reasons.clear()
             described = admin.client.describe_consumer_groups(list(self._groups))
             return tuple(
-                self._group(admin, name, described[name], reader) for name, reader in clients.groups.items()
+                self._read_group(admin, name, described[name], reader)
+                for name, reader in clients.groups.items()
             )
 
-    def _group(
+    def _read_group(
         self, admin: Administrator, name: str, described: Future[Any], reader: OffsetReader
     ) -> GroupSample:
         known = set(self._partitions)

@@ -46,7 +46,7 @@ class ReconciliationSource:
         """Start a step, unless one is running."""
         self._start(partial(self._reconciler.step, self._seconds))
 
-    def result(self, seconds: float) -> ReconciliationStatus:
+    def await_result(self, seconds: float) -> ReconciliationStatus:
         """Wait at most `seconds` for the running step, and return the latest result."""
         if self._running is not None:
             with suppress(TimeoutError):
@@ -59,11 +59,11 @@ class ReconciliationSource:
         With `send_heartbeats`, a role that may write sends them meanwhile, or an idle slot confirms nothing.
         """
         deadline = time.monotonic() + seconds
-        stored = self.result(seconds).stored
+        stored = self.await_result(seconds).stored
         send_heartbeat = self._send_heartbeat if send_heartbeats and stored else None
         if (left := deadline - time.monotonic()) > 0:
             self._start(partial(self._reconciler.step, left, wait=True, send_heartbeat=send_heartbeat))
-            self.result(left)
+            self.await_result(left)
 
     def close(self) -> None:
         """Close the connections, as soon as no step uses them."""
@@ -73,7 +73,7 @@ class ReconciliationSource:
     def _start(self, step: Callable[[], ReconciliationStatus]) -> None:
         with self._lock:
             if self._running is None or self._running.done():
-                self.result(0.0)  # raises what a step that nobody waited for did not expect
+                self.await_result(0.0)  # raises what a step that nobody waited for did not expect
                 self._running = background_thread.start(partial(self._run, step))
 
     def _run(self, step: Callable[[], ReconciliationStatus]) -> None:

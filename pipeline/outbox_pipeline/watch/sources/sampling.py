@@ -73,7 +73,7 @@ class ConnectSource:
         self._rivals: tuple[str, ...] | None = None
         self._rivals_due_at = 0.0
 
-    def _known_rivals(self) -> tuple[str, ...] | None:
+    def _refresh_rivals(self) -> tuple[str, ...] | None:
         """Return the other connectors on this slot. Finding them reads all configurations, so it is rare."""
         if self._rivals or time.monotonic() >= self._rivals_due_at:
             self._rivals = self._look_for_rivals()
@@ -91,7 +91,7 @@ class ConnectSource:
             return None
         return tuple(status.name for status in statuses if status.state != "STOPPED")
 
-    def _too_old(self) -> str | None:
+    def _check_version(self) -> str | None:
         """Say if the worker is too old for watching. It is asked until it has once been new enough."""
         if not self._is_supported:
             try:
@@ -132,16 +132,16 @@ class ConnectSource:
             offset_lsn=offset.resume_at if offset else None,
             offset_type=offset.message_type if offset else None,
             offset_at=offset.written_at if offset else None,
-            rivals=self._known_rivals() if self._of_tables else (),
+            rivals=self._refresh_rivals() if self._of_tables else (),
             offset_unreadable=offset is not None and offset.resume_at is None,
             config=None if config is None else {key: shown(key, text) for key, text in config.items()},
             incremental_snapshot=offset is not None and offset.incremental_snapshot,
             offset_known=offset_known,
-            too_old=self._too_old(),
-            used_topics=self._used_topics(),
+            too_old=self._check_version(),
+            used_topics=self._fetch_used_topics(),
         )
 
-    def _used_topics(self) -> tuple[str, ...] | None:
+    def _fetch_used_topics(self) -> tuple[str, ...] | None:
         try:
             return self._client.tracked_topics(self._name)
         except (Failed, *ANSWERED):  # a proxy may not offer them
@@ -245,7 +245,7 @@ class Sampler:
         policy = TrustPolicy.of(definition)
 
         def connect() -> psycopg.Connection[TupleRow]:
-            return _session(definition, policy)
+            return _open_session(definition, policy)
 
         disk = _disk_of(definition, connect)
         if not definition.ownership.has_outbox:
@@ -288,7 +288,7 @@ class Sampler:
         at, deadline = time.time(), time.monotonic() + longest_seconds
 
         def answer(name: str, kind: type[Kind]) -> Kind | UnreachableSource | None:
-            return self._answer(name, kind, deadline, longest_seconds)
+            return self._await_answer(name, kind, deadline, longest_seconds)
 
         if self.reconciliation is not None:
             self.reconciliation.begin()
@@ -307,7 +307,7 @@ class Sampler:
         if isinstance(source, TablesSource) and isinstance(seen, PostgresSample):
             seen = source.follow(seen, connect.config if isinstance(connect, ConnectSample) else None)
         kafka = answer("kafka", KafkaSample)
-        if isinstance(kafka, KafkaSample) and self._lacks_routed_topics(seen):
+        if isinstance(kafka, KafkaSample) and self._pass_on_topics(seen):
             self._ask("kafka")
             kafka = answer("kafka", KafkaSample)
         self._postgres_seen = self._postgres_seen or isinstance(seen, PostgresSample)
@@ -320,16 +320,16 @@ class Sampler:
             destination=answer("destination", DestinationSample),
             disk=self._look_at_disk(seen, deadline),
             canary_seconds=canary_seconds,
-            other_database=self._other_database(seen, deadline),
+            other_database=self._check_identity(seen, deadline),
         )
         sample = mark_foreign_topics(sample, self._definition)
         if self._definition is not None and isinstance(connect, ConnectSample):
-            sample = _compared(sample, connect.config, self._definition)
+            sample = _with_config_facts(sample, connect.config, self._definition)
         elif self._definition is not None and self._names.external:
-            sample = _compared(sample, profile.render_for_oldest(self._definition), self._definition)
+            sample = _with_config_facts(sample, profile.render_for_oldest(self._definition), self._definition)
         if self.reconciliation is not None:
             left = min(RECONCILIATION_SECONDS, deadline - time.monotonic())
-            sample = replace(sample, reconciliation=self.reconciliation.result(left))
+            sample = replace(sample, reconciliation=self.reconciliation.await_result(left))
         return sample
 
     def _pass_on_config(self, connect: ConnectSample | UnreachableSource | None) -> bool:
@@ -349,7 +349,7 @@ class Sampler:
         for name in self._sources:
             self._ask(name)
         deadline = self._await_slow_postgres(deadline, latest, seconds)
-        late = self._answer("postgres", PostgresSample, deadline, seconds) if asked_earlier else None
+        late = self._await_answer("postgres", PostgresSample, deadline, seconds) if asked_earlier else None
         if isinstance(late, PostgresSample):
             # It may be older than the last sample's offset, and the WAL would seem to have gone backwards.
             self._ask("postgres")
@@ -378,9 +378,9 @@ class Sampler:
             return of_path(self._disk, server)
         if self._disk is None or server is None:
             return DiskSample()
-        return self._disk.result(server, max(0.0, deadline - time.monotonic()))
+        return self._disk.await_result(server, max(0.0, deadline - time.monotonic()))
 
-    def _other_database(self, seen: PostgresSample | UnreachableSource | None, deadline: float) -> str | None:
+    def _check_identity(self, seen: PostgresSample | UnreachableSource | None, deadline: float) -> str | None:
         if not isinstance(seen, PostgresSample):
             return None
         if seen.other_origin is not None or self.identity is None:
@@ -402,7 +402,7 @@ class Sampler:
             return False
         return any(slot.name == self._names.slot and (slot.restart_lsn or 0) > offset for slot in seen.slots)
 
-    def _lacks_routed_topics(self, seen: PostgresSample | UnreachableSource | None) -> bool:
+    def _pass_on_topics(self, seen: PostgresSample | UnreachableSource | None) -> bool:
         """Pass the tables' topics to the source of Kafka, and return whether it must be asked again."""
         source = self._sources["kafka"]
         if (
@@ -420,7 +420,7 @@ class Sampler:
         if self._is_idle(name):
             self._running[name] = background_thread.start(self._sources[name].look)
 
-    def _answer(
+    def _await_answer(
         self, name: str, kind: type[Kind], deadline: float, seconds: float
     ) -> Kind | UnreachableSource | None:
         if name not in self._sources:
@@ -474,7 +474,7 @@ def _kafka_of_tables(definition: Definition) -> KafkaSource:
     return KafkaSource(definition.kafka, (), heartbeat_topic=topics.heartbeat_topic)
 
 
-def _session(definition: Definition, policy: TrustPolicy) -> psycopg.Connection[TupleRow]:
+def _open_session(definition: Definition, policy: TrustPolicy) -> psycopg.Connection[TupleRow]:
     """Open the session for the samples. Raises UnknownServer rather than show another server's slot."""
     conn = postgres.admin_session(
         definition.postgres.admin,
@@ -499,7 +499,7 @@ def _disk_of(definition: Definition, connect: Callable[[], Connection]) -> Sized
     return None if disk.size is None else SizedDisk(disk.size, connect)
 
 
-def _compared(sample: Sample, config: Mapping[str, str] | None, definition: Definition) -> Sample:
+def _with_config_facts(sample: Sample, config: Mapping[str, str] | None, definition: Definition) -> Sample:
     """Add what follows from the live connector's `config` and the definition."""
     if definition.watch.heartbeat_interval is not None and isinstance(sample.kafka, KafkaSample):
         reason = ownership.why_no_heartbeat(definition, config, sample.kafka.heartbeat_topic)
