@@ -79,7 +79,7 @@ class Pipeline:
         )
 
     @contextmanager
-    def locked(
+    def hold_lock(
         self,
         timeout_seconds: float = LOCK_SECONDS,
         error: type[OutboxError] = Failed,
@@ -124,7 +124,7 @@ def open_pipeline(
     only_look: bool = False,
     impatient: bool = False,
 ) -> Iterator[Pipeline]:
-    """Open a pipeline's connections for a block. Raises as `postgres.as_admin`, which has `only_look`.
+    """Open a pipeline's connections. See `postgres.connect_as_admin` for errors and `only_look`.
 
     If `impatient`, Kafka Connect gets the short time limits of `plan`.
     """
@@ -135,5 +135,8 @@ def open_pipeline(
         patience = time_limits.PLAN_REBALANCE if impatient else time_limits.CONNECT_REBALANCE
         return opened.enter_context(ConnectClient(definition.connect, timeout=timeout, patience=patience))
 
-    with postgres.as_admin(definition, application_name, only_look=only_look) as conn, ExitStack() as opened:
+    with (
+        postgres.connect_as_admin(definition, application_name, only_look=only_look) as conn,
+        ExitStack() as opened,
+    ):
         yield Pipeline(conn, definition, on_progress, get_client)

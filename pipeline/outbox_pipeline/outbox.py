@@ -49,12 +49,12 @@ from outbox_connectors.shared.clients.drivers import (
     ConnectionOrSession,
     Rows,
     Steps,
-    async_transaction_of,
+    join_transaction,
+    join_transaction_async,
     must_be_awaited,
     run,
     run_async,
     sqlstate_of,
-    transaction_of,
 )
 from outbox_connectors.shared.clients.table_schemas import with_schema
 from outbox_pipeline import memory_outbox
@@ -244,7 +244,7 @@ def add(
     """
     new_event = event(payload, event_id=event_id, occurred_at=occurred_at, **fields)
     steps = _steps_for_one(conn, new_event, dedup_key, keep, table)
-    transaction = transaction_of(conn, "outbox.add()", **_transaction_rules(allow_autocommit))
+    transaction = join_transaction(conn, "outbox.add()", **_transaction_rules(allow_autocommit))
     return run(transaction, steps)
 
 
@@ -291,7 +291,7 @@ async def add_async(
     """Write one event in the transaction of an asynchronous connection or session; see `add`."""
     new_event = event(payload, event_id=event_id, occurred_at=occurred_at, **fields)
     steps = _steps_for_one(conn, new_event, dedup_key, keep, table)
-    transaction = await async_transaction_of(
+    transaction = await join_transaction_async(
         conn, "outbox.add_async()", **_transaction_rules(allow_autocommit)
     )
     return await run_async(transaction, steps)
@@ -313,7 +313,7 @@ def add_many(
     Raises EventError for the first invalid event. Raises UsageError in the same cases as `add`.
     """
     steps = _steps_for_many(conn, events, keep, table)
-    transaction = transaction_of(conn, "outbox.add_many()", **_transaction_rules(allow_autocommit))
+    transaction = join_transaction(conn, "outbox.add_many()", **_transaction_rules(allow_autocommit))
     return run(transaction, steps)
 
 
@@ -328,7 +328,7 @@ async def add_many_async(
 ) -> list[UUID]:
     """Write events in the transaction of an asynchronous connection or session; see `add_many`."""
     steps = _steps_for_many(conn, events, keep, table)
-    transaction = await async_transaction_of(
+    transaction = await join_transaction_async(
         conn, "outbox.add_many_async()", **_transaction_rules(allow_autocommit)
     )
     return await run_async(transaction, steps)
@@ -365,7 +365,7 @@ def statement(
 
         cursor.execute(*outbox.statement(event, "format"))      # pg8000
     """
-    text, values = _insert(_in_context(event, table), _located(table))
+    text, values = _build_insert(_in_context(event, table), _with_known_schema(table))
     text = " ".join(_COMMENT.sub("", text).split())
     if "id" in values:
         values["id"] = str(event.id)
@@ -388,7 +388,7 @@ def statement(
 
 
 def _transaction_rules(allow_autocommit: bool) -> dict[str, bool]:
-    """Return the options of `transaction_of` for a transaction that writes events."""
+    """Return the options of `join_transaction` for a transaction that writes events."""
     return {
         "allow_autocommit": allow_autocommit,
         "allow_sqlite": memory_outbox.is_started(),
@@ -411,7 +411,7 @@ def _in_context(event: OutboxEvent, table: Table) -> OutboxEvent:
     return replace(event, **inherited) if inherited else event
 
 
-def _located(table: Table) -> Table:
+def _with_known_schema(table: Table) -> Table:
     """Give a name without a schema the one in which the running consumer has found the table, if any."""
     if isinstance(table, str):
         return with_schema(table)
@@ -421,7 +421,7 @@ def _located(table: Table) -> Table:
     return table
 
 
-def _insert(event: OutboxEvent, table: Table, once: bool = False) -> _Statement:
+def _build_insert(event: OutboxEvent, table: Table, once: bool = False) -> _Statement:
     """Validate an event, and return its INSERT with the parameters."""
     if isinstance(table, OutboxTable):
         values = parameters(event, table)
@@ -437,30 +437,30 @@ def _insert(event: OutboxEvent, table: Table, once: bool = False) -> _Statement:
     else:
         payload = Payload.JSONB if isinstance(encoded.payload, str) else Payload.BYTEA
         values["payload"] = encoded.payload
-    return _composed(inserts.add_event(payload, once, tuple(encoded.header_columns)), table), values
+    return _compose(inserts.add_event(payload, once, tuple(encoded.header_columns)), table), values
 
 
-def _removal(ids: list[UUID], table: Table) -> _Statement:
+def _build_removal(ids: list[UUID], table: Table) -> _Statement:
     if isinstance(table, OutboxTable):
         raise UsageError(f"keep=False is not supported for table {table.name}", remedy="leave it out")
     *schema, name = name_parts(table)
     settings = sql.Identifier(*schema, relay_settings_name(name)).as_string(None)
-    return _composed(statements.get("remove_events"), table), {"ids": ids, "relay_settings": settings}
+    return _compose(statements.get("remove_events"), table), {"ids": ids, "relay_settings": settings}
 
 
 def _steps_for_one(
     conn: object, event: OutboxEvent, dedup_key: object, keep: bool, table: Table
 ) -> Steps[UUID | None]:
     """Validate an event at once, and return the steps that write it."""
-    table = _located(table)
+    table = _with_known_schema(table)
     event = _in_context(event, table)
-    text, values = _insert(event, table, once=dedup_key is not None)
+    text, values = _build_insert(event, table, once=dedup_key is not None)
     if dedup_key is not None:
         values["key_hash"] = _key_hash(event, dedup_key)
-    removal = None if keep else _removal([event.id], table)
+    removal = None if keep else _build_removal([event.id], table)
 
     def steps() -> Steps[UUID | None]:
-        rows = yield from _explained((text, values))
+        rows = yield from _execute_insert((text, values))
         if dedup_key is not None and not rows:
             return None
         if removal:
@@ -488,19 +488,19 @@ def _steps_for_many(
     conn: object, events: Iterable[OutboxEvent], keep: bool, table: Table
 ) -> Steps[list[UUID]]:
     """Validate all events at once, and return the steps that write them."""
-    table = _located(table)
+    table = _with_known_schema(table)
     events = [_in_context(event, table) for event in events]
     ids = [event.id for event in events]
     insertions: Iterable[_Statement]
     if isinstance(table, OutboxTable):
-        insertions = [_insert(event, table) for event in events]
+        insertions = [_build_insert(event, table) for event in events]
     else:
-        insertions = _bulk(events, table)
-    removal = None if keep else _removal(ids, table)
+        insertions = _build_bulk_inserts(events, table)
+    removal = None if keep else _build_removal(ids, table)
 
     def steps() -> Steps[list[UUID]]:
         for insert in insertions:
-            yield from _explained(insert)
+            yield from _execute_insert(insert)
         if removal:
             yield removal
         return ids
@@ -510,7 +510,7 @@ def _steps_for_many(
     return steps()
 
 
-def _bulk(events: list[OutboxEvent], table: str | TableName) -> Iterator[_Statement]:
+def _build_bulk_inserts(events: list[OutboxEvent], table: str | TableName) -> Iterator[_Statement]:
     checked = [(event, encode(event)) for event in events]
     has_text = any(isinstance(encoded.payload, str) for _, encoded in checked)
     has_bytes = any(isinstance(encoded.payload, bytes) for _, encoded in checked)
@@ -525,7 +525,7 @@ def _bulk(events: list[OutboxEvent], table: str | TableName) -> Iterator[_Statem
     elif has_bytes:
         payload = Payload.BYTEA
     header_columns = tuple(sorted({name for _, encoded in checked for name in encoded.header_columns}))
-    query = _composed(inserts.add_events(payload, header_columns), table)
+    query = _compose(inserts.add_events(payload, header_columns), table)
     return ((query, _columns(part, header_columns)) for part in _chunks(checked))
 
 
@@ -554,7 +554,7 @@ def _columns(part: list[tuple[OutboxEvent, Encoded]], header_columns: Iterable[s
 
 
 @lru_cache(maxsize=64)
-def _composed(text: LiteralString, table: str | TableName) -> str:
+def _compose(text: LiteralString, table: str | TableName) -> str:
     """Fill in the tables' names, doubling percent signs so that they are not taken for placeholders."""
     names = {"table": sql.Identifier(*name_parts(table)), "dedup": dedup_table(table)}
     return text.format(**{place: name.as_string(None).replace("%", "%%") for place, name in names.items()})
@@ -564,7 +564,7 @@ def _has_header_columns(insert: _Statement) -> bool:
     return any(name.startswith(inserts.header_parameter("")) for name in insert[1])
 
 
-def _explained(insert: _Statement) -> Steps[Rows]:
+def _execute_insert(insert: _Statement) -> Steps[Rows]:
     """Execute an INSERT. Raises UsageError where the server's error would not say what to do."""
     try:
         return (yield insert)

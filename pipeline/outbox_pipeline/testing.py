@@ -23,12 +23,12 @@ from outbox_connectors.shared.clients.drivers import (
     AsyncConnectionOrSession,
     ConnectionOrSession,
     Steps,
-    async_transaction_of,
+    join_transaction,
+    join_transaction_async,
     must_be_awaited,
     run,
     run_async,
     sqlstate_of,
-    transaction_of,
 )
 from outbox_pipeline import sql as statements
 from outbox_pipeline.memory_outbox import MemoryOutbox
@@ -49,7 +49,7 @@ def written(conn: ConnectionOrSession, *, table: str = DEFAULT_TABLE) -> list[Ou
     """
     if hasattr(conn, "in_nested_transaction") and hasattr(conn, "flush") and not hasattr(conn, "run_sync"):
         _begin(conn)
-    return run(transaction_of(conn, "written()", allow_autocommit=True), _reading(table))
+    return run(join_transaction(conn, "written()", allow_autocommit=True), _reading(table))
 
 
 @must_be_awaited
@@ -57,7 +57,7 @@ async def written_async(conn: AsyncConnectionOrSession, *, table: str = DEFAULT_
     """Do what `written` does on an asynchronous connection or session."""
     if hasattr(conn, "sync_session"):
         _begin(conn.sync_session)
-    transaction = await async_transaction_of(conn, "written_async()", allow_autocommit=True)
+    transaction = await join_transaction_async(conn, "written_async()", allow_autocommit=True)
     return await run_async(transaction, _reading(table))
 
 

@@ -204,4 +204,4 @@ def test_no_statement_of_a_command_gets_around_the_check_of_tables() -> None:
         for call in nodes_of(path)
         if isinstance(call, ast.Call) and unchecked.fullmatch(ast.unparse(call.func))
     ]
-    assert found == [], "use postgres.as_admin and conn.cursor()"
+    assert found == [], "use postgres.connect_as_admin and conn.cursor()"

@@ -55,7 +55,7 @@ def faults(source: str) -> Iterator[int]:
         argument
         for call in calls
         for argument in (*call.args, *(keyword.value for keyword in call.keywords))
-        if ast.unparse(call.func).endswith(("as_admin", "connect", "Connection", "open_pipeline"))
+        if ast.unparse(call.func).endswith(("connect_as_admin", "connect", "Connection", "open_pipeline"))
     }
     for node in ast.walk(tree):
         if not isinstance(node, ast.JoinedStr | ast.BinOp | ast.Call) or node in session_names:

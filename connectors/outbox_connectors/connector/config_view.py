@@ -220,7 +220,7 @@ def matches(pattern: str, text: str) -> bool | None:
     """
     pattern = _in_python(pattern)
     if not _is_cheap(pattern, len(text)):
-        return _matches_in_child(pattern, text)
+        return _run_match_in_child(pattern, text)
     try:
         return re.fullmatch(pattern, text) is not None
     except (re.error, ValueError, OverflowError, RecursionError):
@@ -259,7 +259,7 @@ def _is_cheap(pattern: str, length: int) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _matches_in_child(pattern: str, text: str) -> bool | None:
+def _run_match_in_child(pattern: str, text: str) -> bool | None:
     command = [sys.executable, "-I", "-S", "-c", _LIMITED_MATCH]
     done = subprocess.run(
         command, input=json.dumps([pattern, text]), capture_output=True, text=True, check=False

@@ -13,7 +13,12 @@ from typing import Final
 
 from outbox_connectors.connector.config_view import View, matches, passes_filters
 from outbox_connectors.connector.profile import render_for_oldest
-from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, TOPIC_MATCHES, adds_content_type
+from outbox_connectors.connector.record_format import (
+    DELEGATING_CONVERTERS,
+    TOPIC_MATCHES,
+    adds_content_type,
+    debezium_heartbeat_topic,
+)
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import shown
 
@@ -98,7 +103,7 @@ def heartbeat_topics(definition: Definition) -> list[str]:
         for shard in definition.shards:
             topics.append(shard.heartbeat_topic)
             if shard.watch.heartbeat_interval is None:  # with the default topic.heartbeat.prefix
-                topics.append(f"__debezium-heartbeat.{shard.connect.topic_prefix}")
+                topics.append(debezium_heartbeat_topic(shard.connect.topic_prefix))
         return topics
     config = render_for_oldest(definition)
     theirs = definition.heartbeat_table.name in config.get("heartbeat.action.query", "")

@@ -14,6 +14,7 @@ import yaml
 from outbox_connectors.connector.record_format import (
     DEFAULT_ROUTE,
     ROUTER,
+    debezium_heartbeat_topic,
     format_properties,
     headers_of,
     placement_of,
@@ -218,7 +219,7 @@ def _topic_creation(definition: Definition) -> dict[str, str]:
     config = {f"topic.creation.default.{key}": value for key, value in defaults.config.items()}
     heartbeats = [pattern(definition.heartbeat_topic)]
     if definition.watch.heartbeat_interval is None:
-        heartbeats.append(pattern(f"__debezium-heartbeat.{definition.connect.topic_prefix}"))
+        heartbeats.append(pattern(debezium_heartbeat_topic(definition.connect.topic_prefix)))
     retention = {"retention.ms": str(HEARTBEAT_TOPIC_RETENTION_MS)}
     spec = TopicSpec("", 1, defaults.replication_factor, retention)
     groups = {"heartbeats": _group("heartbeats", ",".join(heartbeats), spec)}

@@ -29,8 +29,16 @@ COLUMN_OPTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "aggregate_type": ("route.by.field", "aggregatetype"),
 }
 DEFAULT_ROUTE: Final = "outbox.event.${routedByValue}"
+DEFAULT_HEARTBEAT_PREFIX: Final = "__debezium-heartbeat"  # the default of topic.heartbeat.prefix
 # How the placement of every standard connector begins. The router itself adds `id` as the first header.
 PLACEMENT: Final = ",".join(f"{name}:header:{name}" for name in HEADERS[1:])
+
+
+def debezium_heartbeat_topic(
+    topic_prefix: str, heartbeat_prefix: str = DEFAULT_HEARTBEAT_PREFIX, delimiter: str = "."
+) -> str:
+    """Return the topic of Debezium's own heartbeat records, which is not that of the heartbeat table."""
+    return f"{heartbeat_prefix}{delimiter}{topic_prefix}"
 
 
 def headers_of(definition: Definition) -> tuple[Placement, ...]:

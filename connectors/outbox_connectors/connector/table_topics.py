@@ -8,7 +8,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from outbox_connectors.connector.config_view import View, matches, replaced, understands_filters
-from outbox_connectors.connector.record_format import ROUTER
+from outbox_connectors.connector.record_format import (
+    DEFAULT_HEARTBEAT_PREFIX,
+    ROUTER,
+    debezium_heartbeat_topic,
+)
 
 INSERT, UPDATE, DELETE = "c", "u", "d"  # as in skipped.operations
 
@@ -112,10 +116,14 @@ def _may_drop(view: View, kinds: Mapping[str, str]) -> bool:
 
 def _heartbeat_topic(view: View, routes: tuple[tuple[str, str], ...]) -> str:
     """Return the name of the heartbeat topic if it has the usual form, and no route applies to it."""
-    parts = (view.get("topic.heartbeat.prefix", "__debezium-heartbeat"), view.get("topic.prefix"))
-    name = ".".join(parts)
+    heartbeat_prefix = view.get("topic.heartbeat.prefix", DEFAULT_HEARTBEAT_PREFIX)
+    topic_prefix = view.get("topic.prefix")
+    if not heartbeat_prefix or not topic_prefix:
+        return ""
+
+    name = debezium_heartbeat_topic(topic_prefix, heartbeat_prefix)
     is_renamed = any(key.endswith("heartbeat.name") for key in view.config)
-    is_usual = all(parts) and not is_renamed and view.get("topic.delimiter") in ("", ".")
+    is_usual = not is_renamed and view.get("topic.delimiter") in ("", ".")
     is_routed = any(replaced(pattern, replacement, name) != name for pattern, replacement in routes)
     return name if view.heartbeats and is_usual and not is_routed else ""
 
@@ -188,9 +196,11 @@ def heartbeat_bypass(config: Mapping[str, str], table: str) -> dict[str, str] | 
     is_hidden = any(key.startswith("topic.") for key in view.references)
     if is_renamed or is_hidden or view.get("topic.naming.strategy") not in ("", _DEFAULT_NAMING):
         return None
-    heartbeats = view.get("topic.heartbeat.prefix", "__debezium-heartbeat") + topics.delimiter
+
+    heartbeat_prefix = view.get("topic.heartbeat.prefix", DEFAULT_HEARTBEAT_PREFIX)
+    topic_prefix = topics.prefix.removesuffix(topics.delimiter)
     names = (
-        heartbeats + topics.prefix.removesuffix(topics.delimiter),
+        debezium_heartbeat_topic(topic_prefix, heartbeat_prefix, topics.delimiter),
         topics.prefix + table.replace(".", topics.delimiter, 1),
     )
     exposed = [alias for alias, kind in kinds.items() if not _ignores(view, alias, kind, names)]

@@ -12,7 +12,7 @@ import confluent_kafka
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
-from outbox_connectors.shared.clients.watermarks import watermarks
+from outbox_connectors.shared.clients.watermarks import fetch_watermarks
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.application import Application
 from outbox_consumers.consumer import Consumer
@@ -54,7 +54,7 @@ class ConsumerTopics:
         described = listing.described(names, REQUEST_SECONDS)
         self.topic_ids = {name: topic_id for name, (topic_id, _) in described.items()}
         self.offsets = {
-            (name, number): range(*watermarks(client, name, number, REQUEST_SECONDS))
+            (name, number): range(*fetch_watermarks(client, name, number, REQUEST_SECONDS))
             for name, (_, count) in sorted(described.items())
             for number in range(count)
         }

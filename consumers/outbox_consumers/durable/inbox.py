@@ -16,11 +16,11 @@ from outbox_connectors.shared.clients.drivers import (
     ConnectionOrSession,
     Joined,
     Steps,
-    async_transaction_of,
+    join_transaction,
+    join_transaction_async,
     must_be_awaited,
     run,
     run_async,
-    transaction_of,
 )
 from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
@@ -251,7 +251,7 @@ class DurableInbox(JobApplication):
         the policy `stale` is "process" or "skip".
         """
         jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
-        transaction = transaction_of(conn, "put()", allow_autocommit=allow_autocommit, expect_commit=True)
+        transaction = join_transaction(conn, "put()", allow_autocommit=allow_autocommit, expect_commit=True)
         return bool(run(transaction, self._putting(transaction, jobs)))
 
     @must_be_awaited
@@ -270,7 +270,7 @@ class DurableInbox(JobApplication):
     ) -> bool:
         """Do as `put` on an asynchronous connection or session."""
         jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
-        transaction = await async_transaction_of(
+        transaction = await join_transaction_async(
             conn, "put_async()", allow_autocommit=allow_autocommit, expect_commit=True
         )
         return bool(await run_async(transaction, self._putting(transaction, jobs)))
@@ -279,7 +279,7 @@ class DurableInbox(JobApplication):
         self, conn: ConnectionOrSession, jobs: Sequence[Job], *, allow_autocommit: bool = False
     ) -> int:
         """Add jobs to the queue in order, with one statement; return how many were new. See `put`."""
-        transaction = transaction_of(
+        transaction = join_transaction(
             conn, "put_many()", allow_autocommit=allow_autocommit, expect_commit=True
         )
         return run(transaction, self._putting(transaction, jobs))
@@ -289,7 +289,7 @@ class DurableInbox(JobApplication):
         self, conn: AsyncConnectionOrSession, jobs: Sequence[Job], *, allow_autocommit: bool = False
     ) -> int:
         """Do as `put_many` on an asynchronous connection or session."""
-        transaction = await async_transaction_of(
+        transaction = await join_transaction_async(
             conn, "put_many_async()", allow_autocommit=allow_autocommit, expect_commit=True
         )
         return await run_async(transaction, self._putting(transaction, jobs))

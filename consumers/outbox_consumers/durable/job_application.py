@@ -17,7 +17,7 @@ from typing import Any
 import psycopg
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from outbox_connectors.shared.service.health_port import serving
+from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
@@ -279,9 +279,9 @@ class JobApplication(ABC):
         with stopping_within(self._grace, self.stop), ExitStack() as ports:
             if listen is not None:
                 host, port = listen
-                ports.enter_context(serving(self._monitored(), host, port))
+                ports.enter_context(open_health_port(self._monitored(), host, port))
                 if self._receiver is not None:
-                    ports.enter_context(serving(self._receiver._monitored(), host, port + 1))
+                    ports.enter_context(open_health_port(self._receiver._monitored(), host, port + 1))
 
             asyncio.run(self.run_async())
 

@@ -21,9 +21,9 @@ from outbox_connectors.shared.clients.drivers import (
     Joined,
     PackedIds,
     Steps,
+    join_transaction,
     run,
     sqlstate_of,
-    transaction_of,
 )
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, UsageError
@@ -143,7 +143,7 @@ class JobWriter:
         self._channel = job_tables.channel(table, consumer)
 
     def enqueue(self, conn: object, events: Sequence[Event]) -> None:
-        transaction = transaction_of(conn, "enqueue()", allow_autocommit=True)
+        transaction = join_transaction(conn, "enqueue()", allow_autocommit=True)
         run(transaction, self.enqueuing(transaction, events))
 
     def enqueuing(

@@ -24,12 +24,12 @@ from outbox_connectors.shared.clients.drivers import (
     PackedIds,
     Rows,
     Steps,
-    async_transaction_of,
+    join_transaction,
+    join_transaction_async,
     must_be_awaited,
     run,
     run_async,
     sqlstate_of,
-    transaction_of,
 )
 from outbox_connectors.shared.clients.drivers.protocol import Values
 from outbox_connectors.shared.clients.drivers.psycopg3 import PackedIdsDumper
@@ -117,7 +117,7 @@ def claim(
     placeholder (empty, blank, `null`, the nil UUID). Raises TypeError for an id of another type, and
     InboxUnusable if the inbox table is missing.
     """
-    return run(transaction_of(conn, "claim()"), claiming(consumer, ids, table, stale, record, scope))
+    return run(join_transaction(conn, "claim()"), claiming(consumer, ids, table, stale, record, scope))
 
 
 @overload
@@ -157,7 +157,7 @@ async def claim_async(
 
     `if claim_async(...)` without `await` raises UsageError. It would take every duplicate for a new event.
     """
-    transaction = await async_transaction_of(conn, "claim_async()")
+    transaction = await join_transaction_async(conn, "claim_async()")
     return await run_async(transaction, claiming(consumer, ids, table, stale, record, scope))
 
 

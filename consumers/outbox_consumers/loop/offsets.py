@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeAlias
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from psycopg.types.json import Jsonb
 
-from outbox_connectors.shared.clients.watermarks import watermarks
+from outbox_connectors.shared.clients.watermarks import fetch_watermarks
 from outbox_consumers import sql
 from outbox_consumers.errors import Stopped
 from outbox_consumers.handlers.database import BookkeepingConnection, Database
@@ -105,7 +105,7 @@ class Offsets:
         `refused` says that Kafka has refused a fetch at this offset. Raises Stopped for records that expired
         unread, unless the rules say to continue.
         """
-        low, _ = watermarks(client, current.topic, current.partition, REQUEST_SECONDS)
+        low, _ = fetch_watermarks(client, current.topic, current.partition, REQUEST_SECONDS)
         name = f"{current.topic}/{current.partition}"
         lost = low - current.offset if current.offset >= 0 else 0
         if lost <= 0 and not refused:
@@ -143,7 +143,10 @@ class Offsets:
     def _add(self, client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> None:
         """Store where the group begins in these topics: at their ends if `latest`, else at their starts."""
         starts = {
-            name: [topic_id, [watermarks(client, name, n, REQUEST_SECONDS)[latest] for n in range(count)]]
+            name: [
+                topic_id,
+                [fetch_watermarks(client, name, n, REQUEST_SECONDS)[latest] for n in range(count)],
+            ]
             for name, (topic_id, count) in topics.items()
         }
         self._starts = self._query("add_group_starts", starts=Jsonb(starts))

@@ -21,7 +21,7 @@ from multiprocessing.process import BaseProcess
 from typing import Final, TypeAlias
 
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.shared.service.health_port import Monitored, serving
+from outbox_connectors.shared.service.health_port import Monitored, open_health_port
 from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping, require_posix, trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_consumers.errors import Failed, ReadOnlyDatabase, Unreachable, UsageError
@@ -185,7 +185,7 @@ def fill(role: Role, name: str, listen: Address | None) -> None:
 
     Raises Unreachable if the port is in use.
     """
-    with serving(role.shown, *listen) if listen else nullcontext():
+    with open_health_port(role.shown, *listen) if listen else nullcontext():
         role.run(name)
 
 

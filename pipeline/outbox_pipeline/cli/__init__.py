@@ -182,7 +182,7 @@ class Invocation:
         _refuse_unsupported(self._definition, str(self.command))
         return self._definition
 
-    def pipeline(self) -> AbstractContextManager[Pipeline]:
+    def open_pipeline(self) -> AbstractContextManager[Pipeline]:
         """Open the pipeline's connections, in a session that is named after the command."""
         from outbox_pipeline.handle import open_pipeline
 
@@ -196,7 +196,7 @@ class Invocation:
         """Print a line of the result now. With --json it counts as progress."""
         self.show(CommandResult(None, (), notes=[output.Line(text, stderr=self.json)]))
 
-    def agrees(self, question: str, what: str) -> bool:
+    def ask_consent(self, question: str, what: str) -> bool:
         """Ask on the terminal. Raises UsageError in a script, which must not hang or confirm by accident."""
         if self.json or not sys.stdin.isatty():
             problem = f"{what} cannot ask for confirmation without a terminal or with --json"
@@ -204,7 +204,7 @@ class Invocation:
         return click.confirm(escaped(question), err=True)
 
     def confirm(self, question: str, what: str, *, yes: bool) -> None:
-        if not (yes or self.agrees(question, what)):
+        if not (yes or self.ask_consent(question, what)):
             raise click.Abort
 
     @property

@@ -88,7 +88,7 @@ def audit_(
     invocation.require("--topic", of_inbox["topics"])
     begin = moment(since)
     with ExitStack() as opened:
-        pipeline = opened.enter_context(invocation.pipeline())
+        pipeline = opened.enter_context(invocation.open_pipeline())
         inbox = None if consumer is None else _open_inbox(consumer, opened)
         if definition.has_kafka:
             report = audit.audit(pipeline, since=begin, inbox=inbox, settle_seconds=settle)

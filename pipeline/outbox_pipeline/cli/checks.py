@@ -13,7 +13,7 @@ from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.cli import Invocation, output, pass_invocation, status
 from outbox_pipeline.cli.options import all_findings_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
-from outbox_pipeline.cli.provision import set_up_relay, systems
+from outbox_pipeline.cli.provision import open_for_provisioning, set_up_relay
 from outbox_pipeline.cli.secret_options import connection_string
 from outbox_pipeline.operations import failover_check as failover
 from outbox_pipeline.provision import doctor as examination
@@ -48,7 +48,7 @@ def doctor(invocation: Invocation, everything: bool) -> CommandResult:
 def _examine_setup(definition: Definition) -> Report:
     if not definition.ownership.has_outbox:
         return examination.examine_without_outbox(definition)
-    with systems(definition) as pipeline:
+    with open_for_provisioning(definition) as pipeline:
         if publisher.read_current(pipeline.conn, definition) is publisher.Publisher.RELAY:
             return examination.examine_relayed(pipeline, set_up_relay(pipeline, dry_run=True))
         return examination.examine(pipeline)

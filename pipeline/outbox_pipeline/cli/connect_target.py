@@ -34,7 +34,7 @@ class ConnectTarget:
             return None
         return self.invocation.definition()
 
-    def client(self) -> ConnectClient:
+    def open_client(self) -> ConnectClient:
         definition = self.definition()
         settings = (
             definition.connect if definition else Connect(url="", connector="", auth=ConnectAuth(), config={})
@@ -55,7 +55,7 @@ class ConnectTarget:
         return [one.connect.connector for one in definition.shards if one.shard] if definition else []
 
     @contextmanager
-    def target(self, name: str | None) -> Iterator[Target]:
+    def open_target(self, name: str | None) -> Iterator[Target]:
         definition = self.definition()
         if name is None and (names := self.shard_connectors()):
             raise UsageError(
@@ -66,13 +66,13 @@ class ConnectTarget:
         chosen = name or self.invocation.connector or (definition.connect.connector if definition else None)
         if not chosen:
             raise UsageError("no connector is given", remedy="give its name, or a definition with -f")
-        with self.client() as client:
+        with self.open_client() as client:
             yield Target(client, chosen, partial(self._admin, definition, chosen), definition)
 
     @contextmanager
-    def to_change(self, name: str | None) -> Iterator[Target]:
+    def open_target_to_change(self, name: str | None) -> Iterator[Target]:
         """Yield the target of a command that changes it. Raises Refused on a copy of its database."""
-        with self.target(name) as target:
+        with self.open_target(name) as target:
             target.refuse_copy()
             yield target
 

@@ -57,7 +57,7 @@ connectors.add_command(validate)
 @pass_connect_target
 def list_(connect: ConnectTarget) -> CommandResult:
     """List every connector with its state, version and tasks."""
-    with connect.client() as client:
+    with connect.open_client() as client:
         found = client.statuses()
     rows = [[s.name, s.state, " ".join(t.state for t in s.tasks) or "-", s.version or "-"] for s in found]
     table = output.table(rows, ["NAME", "STATE", "TASKS", "VERSION"])
@@ -76,7 +76,7 @@ def status(connect: ConnectTarget, name: str | None) -> CommandResult:
     If the connector or a task has failed, shows the cause from the stack trace and exits with code 5.
     If the connector is not delivering events for another reason, exits with code 4.
     """
-    with connect.target(name) as target:
+    with connect.open_target(name) as target:
         found = target.status()
     lines, why = _status_lines(found), registration.explain(found)
     if target.definition and target.definition.shard:
@@ -98,7 +98,7 @@ def pause(connect: ConnectTarget, name: str | None, dry_run: bool) -> CommandRes
 
     Pausing cannot lose rows, because the task keeps its position in memory.
     """
-    with connect.to_change(name) as target:
+    with connect.open_target_to_change(name) as target:
         before = target.status()
         if not dry_run:
             target.client.pause(target.name)
@@ -121,7 +121,7 @@ def resume(
     7) if the connector would fail or could lose events when it starts from that offset. Use --force to resume
     anyway.
     """
-    with connect.to_change(name) as target:
+    with connect.open_target_to_change(name) as target:
         before = target.status()
         control.resume(target, before, dry_run=dry_run, force=force)
         return _changed(target, "resume", before, dry_run, wait_seconds)
@@ -141,7 +141,7 @@ def stop(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool) -
     The command is refused (exit code 7) if the connector could lose rows when it is started again. Use
     --force to stop it anyway.
     """
-    with connect.to_change(name) as target:
+    with connect.open_target_to_change(name) as target:
         before = target.status()
         control.check_end(target, before, "stop", force=force)
         if not dry_run:
@@ -166,7 +166,7 @@ def restart(
     does not match the slot. An open transaction that has written to the outbox can also make a restart
     unsafe. Use --force to restart anyway.
     """
-    with connect.to_change(name) as target:
+    with connect.open_target_to_change(name) as target:
         before = target.status()
         if control.restart(target, before, only_failed=failed, dry_run=dry_run, force=force):
             return _changed(target, "restart", before, dry_run, wait_seconds)
@@ -190,7 +190,7 @@ def delete(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool,
     To delete the stored offset as well, run `connectors stop` and `connectors offsets reset` first: both need
     the connector to exist.
     """
-    with connect.to_change(name) as target:
+    with connect.open_target_to_change(name) as target:
         before = target.status()
         slot = target.config().get("slot.name", "debezium")
         output.progress(

@@ -49,7 +49,7 @@ def show(connect: ConnectTarget, name: str | None) -> CommandResult:
 
     Exit code 5 if the connector would fail or skip events when it starts, 4 for a warning.
     """
-    with connect.target(name) as target:
+    with connect.open_target(name) as target:
         positions = target.positions(target.config())
         if not positions.offset_known:
             raise NotOffered(OFFSET_NOT_OFFERED, where=target.client.where, remedy="see outboxctl status")
@@ -77,11 +77,11 @@ def set_(
     change the offset anyway.
     """
     wanted = lsn.parse(position)
-    with connect.to_change(name) as target:
+    with connect.open_target_to_change(name) as target:
         positions = target.positions(target.config())
-        with target.database(positions.database) as conn:
+        with target.open_database(positions.database) as conn:
             change = plan_set(conn, target.client.status(target.name), positions, wanted, accept_loss)
-        if _confirmed(connect, target, change, dry_run, yes):
+        if _confirm(connect, target, change, dry_run, yes):
             control.set_offset(target, positions, wanted, change, output.warning)
     return _changed(target, change, dry_run)
 
@@ -103,7 +103,7 @@ def reset(
     the reset is refused (exit code 7) unless --accept-loss is given. With that option, a connector that is
     not the definition's can also be reset without access to its database.
     """
-    with connect.to_change(name) as target:
+    with connect.open_target_to_change(name) as target:
         config = target.config()
         try:
             positions = target.positions(config)
@@ -113,14 +113,12 @@ def reset(
             positions = None
 
         change = plan_reset(target.client.status(target.name), positions, accept_loss)
-        if _confirmed(connect, target, change, dry_run, yes):
+        if _confirm(connect, target, change, dry_run, yes):
             control.reset_offset(target, positions, output.warning)
     return _changed(target, change, dry_run)
 
 
-def _confirmed(
-    connect: ConnectTarget, target: Target, change: OffsetChange, dry_run: bool, yes: bool
-) -> bool:
+def _confirm(connect: ConnectTarget, target: Target, change: OffsetChange, dry_run: bool, yes: bool) -> bool:
     output.progress(f"{target.name}: {change.text}")
     connect.invocation.confirm("Change the stored offset?", f"offsets {change.action}", yes=yes or dry_run)
     return not dry_run

@@ -85,8 +85,8 @@ def _validate(
         plan = connector_review.review_without_connect(name, config)
         by_connect = "not validated by Kafka Connect; for that, give --url, or a definition with -f"
     else:
-        with connect.target(name) as target:
-            config = config or connector_update.wanted(target, output.warning)
+        with connect.open_target(name) as target:
+            config = config or connector_update.read_wanted_config(target, output.warning)
             try:
                 plan = connector_review.review(target, config)
                 by_connect = f"Connect found no errors in the {len(config)} properties"
@@ -191,7 +191,7 @@ def register(
             connector_update.refuse_restart(target, plan)
 
     with ExitStack() as stack:
-        targets = [stack.enter_context(connect.target(chosen)) for chosen in configs or [name]]
+        targets = [stack.enter_context(connect.open_target(chosen)) for chosen in configs or [name]]
         registration.await_worker(targets[0].client, targets[0].name, wait_seconds, output.progress)
         deployments = [_prepare(connect, target, configs.get(target.name), check) for target in targets]
 
@@ -219,7 +219,7 @@ def _prepare(
     check: Callable[[Target, Registration], None],
 ) -> _Deployment:
     """Print what would change for one connector, and find out whether it may."""
-    config = config or connector_update.wanted(target, output.warning)
+    config = config or connector_update.read_wanted_config(target, output.warning)
     target.refuse_copy()
     plan = connector_review.review(target, config)
     connect.invocation.show(CommandResult(None, _plan_lines(plan)))

@@ -74,7 +74,7 @@ def connect(dsn: str, command: str, table: str) -> Connection:
 
 
 @contextmanager
-def inbox_session(dsn: str, command: str, table: str) -> Iterator[Connection]:
+def open_inbox_session(dsn: str, command: str, table: str) -> Iterator[Connection]:
     """Connect as `connect` does, and report a missing inbox or a missing right in one line."""
     with connect(dsn, command, table) as conn:
         try:

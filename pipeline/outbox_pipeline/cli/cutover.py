@@ -64,7 +64,7 @@ def switch_(
         if publisher != "relay" or delivered_until is not None:
             raise UsageError("--published requires --to relay, and excludes --delivered-until")
         return _from_poller(invocation, published, dry_run)
-    with invocation.pipeline() as pipeline:
+    with invocation.open_pipeline() as pipeline:
         try:
             identity.refuse_copy(pipeline, ask_connect=publisher == "cdc" or not switch.is_relayed(pipeline))
         except Unreachable:
@@ -90,7 +90,7 @@ def switch_(
 
 def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> CommandResult:
     definition = invocation.definition()
-    with invocation.pipeline() as pipeline:
+    with invocation.open_pipeline() as pipeline:
         identity.refuse_copy(pipeline, ask_connect=False)
         found = (take_over.plan if dry_run else take_over.take_over)(pipeline, condition)
     if found and found.inverted:
@@ -129,7 +129,7 @@ def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bo
     Then restart outboxctl watch.
     """
     definition, begin = invocation.definition(), moment(since)
-    with invocation.pipeline() as pipeline, reshard.hold_lock(pipeline):
+    with invocation.open_pipeline() as pipeline, reshard.hold_lock(pipeline):
         identity.refuse_copy(pipeline)
         planned = reshard.plan(pipeline, shards)
         show = invocation.tell if dry_run else output.progress

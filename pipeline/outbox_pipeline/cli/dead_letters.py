@@ -107,7 +107,7 @@ def _selecting(command: Callable[..., CommandResult]) -> Callable[..., CommandRe
             dead_letter.ListCursor(*options.cursor_numbers(given.pop("after", None) or "0-0-0", 3)),
         )
         *_, group, verb = click.get_current_context().command_path.split()
-        with _session(dsn, f"{group} {verb}", table) as conn:
+        with _open_session(dsn, f"{group} {verb}", table) as conn:
             return command(*args, _Selection(conn, table, wanted, selects_parked), **given)
 
     for option in reversed(_OPTIONS):
@@ -197,7 +197,7 @@ def discard(invocation: Invocation, selection: _Selection, yes: bool, dry_run: b
 
 
 @contextmanager
-def _session(dsn: str, command: str, table: str) -> Iterator[Connection]:
+def _open_session(dsn: str, command: str, table: str) -> Iterator[Connection]:
     with consumer_database.connect(dsn, command, table) as conn:
         try:
             yield conn
@@ -290,7 +290,7 @@ def list_rows(
 ) -> CommandResult:
     """List dead letters with their causes, oldest failure first."""
     cursor = options.cursor_numbers(after or "0-0", 2)
-    with invocation.pipeline() as pipeline:
+    with invocation.open_pipeline() as pipeline:
         find = partial(
             unpublishable.find, pipeline.conn, pipeline.definition, event_id=event_id, aggregate_id=key
         )
@@ -349,7 +349,7 @@ def _change(
 ) -> CommandResult:
     if not (event_id or key or every):
         raise UsageError("no dead letters are selected", remedy="give --id, --key or --all")
-    with invocation.pipeline() as pipeline:
+    with invocation.open_pipeline() as pipeline:
         found = unpublishable.find(pipeline.conn, pipeline.definition, event_id=event_id, aggregate_id=key)
         ids = [letter["id"] for letter in found]
         if not dry_run:

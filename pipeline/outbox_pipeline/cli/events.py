@@ -77,14 +77,14 @@ def send(
     contract.validate(event, definition.outbox.payload)
     if not definition.ownership.our_table:
         own_id = fields["event_id"] is not None
-        with invocation.pipeline() as pipeline:
+        with invocation.open_pipeline() as pipeline:
             table, row = sending.write_to_custom_table(pipeline, event, own_id=own_id, dry_run=dry_run)
         topic = definition.kafka.topic_of(event.aggregate_type)
         title = "nothing was written; the row would be" if dry_run else f"written to {table}"
         lines = [output.hint(title), *_fields(row.items())]
         return CommandResult({"written": not dry_run, "topic": topic, "columns": row}, lines)
     if not dry_run:
-        with invocation.pipeline() as pipeline:
+        with invocation.open_pipeline() as pipeline:
             sending.write(pipeline, event)
     return (_record if definition.has_kafka else _route)(definition, event, dry_run)
 
@@ -124,11 +124,11 @@ def _payload(argument: str | None, tombstone: bool, kind: Payload) -> JsonText |
         )
     if argument is None:
         return None
-    raw = _raw(argument)
+    raw = _read_payload_bytes(argument)
     return raw if kind is Payload.BYTEA else _json("payload", raw)
 
 
-def _raw(argument: str) -> bytes:
+def _read_payload_bytes(argument: str) -> bytes:
     if argument == "-":
         return _content(sys.stdin.buffer)
     if not argument.startswith("@"):

@@ -121,7 +121,7 @@ def status(dsn: str, table: str) -> CommandResult:
 
     Also shows how far back the inbox keeps event ids. Reads the whole table.
     """
-    with consumer_database.inbox_session(dsn, "inbox status", table) as conn:
+    with consumer_database.open_inbox_session(dsn, "inbox status", table) as conn:
         parts = retention.partitions(conn, table)
         who = retention.consumers(conn, table)
         window = retention.window_start(conn, table)
@@ -224,7 +224,7 @@ def maintain(reference: str, duration: str | None, also: tuple[str, ...], dry_ru
     app = consumer_database.load_application(reference)
     window = app._id_window(_duration(duration) if duration else None)
     pruned = 0
-    with consumer_database.inbox_session(app.dsn.value, "inbox maintain", app.table) as conn:
+    with consumer_database.open_inbox_session(app.dsn.value, "inbox maintain", app.table) as conn:
         partitions = retention.partitions(conn, app.table)
         todo = retention.plan(partitions, datetime.now(UTC), window, (app.name, *also))
         todo = retention.sparing_others(conn, app.table, todo)
@@ -287,7 +287,7 @@ def forget(
     limits = {"since": moment(since), "until": moment(until, "--until")}
     invocation.confirm(f"Let {consumer} handle these events again?", "inbox forget", yes=yes or dry_run)
     with (
-        consumer_database.inbox_session(dsn, "inbox forget", table) as conn,
+        consumer_database.open_inbox_session(dsn, "inbox forget", table) as conn,
         conn.transaction(force_rollback=dry_run),
     ):
         forgotten = retention.forget(conn, table, consumer, reason, ids=ids, **limits)

@@ -43,7 +43,7 @@ _add_partitions = click.option(
 
 
 @contextmanager
-def systems(definition: Definition, *, only_look: bool = False) -> Iterator[Pipeline]:
+def open_for_provisioning(definition: Definition, *, only_look: bool = False) -> Iterator[Pipeline]:
     """Open the pipeline with the time limits of `plan`. A psycopg error becomes Unreachable or Failed."""
     database = definition.postgres.database
     try:
@@ -84,9 +84,9 @@ def plan(invocation: Invocation, as_sql: bool, add_partitions: bool) -> CommandR
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
     if not definition.has_kafka:
-        with systems(definition) as pipeline:
+        with open_for_provisioning(definition) as pipeline:
             return set_up_relay(pipeline, dry_run=True)
-    with systems(definition, only_look=True) as pipeline:
+    with open_for_provisioning(definition, only_look=True) as pipeline:
         return provision.plan(pipeline, add_partitions=add_partitions)
 
 
@@ -126,7 +126,7 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     For a RabbitMQ pipeline, the command creates the outbox, the relay's tables and the exchange.
     """
     definition = invocation.definition()
-    with systems(definition) as pipeline:
+    with open_for_provisioning(definition) as pipeline:
         identity.refuse_copy(pipeline)
         if not definition.has_kafka:
             found = set_up_relay(pipeline, dry_run=dry_run)
@@ -142,12 +142,12 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
             return CommandResult(found.document(), (), found.exit_code)
         done = provision.apply(pipeline, add_partitions=add_partitions)
         if not definition.connect.has_api and _needs_configuration(definition, done):
-            return _handed_over(pipeline, done)
+            return _hand_over(pipeline, done)
         if awaits_operator(definition, done):
             title = "applied, except for the connector, which a Kubernetes operator manages:"
             left = _plan_lines(Plan(done.objects[-definition.postgres.shards :]))
             return CommandResult(_applied(done).document, [title, *left], ExitCode.DIFFERENT)
-        return _applied(done, None if no_wait else delivery_check.after_apply(pipeline, done))
+        return _applied(done, None if no_wait else delivery_check.check_after_apply(pipeline, done))
 
 
 def _needs_configuration(definition: Definition, done: Plan) -> bool:
@@ -158,7 +158,7 @@ def _needs_configuration(definition: Definition, done: Plan) -> bool:
     return new_heartbeat_table or awaits_operator(definition, done)
 
 
-def _handed_over(pipeline: Pipeline, done: Plan) -> CommandResult:
+def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
     """Show the configuration of an external connector, and its slot if that has no reader."""
     major = postgres.server_major(pipeline.conn)
     config = _printable(pipeline.definition, ASSUMED, major, show_secrets=False)
@@ -236,7 +236,7 @@ def destroy(
     Events that the connector has not delivered yet stay in the table, but no connector will send them.
     """
     definition = invocation.definition()
-    with systems(definition) as pipeline:
+    with open_for_provisioning(definition) as pipeline:
         removals = destruction.plan(pipeline, data=data, skip=skip)
         if _leaves_postgres(definition, skip):
             try:
@@ -250,7 +250,7 @@ def destroy(
         destruction.check(pipeline, removals)
         lines: list[str] = []
         if not dry_run and any(removal.removes for removal in removals):
-            if not yes and not invocation.agrees("Remove them?", "destroy"):
+            if not yes and not invocation.ask_consent("Remove them?", "destroy"):
                 return CommandResult(None, [output.hint("nothing was removed")])
             planned, removals = removals, destruction.destroy(pipeline, data=data, skip=skip)
             lines = list(_destroyed_lines(planned, removals))
@@ -327,10 +327,10 @@ def render(
     definition = invocation.definition()
     if file_format == "strimzi":
         _check_resource_names(definition, {"--cluster": cluster, "--kafka-cluster": kafka_cluster})
-    version = _debezium(definition, debezium_text)
+    version = _find_debezium_version(definition, debezium_text)
     if shortfall := PROVISIONING.shortfall(version, None):
         raise Unsupported(shortfall, remedy=PROVISIONING.remedy)
-    postgres_major = _postgres_major(definition) if major is None else major
+    postgres_major = _read_postgres_major(definition) if major is None else major
     if explain:
         return _explained(definition, version, postgres_major)
     configs = {
@@ -376,7 +376,7 @@ def _masked(config: dict[str, str]) -> dict[str, str]:
     return masked
 
 
-def _debezium(definition: Definition, text: str | None) -> Version:
+def _find_debezium_version(definition: Definition, text: str | None) -> Version:
     if text is not None:
         try:
             return Version.parse(text)
@@ -395,8 +395,8 @@ def _debezium(definition: Definition, text: str | None) -> Version:
     return version
 
 
-def _postgres_major(definition: Definition) -> int:
-    with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
+def _read_postgres_major(definition: Definition) -> int:
+    with postgres.connect_as_admin(definition, "outboxctl", only_look=True) as conn:
         return postgres.server_major(conn)
 
 

@@ -80,7 +80,7 @@ def recover_(
     An external connector is left to you: the command says how to start it, and exits 3. Then run it again.
     """
     begin = moment(since)
-    with invocation.pipeline() as pipeline:
+    with invocation.open_pipeline() as pipeline:
         recover.check_identity(pipeline, moved=moved)
         found = recover.plan(pipeline, moved=moved)
         output.progress(f"{found.title}: {found.cause}")
@@ -187,7 +187,7 @@ def _write_off(
     def write_off(*, dry_run: bool, shown: WriteOff | None = None) -> WriteOff:
         if invocation.observes or (parts and not in_database):
             return WriteOff()
-        with invocation.pipeline() as pipeline:
+        with invocation.open_pipeline() as pipeline:
             return missing_rows.write_off(
                 pipeline,
                 reason,

@@ -149,7 +149,7 @@ def _left(
     invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters, began: float
 ) -> tuple[str, ExitCode]:
     """Describe what a relay that found nothing more to publish has left undelivered, with the exit code."""
-    with invocation.pipeline() as pipeline:
+    with invocation.open_pipeline() as pipeline:
         blocked = dead_letters.count_blocked(pipeline.conn, pipeline.definition)
         # The table also has those of other relays, and of workers that were killed.
         recent = dead_letters.count(pipeline.conn, pipeline.definition, seconds=time.monotonic() - began)
@@ -164,7 +164,7 @@ def _left(
 
 def _stored_mode(invocation: Invocation) -> relay.Mode:
     """Return ARCHIVE if the outbox has a history table: a forgotten option must not delete its events."""
-    with invocation.pipeline() as pipeline:
+    with invocation.open_pipeline() as pipeline:
         archives = relay_objects.read(pipeline.conn, relay_names(pipeline.definition)).history
     return relay.Mode.ARCHIVE if archives else relay.Mode.DELETE
 
@@ -173,7 +173,7 @@ def _init(
     invocation: Invocation, stripes: int | None, *, notify: bool, archive: bool, moved: bool, dry_run: bool
 ) -> CommandResult:
     definition = invocation.definition()
-    with postgres.as_admin(definition, "outboxctl relay") as conn:
+    with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
         if not moved:
             identity.refuse_other_database(conn, definition, None)
         number = stripes or relay_objects.current_options(conn, definition).stripes

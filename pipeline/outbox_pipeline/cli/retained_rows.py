@@ -53,7 +53,7 @@ def replay_(
     The user, selection, time and reason are recorded in the table OUTBOX_replay, where OUTBOX is the name of
     the outbox table.
     """
-    with invocation.pipeline() as pipeline:
+    with invocation.open_pipeline() as pipeline:
         selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
         relayed = publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
         identity.refuse_copy(pipeline, ask_connect=not relayed)
@@ -100,7 +100,7 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
     The command is refused (exit code 7) if none of the old rows can be proven delivered. It is also
     refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
     """
-    with invocation.pipeline() as pipeline:
+    with invocation.open_pipeline() as pipeline:
         done = maintenance.run(pipeline, dry_run=dry_run)
     document = {**done.pruned.document(), "created_partitions": list(done.created), "dry_run": dry_run}
     lines = list(_pruned_lines(done.pruned, dry_run))

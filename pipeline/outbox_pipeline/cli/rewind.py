@@ -51,7 +51,7 @@ def rewind_(
         raise UsageError(f"{app!r} has no topics", remedy="name an application that reads from Kafka")
     forgotten_type = None if event_type is None else _handled_type(consumer, event_type)
     with (
-        consumer_database.inbox_session(app.dsn.value, "rewind", app.table) as conn,
+        consumer_database.open_inbox_session(app.dsn.value, "rewind", app.table) as conn,
         open_topics(consumer) as topics,
     ):
         plan = rewind.plan_rewind(consumer, topics, conn, since, forgotten_type)

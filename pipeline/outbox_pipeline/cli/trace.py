@@ -86,11 +86,11 @@ def trace_(
         raise UsageError("the id, the key or the aggregate type is not valid text")
     consumer = audited_consumer(inbox, inbox_table=inbox_table) if inbox else None
     definition, start = invocation.definition(), moment(since)
-    with postgres.as_admin(definition, "outboxctl trace") as conn:
+    with postgres.connect_as_admin(definition, "outboxctl trace") as conn:
         shape = outbox_shape.read(conn, definition.outbox)
         wanted = Wanted(None if event_id is None else shape.parse_id(event_id), since=start, **conditions)
         found = trace(conn, definition, wanted, timeout)
-    inboxes = _inboxes(consumer, found.events) if consumer else [None] * len(found.events)
+    inboxes = _read_inbox_states(consumer, found.events) if consumer else [None] * len(found.events)
     events = list(map(_document, found.events, inboxes))
     code, notes = ExitCode.OK if events else ExitCode.FAILED, []
     if any(event.outcome is Outcome.MISSING for event in found.events):
@@ -110,7 +110,7 @@ def _is_text(*values: object) -> bool:
     return given.encode(errors="replace").decode() == given
 
 
-def _inboxes(consumer: AuditedConsumer, events: Sequence[Trace]) -> Sequence[list[Document] | None]:
+def _read_inbox_states(consumer: AuditedConsumer, events: Sequence[Trace]) -> Sequence[list[Document] | None]:
     def states(event: Trace) -> list[Document]:
         ids = consumer.inbox_ids(event.message, event.packed_id) if event.message else [event.packed_id]
         absent = {"consumer": consumer.name, "state": "not applied" if ids else "ignored", "at": None}

@@ -144,7 +144,7 @@ def watch(
     _check_options(observe, restart_failed, dry_run, heartbeat_only, once)
     options = WatchOptions(interval, store=not observe, only_ours=observe is None)
     if heartbeat_only:
-        return _heartbeat_only(invocation, replace(options, sample=False), once)
+        return _run_heartbeat_only(invocation, replace(options, sample=False), once)
     if serve:
         listen_address(serve, "--serve")
     options = replace(
@@ -181,7 +181,7 @@ def _check_options(
         raise UsageError("--restart-failed cannot be used with --observe or --heartbeat-only")
 
 
-def _heartbeat_only(invocation: Invocation, options: WatchOptions, once: bool) -> CommandResult:
+def _run_heartbeat_only(invocation: Invocation, options: WatchOptions, once: bool) -> CommandResult:
     invocation.refuse_for_several({"--heartbeat-only": True})
     definition = invocation.definition()
     invocation.require("--heartbeat-only")

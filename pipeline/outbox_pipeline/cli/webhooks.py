@@ -71,7 +71,7 @@ def add(
 
     The endpoint receives only events that are queued after it was added.
     """
-    with _endpoints(dsn, table, dry_run) as endpoints:
+    with _open_endpoints(dsn, table, dry_run) as endpoints:
         endpoints.add(name, url, events=events, secret=secret, allow_http=allow_http, replace=replace)
     return _changed(name, f"send {', '.join(events)} to {url}", dry_run, url=url, events=events)
 
@@ -81,7 +81,7 @@ def add(
 @table_option
 def list_(dsn: str, table: str) -> CommandResult:
     """List the endpoints with their state, backlog and last error."""
-    with _endpoints(dsn, table) as endpoints:
+    with _open_endpoints(dsn, table) as endpoints:
         found = endpoints.status()
     header = ["ENDPOINT", "STATE", "WAITING", "OLDEST", "DEAD", "EVENTS", "URL", "LAST ERROR"]
     return CommandResult(found, output.table(map(_endpoint_cells, found), header))
@@ -101,7 +101,7 @@ def send_test(name: str, reference: str, dry_run: bool) -> CommandResult:
     app = consumer_database.load_application(reference)
     if not isinstance(app, Webhooks):
         raise UsageError(f"{reference} does not send webhooks", remedy="name a Webhooks application")
-    with _endpoints(app.dsn.value, app.table) as endpoints:
+    with _open_endpoints(app.dsn.value, app.table) as endpoints:
         url = endpoints.get(name).url
         state = next((row["state"] for row in endpoints.status() if row["name"] == name), "active")
     if state != "active":
@@ -124,7 +124,7 @@ def send_test(name: str, reference: str, dry_run: bool) -> CommandResult:
 @_dry_run
 def pause(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Stop sending to an endpoint. Its events wait until it is resumed."""
-    with _endpoints(dsn, table, dry_run) as endpoints:
+    with _open_endpoints(dsn, table, dry_run) as endpoints:
         endpoints.pause(name)
     return _changed(name, "pause", dry_run)
 
@@ -136,7 +136,7 @@ def pause(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
 @_dry_run
 def resume(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Resume sending to an endpoint. Its waiting deliveries are tried at once."""
-    with _endpoints(dsn, table, dry_run) as endpoints:
+    with _open_endpoints(dsn, table, dry_run) as endpoints:
         waiting = _backlog(endpoints, name)["waiting"]
         endpoints.resume(name)
     return _changed(name, f"resume, with {waiting:,} waiting", dry_run, waiting=waiting)
@@ -164,7 +164,7 @@ def rotate(name: str, secret: str, overlap: str, dsn: str, table: str, dry_run: 
         duration = quantities.duration(overlap)
     except ValueError as error:
         raise UsageError(f"--overlap: {error}", remedy="write '1 day' or 0s") from None
-    with _endpoints(dsn, table, dry_run) as endpoints:
+    with _open_endpoints(dsn, table, dry_run) as endpoints:
         endpoints.rotate(name, secret, duration)
         previous = endpoints.get(name).previous_secret if duration else None
     change = f"sign with {secret}" + (f", and for {overlap} also with {previous}" if previous else "")
@@ -182,7 +182,7 @@ def remove(
     invocation: Invocation, name: str, yes: bool, dsn: str, table: str, dry_run: bool
 ) -> CommandResult:
     """Delete an endpoint. Its waiting deliveries and dead letters are deleted too."""
-    with _endpoints(dsn, table) as endpoints:
+    with _open_endpoints(dsn, table) as endpoints:
         backlog = _backlog(endpoints, name)
     change = f"remove, with {backlog['waiting']:,} waiting and {backlog['dead']:,} dead deliveries"
     if not dry_run:
@@ -220,7 +220,7 @@ def deliveries(
     before = options.cursor_numbers(after, 1)[0] if after else None
 
     def read(limit: int) -> list[dict[str, Any]]:
-        with _endpoints(dsn, table) as endpoints:
+        with _open_endpoints(dsn, table) as endpoints:
             found = endpoints.attempts(name, event_id=event_id, failed=failed, before=before, limit=limit)
         return [
             row | {"at": row["at"].isoformat(timespec="seconds"), "cursor": str(row["position"])}
@@ -249,14 +249,14 @@ def deliveries(
 @_dry_run
 def retry(name: str, ids: tuple[UUID, ...], dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Send the dead letters of an endpoint again, with the same ids."""
-    with _endpoints(dsn, table, dry_run) as endpoints:
+    with _open_endpoints(dsn, table, dry_run) as endpoints:
         queued = endpoints.retry(name, ids)
     change = f"schedule {queued:,} {'event' if queued == 1 else 'events'} to be sent again"
     return _changed(name, change, dry_run, queued=queued)
 
 
 @contextmanager
-def _endpoints(dsn: str, table: str, dry_run: bool = False) -> Iterator[Endpoints]:
+def _open_endpoints(dsn: str, table: str, dry_run: bool = False) -> Iterator[Endpoints]:
     """Yield an Endpoints object inside a transaction that is rolled back if `dry_run` is set."""
     with consumer_database.connect(dsn, "webhooks", table) as conn, conn.transaction(force_rollback=dry_run):
         yield Endpoints(conn, table)

@@ -248,7 +248,7 @@ class ConnectClient:
 
     def pause(self, name: str) -> None:
         """Pause a connector and wait until it is PAUSED. Its replication connection stays open."""
-        self._known(name, "PUT", "/pause")
+        self._send_to_existing(name, "PUT", "/pause")
         self._until_state(name, lambda status: status.state == "PAUSED", "PAUSED")
 
     def resume(self, name: str) -> None:
@@ -256,13 +256,13 @@ class ConnectClient:
 
         Does not wait for the connector's task to start.
         """
-        self._known(name, "PUT", "/resume")
+        self._send_to_existing(name, "PUT", "/resume")
         self._until_state(name, lambda status: status.state not in ("PAUSED", "STOPPED"), "RUNNING")
 
     def stop(self, name: str) -> None:
         """Stop a connector and wait until it has no task. The slot becomes inactive and keeps WAL."""
         self._require(versions.STOPS_CONNECTORS, "stop a connector", "pause or delete it instead")
-        self._known(name, "PUT", "/stop")
+        self._send_to_existing(name, "PUT", "/stop")
         self._until_state(name, lambda status: status.stopped, "STOPPED")
 
     def restart(self, name: str, only_failed: bool = False) -> None:
@@ -271,11 +271,11 @@ class ConnectClient:
         Does nothing to a STOPPED connector. Does not wait for the tasks.
         """
         params = {"includeTasks": "true", "onlyFailed": "true" if only_failed else "false"}
-        self._known(name, "POST", "/restart", params=params)
+        self._send_to_existing(name, "POST", "/restart", params=params)
 
     def delete(self, name: str) -> None:
         """Delete a connector and wait until it is deleted. Its slot, topics and offsets remain."""
-        self._known(name, "DELETE", "")
+        self._send_to_existing(name, "DELETE", "")
         # Connect deletes the configuration first; the status may still be UNASSIGNED for a moment.
         self._until(lambda: self.status(name) is None, f"connector {name} was deleted but is still visible")
 
@@ -344,7 +344,7 @@ class ConnectClient:
         instead = "to start without an offset, delete the connector and register it under a new name"
         self._require(versions.CHANGES_OFFSETS, "change an offset", instead)
         for _ in self._http.attempts(time_limits.CONNECT_VISIBLE):
-            answer = self._known(name, method, "/offsets", body=body, accept=(400,))
+            answer = self._send_to_existing(name, method, "/offsets", body=body, accept=(400,))
             if answer.status < 400:
                 return
             # Connect reports STOPPED before the last task has ended.
@@ -353,7 +353,7 @@ class ConnectClient:
                 break
         raise Failed(answer.message, where=self.where)
 
-    def _known(
+    def _send_to_existing(
         self,
         name: str,
         method: str,

@@ -35,8 +35,8 @@ class Target:
         shards = self.definition.shards if self.definition else ()
         return self.definition if any(shard.connect.connector == self.name for shard in shards) else None
 
-    def database(self, name: str) -> psycopg.Connection[Any]:
-        return postgres.admin_session(self.admin(), name, self.application)
+    def open_database(self, name: str) -> psycopg.Connection[Any]:
+        return postgres.open_admin_session(self.admin(), name, self.application)
 
     def status(self) -> ConnectorStatus:
         """Fetch the connector's status from Kafka Connect. Raises Failed if there is no such connector."""
@@ -46,7 +46,7 @@ class Target:
         return status
 
     def positions(self, config: Mapping[str, str]) -> Positions:
-        with self.database(config.get("database.dbname", "")) as conn:
+        with self.open_database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()
             if (
                 self.definition is not None
@@ -71,7 +71,7 @@ class Target:
         if definition is None or not definition.ownership.has_outbox:
             return
         try:
-            conn = self.database(definition.postgres.database)
+            conn = self.open_database(definition.postgres.database)
         except Unreachable:
             return
         with conn:
@@ -79,7 +79,7 @@ class Target:
 
     def protect(self, action: str) -> None:
         """Raise Refused if ending the connector's task now could lose rows."""
-        restart_guard.protect(self.client, self.name, action, self.database)
+        restart_guard.protect(self.client, self.name, action, self.open_database)
 
 
 def resume(target: Target, before: ConnectorStatus, *, dry_run: bool, force: bool) -> None:
@@ -163,7 +163,7 @@ def _record_gap(target: Target, positions: Positions, change: str, warn: OnProgr
     if definition is None or positions.slot_name != definition.postgres.slot:
         return
     try:
-        with postgres.as_admin(definition, "outboxctl connectors") as conn:
+        with postgres.connect_as_admin(definition, "outboxctl connectors") as conn:
             gap_table.record(conn, definition, Gap(OFFSET_MOVED, f"the stored offset {change}"))
     except (OutboxError, psycopg.Error) as error:
         warn(f"could not record that rows were skipped: {error}")

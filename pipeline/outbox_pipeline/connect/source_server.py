@@ -66,7 +66,7 @@ def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> No
         with suppress(OSError, UnicodeError):
             if memory.read_text("utf-8") == identity:
                 return
-        doubt = _doubt_from_connect(conn, connect, view)
+        doubt = _ask_connect_for_doubt(conn, connect, view)
         if doubt is None:
             with suppress(OSError):
                 local_state.write(memory, identity)
@@ -137,7 +137,7 @@ def slot_doubt(positions: Positions) -> str | None:
     return f"its slot {slot.name} does not hold the connector's stored offset"
 
 
-def _doubt_from_connect(conn: Connection, connect: Connect, view: View) -> str | None:
+def _ask_connect_for_doubt(conn: Connection, connect: Connect, view: View) -> str | None:
 
     with ConnectClient(
         connect, timeout=time_limits.SAMPLE_ANSWER, patience=time_limits.SAMPLE_REBALANCE

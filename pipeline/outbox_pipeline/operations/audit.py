@@ -29,7 +29,7 @@ from outbox_pipeline.reconciliation import Comparison, Outcome, ReasonCode, Reco
 from outbox_pipeline.reconciliation.records import RecordIds
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.kafka import administrator
+from outbox_pipeline.servers.kafka import open_administrator
 from outbox_pipeline.servers.postgres import outbox_shape
 from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames, IdKind, OutboxShape
 from outbox_pipeline.servers.state import gap_table, publisher
@@ -138,7 +138,7 @@ def audit(
     shape.require("outboxctl audit", "id")
     if since is not None:
         shape.require("outboxctl audit --since", "occurred_at")
-    checked = gap_table.checkable(conn, definition, settle_seconds)
+    checked = gap_table.await_checkable(conn, definition, settle_seconds)
     complete = since is None and after is None
     holder, send_heartbeat = conn.info.backend_pid, delivery.heartbeat_sender(conn, definition)
     with ExitStack() as opened:
@@ -253,7 +253,7 @@ class _Records:
         self.rows_stay = live.history or not live.settings  # False: a relay deletes what it has published
         self.topics = frozenset[str]()  # to be read although no row is routed to them
         if not (self.rows_stay or definition.kafka.only_aggregates):
-            existing = preflight.existing_topics(administrator(definition.kafka), definition)
+            existing = preflight.existing_topics(open_administrator(definition.kafka), definition)
             self.topics = frozenset(existing) - internal_topics(definition)
 
     def note(self, records: RecordIds, with_row: list[int]) -> None:

@@ -195,7 +195,7 @@ def stop_for_failover(shard: Pipeline) -> None:
     if definition.connect.managed_by is not ManagedBy.OUTBOXCTL:
         return
     try:
-        connect = partial(postgres.admin_session, definition.postgres.admin)
+        connect = partial(postgres.open_admin_session, definition.postgres.admin)
         restart_guard.protect(shard.client, shard.connector, "restart", connect)
     except Refused:
         return

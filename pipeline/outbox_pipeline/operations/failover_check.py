@@ -56,12 +56,12 @@ def check(definition: Definition, standby: str) -> list[Finding]:
     are not a primary and its standby, and Unreachable.
     """
     with ExitStack() as opened:
-        primary = opened.enter_context(postgres.as_admin(definition, "outboxctl", only_look=True))
+        primary = opened.enter_context(postgres.connect_as_admin(definition, "outboxctl", only_look=True))
         shared = {**conninfo_to_dict(definition.postgres.admin.value), "hostaddr": None}
         address = make_conninfo("", **{**shared, "target_session_attrs": "any", **conninfo_to_dict(standby)})
         there = replace(definition, postgres=replace(definition.postgres, admin=Secret(address)))
         try:
-            second = opened.enter_context(postgres.as_admin(there, "outboxctl", only_look=True))
+            second = opened.enter_context(postgres.connect_as_admin(there, "outboxctl", only_look=True))
         except Unreachable as error:
             raise Unreachable(error.problem, where=error.where, remedy="check --standby") from error
         client = None

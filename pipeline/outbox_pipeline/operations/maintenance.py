@@ -65,7 +65,7 @@ def maintain(definition: Definition, on_progress: OnProgress) -> MaintenanceResu
     with open_pipeline(definition, APPLICATION_NAME, on_progress) as pipeline:
         conn = pipeline.conn
         try:
-            preflight.table_rights(conn, table.schema, {table.name: ("SELECT", "DELETE")})
+            preflight.check_table_rights(conn, table.schema, {table.name: ("SELECT", "DELETE")})
         except Refused as error:
             raise _refused(conn, definition, error.problem) from error
         try:

@@ -22,7 +22,7 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import UNRESOLVED
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers import OnProgress, time_limits
-from outbox_pipeline.servers.kafka import administrator, topics
+from outbox_pipeline.servers.kafka import open_administrator, topics
 from outbox_pipeline.servers.postgres import auxiliary_tables, outbox_shape
 from outbox_pipeline.servers.state import gap_table, publisher
 from outbox_pipeline.servers.state.gap_table import Gap
@@ -173,7 +173,7 @@ def publish(
 
 def _create_topics(definition: Definition, rows: list[OutboxRow], on_progress: OnProgress) -> None:
     kafka = definition.kafka
-    names = topics.TopicNames(administrator(kafka))
+    names = topics.TopicNames(open_administrator(kafka))
     named = {spec.name: spec for spec in kafka.aggregates.values()}
     possible = [name for name in dict.fromkeys(row.topic for row in rows) if not names.why_impossible(name)]
     absent = (name for name, state in topics.inspect(kafka, possible).items() if state is None)
@@ -226,7 +226,7 @@ def write_off(
     wanted = {shape.parse_id(text) for text in ids}
     only_unknown = only_unknown or any(part.kind is LossKind.UNKNOWN for part in scope)
     outcomes = (Outcome.UNKNOWN,) if only_unknown else UNRESOLVED
-    with pipeline.locked(), Reconciler(definition, store=not dry_run) as reconciler, ExitStack() as opened:
+    with pipeline.hold_lock(), Reconciler(definition, store=not dry_run) as reconciler, ExitStack() as opened:
         gaps = [gap for gap in gap_table.open_gaps(conn, definition, of_groups=True) if not gap.needs_repair]
         if scope:
             found = _in_scope(reconciler, gaps, scope)
@@ -337,7 +337,7 @@ def _refuse_without_table(pipeline: Pipeline, comparison: Comparison) -> None:
     if "write_off" not in comparison.session().state.present:
         remedy = "run outboxctl apply, or for a relay outboxctl relay --init"
         raise Refused("does not exist, so no write-off can be stored", where=f"table {table}", remedy=remedy)
-    preflight.table_rights(pipeline.conn, table.schema, {table.name: ("SELECT", "INSERT")})
+    preflight.check_table_rights(pipeline.conn, table.schema, {table.name: ("SELECT", "INSERT")})
 
 
 def _refuse_others(ids: Collection[str], *, only_unknown: bool) -> None:

@@ -103,7 +103,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     relayed = current is Publisher.RELAY or (current is None and live.settings)
     history = [run.names.history] if live.history else []
     wanted = dict.fromkeys((run.names.outbox, *history), ("SELECT", "DELETE"))
-    preflight.table_rights(conn, run.names.schema, wanted)
+    preflight.check_table_rights(conn, run.names.schema, wanted)
     old_history = live.history and run.has_old(run.names.history, RELAYED_AT)
     old_outbox = not relayed and run.has_old(run.names.outbox, run.occurred_at)
     if old_outbox:
@@ -184,7 +184,7 @@ def _find_deletable(run: _Run) -> _Deletable:
     """Compare the old rows with Kafka. The comparison holds a snapshot, so it ends before any is deleted."""
     conn, definition, on_progress = run.pipeline.conn, run.pipeline.definition, run.pipeline.on_progress
     if definition.has_kafka:
-        preflight.event_topics(definition)
+        preflight.check_event_topics(definition)
     send_heartbeat = None if run.dry_run else delivery.heartbeat_sender(conn, definition)
     with Reconciler(definition, store=not run.dry_run) as reconciler:
         if reconciler.status().stored:  # or the checkpoint would see rows vanish that it has not compared

@@ -389,7 +389,7 @@ def recover(
     """
     conn, definition = pipeline.conn, pipeline.definition
     pipeline = replace(pipeline, recovering=True)
-    with pipeline.locked():
+    with pipeline.hold_lock():
         recovery = plan(pipeline, moved=moved)
         if recovery.broken_shards:
             cutover.await_writers(pipeline, new_slot=bool(recovery.lost_shards))

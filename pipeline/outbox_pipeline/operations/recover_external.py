@@ -79,13 +79,13 @@ def repair(
     """
     conn, definition = shard.conn, shard.definition
     until = _skip_slot(shard)
-    with slots.held(conn, definition):
+    with slots.hold(conn, definition):
         rows = find_missing(until=until)
     try:
         later = slot_events.held_ids(conn, definition)  # they committed after the cutover
     except psycopg.errors.ObjectInUse as error:
         raise slots.in_use(shard.slot) from error
-    with slots.held(conn, definition):
+    with slots.hold(conn, definition):
         return publish([row for row in rows if row.id not in later])
 
 

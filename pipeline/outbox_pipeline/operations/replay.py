@@ -34,7 +34,7 @@ from outbox_pipeline.provision import preflight
 from outbox_pipeline.reconciliation import compaction
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection, time_limits
-from outbox_pipeline.servers.kafka import administrator, new_client
+from outbox_pipeline.servers.kafka import new_client, open_administrator
 from outbox_pipeline.servers.kafka.topics import TopicNames
 from outbox_pipeline.servers.postgres import outbox_shape, row_format, wide_publications
 from outbox_pipeline.servers.postgres.outbox_shape import EventId
@@ -165,11 +165,11 @@ def _preflight(conn: Connection, definition: Definition, names: RelayNames, sele
     retained = _tables_with_published_events(conn, definition, names)
     wanted: dict[str, Sequence[str]] = dict.fromkeys(retained, ("SELECT",))
     wanted[f"{names.outbox}_replay"] = ("SELECT", "INSERT", "UPDATE")
-    preflight.table_rights(conn, names.schema, wanted)
+    preflight.check_table_rights(conn, names.schema, wanted)
     values = _values(selection)
     shape = outbox_shape.read(conn, definition.outbox)
     types = [preflight.aggregate_types(conn, shape, names.qualified(table), **values) for table in retained]
-    preflight.event_topics(definition, set().union(*types))
+    preflight.check_event_topics(definition, set().union(*types))
     return set().union(*types)
 
 
@@ -209,7 +209,7 @@ def _fail(event_id: str, cause: str) -> None:
 class _RowProducer:
     def __init__(self, rows: RowFormat, undeliverable: Undeliverable) -> None:
         self._rows, self._undeliverable = rows, undeliverable
-        self._topics = TopicNames(administrator(rows.definition.kafka))
+        self._topics = TopicNames(open_administrator(rows.definition.kafka))
         self._groups, self._singles = self._open_producer(gapless=True), self._open_producer(gapless=False)
 
     def publish(self, rows: Sequence[Row]) -> int:

@@ -118,7 +118,7 @@ def hold_lock(pipeline: Pipeline) -> AbstractContextManager[None]:
 
     If another session holds the lock, entering waits for up to LOCK_SECONDS and then raises Refused.
     """
-    return pipeline.locked(LOCK_SECONDS, Refused)
+    return pipeline.hold_lock(LOCK_SECONDS, Refused)
 
 
 def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
@@ -192,7 +192,7 @@ def _check_new(live: Pipeline, wanted: Definition) -> None:
         step.plan() for step in provision.postgres_steps(live.of(wanted)) if step.kind == publications.KIND
     )
     refuse_blocked((server.plan_shards(conn, wanted), room, *objects), Refused)
-    preflight.slot_rights(conn, wanted)
+    preflight.check_slot_rights(conn, wanted)
     for name in (shard.connect.connector for shard in wanted.shards):
         if live.client.config(name) is not None:
             problem = "already exists and could deliver new events before older ones"
@@ -284,7 +284,7 @@ def cut_over(live: Pipeline, wanted: Definition) -> float:
 
     table_locks.run(conn, [table], add, on_progress=live.on_progress)
     cutover.await_writers(live, new_slot=False)  # their rows so far are in no new publication
-    with postgres.as_admin(wanted, "outboxctl reshard") as other:
+    with postgres.connect_as_admin(wanted, "outboxctl reshard") as other:
         cutover.advance_slots(other, wanted, cutover.read_log_end(other))  # writers need not wait for this
         began, alone = table_locks.run(conn, [table], lambda: move(other), on_progress=live.on_progress)
     if not alone:

@@ -77,7 +77,7 @@ def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> int:
     """
     conn, definition, on_progress = pipeline.conn, pipeline.definition, pipeline.on_progress
     check_to_relay(pipeline)
-    with pipeline.locked():
+    with pipeline.hold_lock():
         shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
         moved = 0 if delivered_until is None else _archive_until(pipeline, delivered_until)
         moved += _archive_published(pipeline, refuses=True)
@@ -296,7 +296,7 @@ def to_cdc(pipeline: Pipeline) -> int:
     check_to_cdc(pipeline)
     if slots.find_any(conn, definition) is None:
         cutover.await_writers(pipeline, new_slot=True)  # the relay goes on meanwhile
-    with pipeline.locked(), keep_workers_out(conn, relay_names(definition)):
+    with pipeline.hold_lock(), keep_workers_out(conn, relay_names(definition)):
         until = _read_cutover(pipeline)
         slot = slots.find_any(conn, definition)
         stored = publisher.read_stored(conn, definition)

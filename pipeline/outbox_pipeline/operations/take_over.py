@@ -85,7 +85,7 @@ def take_over(pipeline: Pipeline, condition: str) -> RowCounts | None:
     a poller that has nothing to do, or that sleeps for longer than QUIET_SECONDS.
     """
     conn, definition = pipeline.conn, pipeline.definition
-    with pipeline.locked():
+    with pipeline.hold_lock():
         found = plan(pipeline, condition)
         if found is None:
             return None

@@ -30,7 +30,7 @@ from outbox_pipeline.servers.kafka.topic_reader import (
     Arrival,
     RecordSearch,
     arrival,
-    record_search,
+    open_record_search,
     text,
     topic_pattern,
 )
@@ -109,7 +109,7 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
     if not definition.has_kafka:
         return Traces(tuple(events), "")
     try:
-        with record_search(definition.kafka, seconds) as search:
+        with open_record_search(definition.kafka, seconds) as search:
             found = _Finder(definition, shape, search, wanted, events).run()
         no_record = (
             "no record" if search.complete else "unknown: not among the records that were read in time"

@@ -75,7 +75,7 @@ def review(target: Target, config: Mapping[str, str]) -> Registration:
         return plan
 
     is_readdressed = changes.server_of(live) != changes.server_of(config)
-    is_other_server = is_readdressed and not _leads_to(login, config, live, client)
+    is_other_server = is_readdressed and not _probe_login(login, config, live, client)
     live_login = login
     if is_other_server or live.get("database.dbname") != config.get("database.dbname"):
         live_login = _find_login(live, client, target.definition)
@@ -153,12 +153,12 @@ def _find_login(
             candidates.append(Login(definition.postgres.admin, LoginSource.ENVIRONMENT))
 
     for login in candidates:
-        if login.source is LoginSource.FOR_SERVER or _leads_to(login.conninfo, config, config, client):
+        if login.source is LoginSource.FOR_SERVER or _probe_login(login.conninfo, config, config, client):
             return login.conninfo
     return None
 
 
-def _leads_to(
+def _probe_login(
     login: Secret | None, config: Mapping[str, str], address: Mapping[str, str], client: ConnectClient | None
 ) -> bool:
     """Return whether `login` reaches the server that `config` would reach at the host of `address`."""
@@ -177,7 +177,7 @@ def _leads_to(
 
 def _open_session(login: Secret, config: Mapping[str, str]) -> Connection:
     database = View(config).get("database.dbname")
-    return postgres.admin_session(login, database, answer_seconds=time_limits.POSTGRES_FIRST_ANSWER)
+    return postgres.open_admin_session(login, database, answer_seconds=time_limits.POSTGRES_FIRST_ANSWER)
 
 
 def _read_database(login: Secret | None, config: Mapping[str, str]) -> _Database:

@@ -25,14 +25,14 @@ from outbox_pipeline.servers.postgres import shard_layout
 from outbox_pipeline.servers.state import local_state
 
 
-def wanted(target: Target, warn: OnProgress) -> dict[str, str]:
+def read_wanted_config(target: Target, warn: OnProgress) -> dict[str, str]:
     """Return the configuration of the pipeline's own connector; of any other, what Kafka Connect has."""
     definition = target.definition
     if definition is None or target.name != definition.shards[0].connect.connector:
         return target.config()
     version = registration.require_debezium(target.client)
     target.client.refuse_below(PROVISIONING)
-    with target.database(definition.postgres.database) as conn:
+    with target.open_database(definition.postgres.database) as conn:
         major = postgres.server_major(conn)
         shard_layout.refuse_other(conn, definition)
     for finding in profile.protected_overrides(definition, debezium=version, postgres_major=major):

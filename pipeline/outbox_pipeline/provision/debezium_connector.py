@@ -43,7 +43,7 @@ from outbox_pipeline.connect.registration import (
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import external_connector
 from outbox_pipeline.servers import Connection, postgres, time_limits
-from outbox_pipeline.servers.kafka import administrator
+from outbox_pipeline.servers.kafka import open_administrator
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.postgres.positions import never_started
 
@@ -137,7 +137,7 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
         if complaint := _why_not_exactly_once(client, wanted):
             return blocked(KIND, name, complaint, _ENABLE_EXACTLY_ONCE)
         if planned.state is not State.PRESENT or status is None or not is_working(status):
-            planned = replace(planned, warnings=_missing_acls(definition))
+            planned = replace(planned, warnings=_check_acls(definition))
     if is_left_to_operator(definition) and planned.state is not State.PRESENT:
         return replace(planned, remedy=COMMIT_RESOURCE)
     if planned.state is State.DIFFERENT and live is not None and status is not None and is_working(status):
@@ -291,7 +291,7 @@ def refuse_undone(pipeline: Pipeline, wanted: Mapping[str, str]) -> dict[str, st
 
 
 def _connect_as_admin(definition: Definition, database: str) -> Connection:
-    return postgres.admin_session(definition.postgres.admin, database)
+    return postgres.open_admin_session(definition.postgres.admin, database)
 
 
 def _changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> tuple[FieldChange, ...]:
@@ -323,13 +323,13 @@ def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> s
     )
 
 
-def _missing_acls(definition: Definition) -> tuple[str, ...]:
+def _check_acls(definition: Definition) -> tuple[str, ...]:
     anything: Any = None  # as documented; the library's annotation allows only text
     allowed = AclBindingFilter(
         *(ResourceType.TRANSACTIONAL_ID, anything, ResourcePatternType.ANY, anything, anything),
         *(AclOperation.ANY, AclPermissionType.ALLOW),
     )
-    admin = administrator(definition.kafka)
+    admin = open_administrator(definition.kafka)
     try:
         # Without this right, librdkafka 2.16 reports an empty list instead of an error.
         cluster = admin.client.describe_cluster(include_authorized_operations=True)

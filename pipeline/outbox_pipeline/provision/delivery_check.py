@@ -38,7 +38,7 @@ class DeliveryCheck:
     canary_seconds: float | None  # None: an adopted connector that captures no canary
 
 
-def after_apply(pipeline: Pipeline, done: Plan) -> DeliveryCheck:
+def check_after_apply(pipeline: Pipeline, done: Plan) -> DeliveryCheck:
     """Check delivery after `done` was applied. If that changed nothing, the task has run all the time."""
     if not pipeline.definition.connect.has_api:
         return check_delivery(pipeline)
@@ -94,7 +94,7 @@ def check_delivery(
     seconds = time.monotonic() - started
     if not has_heartbeat_table(pipeline.definition):
         return DeliveryCheck(seconds, None)
-    return DeliveryCheck(seconds, max(_canary_seconds(*shard) for shard in shards))
+    return DeliveryCheck(seconds, max(_send_timed_canary(*shard) for shard in shards))
 
 
 def _check_canary_alone(pipeline: Pipeline) -> DeliveryCheck:
@@ -116,7 +116,7 @@ def send_canary(shard: Pipeline, seconds: float = time_limits.CANARY_AFTER_START
     )
 
 
-def _canary_seconds(shard: Pipeline, wanted: Mapping[str, str]) -> float:
+def _send_timed_canary(shard: Pipeline, wanted: Mapping[str, str]) -> float:
     try:
         return send_canary(shard, time_limits.CANARY_AFTER_APPLY).seconds
     finally:  # if the connector was deleted, report that rather than the missing canary

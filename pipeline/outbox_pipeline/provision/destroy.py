@@ -91,7 +91,7 @@ def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
         for shard in _all_shards(conn, definition):
             external_connector.check_removal(pipeline.of(shard))
     if slots.KIND in goes:
-        preflight.slot_rights(conn, definition)
+        preflight.check_slot_rights(conn, definition)
     named = (shard.postgres.publication for shard in _all_shards(conn, definition))
     published = {name: catalog.read_publication(conn, name) for name in named}
     table, heartbeat = (
@@ -118,7 +118,7 @@ def destroy(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tu
     after an interruption. Raises Refused if privileges are missing, and Failed at the first object that
     cannot be removed.
     """
-    with pipeline.locked():
+    with pipeline.hold_lock():
         check(pipeline, plan(pipeline, data=data, skip=skip))
         removed = tuple(_remove_step(step, silent) for step in _steps(pipeline, data, skip))
         if not skip and not publisher.read_relay_settings(pipeline.conn, relay_names(pipeline.definition)):

@@ -201,7 +201,9 @@ def examine_without_outbox(definition: Definition) -> Report:
     found: list[Finding] = []
     try:
         for finding in (
-            _of_tables(definition) if definition.ownership.capture is Capture.TABLES else _of_slot(definition)
+            _inspect_tables(definition)
+            if definition.ownership.capture is Capture.TABLES
+            else _inspect_slot(definition)
         ):
             found.append(finding)
     except OutboxError as error:
@@ -209,13 +211,13 @@ def examine_without_outbox(definition: Definition) -> Report:
     return _report(definition, found, [])
 
 
-def _of_tables(definition: Definition) -> Iterator[Finding]:
+def _inspect_tables(definition: Definition) -> Iterator[Finding]:
     config, name = definition.connect.config, definition.connect.connector
     with ConnectClient(definition.connect) as client:
         of_config = checks.check(config, debezium=client.debezium_version(), own_format=True)
         yield from (one for one in of_config if one.code != "heartbeat_query_unused")  # see captured_table
         yield from debezium_connector.version_findings(client, definition)
-        with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
+        with postgres.connect_as_admin(definition, "outboxctl", only_look=True) as conn:
             yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
             yield from captured_table.check_router(conn, config)
             yield from captured_table.findings(captured_tables.read(conn, config))
@@ -240,8 +242,8 @@ def _position_findings(positions: offsets.Positions) -> Iterator[Finding]:
         yield Finding("offset_not_checked", Severity.OK, OFFSET_NOT_OFFERED)
 
 
-def _of_slot(definition: Definition) -> Iterator[Finding]:
-    with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
+def _inspect_slot(definition: Definition) -> Iterator[Finding]:
+    with postgres.connect_as_admin(definition, "outboxctl", only_look=True) as conn:
         yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
 
 

@@ -242,7 +242,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     step.
     """
     definition, on_progress = pipeline.definition, pipeline.on_progress
-    with pipeline.locked():
+    with pipeline.hold_lock():
         publisher.refuse_connector_while_relayed(pipeline.conn, definition)
         check(pipeline, add_partitions=add_partitions)
         for shard in pipeline.shards:
@@ -294,7 +294,7 @@ def apply_postgres(pipeline: Pipeline) -> Plan:
 
     `conn` must be in autocommit mode and connected to the connector's database.
     """
-    with pipeline.locked():
+    with pipeline.hold_lock():
         shard_layout.refuse_other(pipeline.conn, pipeline.definition)
         return Plan(tuple(_apply_step(step, pipeline) for step in postgres_steps(pipeline)))
 
@@ -304,7 +304,7 @@ def apply_steps(pipeline: Pipeline, todo: Sequence[ProvisioningStep]) -> Plan:
 
     Holds the pipeline's lock. Nothing is changed if an object is blocked.
     """
-    with pipeline.locked():
+    with pipeline.hold_lock():
         refuse_blocked(step.plan() for step in todo)
         return Plan(tuple(_apply_step(step, pipeline) for step in todo))
 
@@ -436,14 +436,14 @@ def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
         )
     for statement in planned.sql:
         if indexes.is_concurrent(statement):
-            with _after_open_transactions(pipeline.conn, planned):
+            with _limit_wait_for_transactions(pipeline.conn, planned):
                 pipeline.conn.execute(statement)
         else:
             execute_sql(pipeline, replace(planned, sql=(statement,)))
 
 
 @contextmanager
-def _after_open_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[None]:
+def _limit_wait_for_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[None]:
     """Limit how long the block's statements wait for open transactions, and name the oldest if they fail."""
     limit = statements.get("set_lock_timeout")
     conn.execute(limit, {"milliseconds": f"{open_writers.PATIENCE_SECONDS * 1000:.0f}"})
@@ -473,7 +473,7 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
             f"slot {planned.name}: waiting for {len(open_ones)} open transactions, "
             f"the oldest is {open_ones[0]}"
         )
-    with _after_open_transactions(conn, planned):
+    with _limit_wait_for_transactions(conn, planned):
         conn.execute(planned.sql[0])
 
 

@@ -22,7 +22,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.kafka import Administrator, administrator, topic_reader
+from outbox_pipeline.servers.kafka import Administrator, open_administrator, topic_reader
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 from outbox_pipeline.servers.kafka.topics import TopicNames
 from outbox_pipeline.servers.postgres import catalog, outbox_shape, wide_publications
@@ -50,19 +50,19 @@ def before_cutover(
 
     def topics() -> None:
         types = aggregate_types(conn, outbox_shape.read(conn, outbox), identifier(outbox.table))
-        event_topics(definition, types, creates=creates_topics)
+        check_event_topics(definition, types, creates=creates_topics)
 
     def check_slot_rights() -> None:
         if changes_slots:
-            slot_rights(conn, definition)
+            check_slot_rights(conn, definition)
 
     found: list[OutboxError] = []
     for check in (
         check_slot_rights,
-        partial(table_rights, conn, outbox.table.schema, rights),
+        partial(check_table_rights, conn, outbox.table.schema, rights),
         partial(wide_publications.refuse_new_tables, conn, outbox.table, *new_tables),
         topics,
-        partial(room_for_ids, conn, definition),
+        partial(check_room_for_ids, conn, definition),
     ):
         try:
             check()
@@ -78,7 +78,7 @@ def before_cutover(
 # -- PostgreSQL ----------------------------------------------------------------------------------------
 
 
-def slot_rights(conn: Connection, definition: Definition) -> None:
+def check_slot_rights(conn: Connection, definition: Definition) -> None:
     """Raise Refused unless the current role is allowed to create, advance and drop replication slots."""
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     if not rights.may_replicate:
@@ -90,7 +90,7 @@ def slot_rights(conn: Connection, definition: Definition) -> None:
         )
 
 
-def table_rights(conn: Connection, schema: str, wanted: Mapping[str, Sequence[str]]) -> None:
+def check_table_rights(conn: Connection, schema: str, wanted: Mapping[str, Sequence[str]]) -> None:
     """Raise Refused unless the current role has the given privileges on tables in `schema`.
 
     `wanted` maps each table name to a list of required privileges. An entry such as "UPDATE, DELETE" is
@@ -123,13 +123,13 @@ def aggregate_types(
 # -- Kafka ---------------------------------------------------------------------------------------------
 
 
-def event_topics(definition: Definition, types: Iterable[str] = (), *, creates: bool = False) -> None:
+def check_event_topics(definition: Definition, types: Iterable[str] = (), *, creates: bool = False) -> None:
     """Check that all event topics are readable and that the topics for the aggregate `types` are writable.
 
     A missing topic is accepted only if the caller `creates` it or the broker does, or if it cannot exist: the
     rows of such a type are refused one by one. Raises Refused and Unreachable.
     """
-    admin, defaults = administrator(definition.kafka), definition.kafka.defaults
+    admin, defaults = open_administrator(definition.kafka), definition.kafka.defaults
     names = TopicNames(admin)
     topics = sorted(definition.kafka.topic_of(one) for one in types if one)
     written = {topic for topic in topics if not names.why_impossible(topic)}
@@ -209,13 +209,13 @@ def _creates_topics(admin: Administrator) -> bool:
 # -- the disk --------------------------------------------------------------------------------------------
 
 
-def room_for_ids(conn: Connection, definition: Definition, *, free_bytes: int | None = None) -> None:
+def check_room_for_ids(conn: Connection, definition: Definition, *, free_bytes: int | None = None) -> None:
     """Raise Refused if there is too little disk space to compare the outbox with its Kafka topics.
 
     The comparison writes the id of every outbox row and every Kafka record to temporary files.
     """
     place = find_temporary_folder()
-    admin = administrator(definition.kafka)
+    admin = open_administrator(definition.kafka)
     table = definition.outbox.table
     name = {"name": sql.Identifier(table.schema, table.name).as_string(conn)}
     row = conn.execute(statements.get("preflight_read_size"), name).fetchone()

@@ -129,7 +129,7 @@ def compare(
         if stored and stored.former_topics:  # only a step finds the last rows that were sent there
             reconciler.step()
             stored = reconciler.load_checkpoint()
-    with postgres.as_admin(whole, APPLICATION) as conn:
+    with postgres.connect_as_admin(whole, APPLICATION) as conn:
         try:
             shape = open_session(conn, whole, 0)
             shape.require("comparing rows with Kafka", "id")

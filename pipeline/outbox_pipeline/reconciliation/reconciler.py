@@ -371,7 +371,7 @@ class Reconciler:
                 if not postgres.is_lost(error):
                     raise
             self.close()
-        conn = postgres.as_admin(definition, APPLICATION, only_look=True)
+        conn = postgres.connect_as_admin(definition, APPLICATION, only_look=True)
         try:
             shape = open_session(conn, definition, STATEMENT_SECONDS)
             self._database = _Database(conn, shape, Routing.of(definition, shape))

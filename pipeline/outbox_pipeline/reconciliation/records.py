@@ -37,8 +37,8 @@ from outbox_pipeline.reconciliation.expiry import RecordDigest
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
     TO_THE_END,
-    administrator,
-    groupless_consumer,
+    open_administrator,
+    open_groupless_consumer,
     topics,
     unreachable,
 )
@@ -149,7 +149,7 @@ class KafkaClients(Topics):
     """
 
     def __init__(self, kafka: Kafka) -> None:
-        self._kafka, self._admin = kafka, administrator(kafka)
+        self._kafka, self._admin = kafka, open_administrator(kafka)
         self._offsets = OffsetReader(kafka, "outboxctl-reconciliation")
         self._reasons: list[KafkaError] = []
         self._consumer: Consumer | None = None
@@ -268,7 +268,7 @@ class KafkaClients(Topics):
             "queued.max.messages.kbytes": 16_384,
             "queued.min.messages": 20_000,
         }
-        return groupless_consumer(self._kafka, "outboxctl-reconciliation", settings, self._reasons)
+        return open_groupless_consumer(self._kafka, "outboxctl-reconciliation", settings, self._reasons)
 
 
 def _digest(message: Message) -> RecordDigest:

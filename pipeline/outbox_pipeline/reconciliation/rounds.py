@@ -122,7 +122,7 @@ def kafka_lender(definition: Definition) -> Callable[[], AbstractContextManager[
 
 @contextmanager
 def _borrow_clients(pool: ClientPool[KafkaClients], settings: Kafka) -> Iterator[KafkaClients]:
-    with pool.borrowed(partial(KafkaClients, settings)) as kafka:
+    with pool.borrow(partial(KafkaClients, settings)) as kafka:
         try:
             yield kafka
         except KafkaException as error:

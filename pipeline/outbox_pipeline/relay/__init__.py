@@ -58,7 +58,7 @@ def run(
     becomes unavailable later, the relay waits for it.
     """
     try:
-        with postgres.as_admin(definition, "outboxctl relay") as conn:
+        with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
             stripes = admission.check_start(conn, definition, settings)
             if settings.until_empty:
                 last = highest_position(conn, outbox_shape.read(conn, definition.outbox))

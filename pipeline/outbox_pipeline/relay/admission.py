@@ -119,7 +119,7 @@ def open_session(
         _refuse_other_destination(session.conn, definition, names)
         if find_stripes_ahead(session.conn, names, published):
             # `admit` reads all topics, which takes longer than a worker's session may be idle.
-            with postgres.as_admin(definition, "outboxctl relay") as conn:
+            with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
                 admit(conn, definition, names, published)
     except BaseException:
         session.close()

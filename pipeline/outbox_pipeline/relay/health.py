@@ -10,7 +10,7 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from outbox_connectors.shared.service.health_port import serving
+from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_connectors.shared.service.http_port import base_url
 from outbox_pipeline.servers import OnProgress
 
@@ -143,6 +143,6 @@ def serve_health(
     if listen is None:
         yield
         return
-    with serving(shown, *listen) as port:
+    with open_health_port(shown, *listen) as port:
         on_progress(f"serving {base_url(listen[0], port)}health and /metrics")
         yield

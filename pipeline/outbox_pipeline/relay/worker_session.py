@@ -61,7 +61,7 @@ class RelaySession:
     @classmethod
     def open(cls, definition: Definition, stripes: int) -> RelaySession:
         """Connect, configure the session and LISTEN. Raises Unreachable."""
-        conn = postgres.as_admin(definition, f"outboxctl relay {definition.pipeline}")
+        conn = postgres.connect_as_admin(definition, f"outboxctl relay {definition.pipeline}")
         try:
             session = cls(conn, row_format.read(conn, definition), stripes)
             conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})

@@ -18,7 +18,7 @@ import pytest
 
 from fixtures.consumer import Bench, running, write_effect
 from outbox_connectors.errors import Unreachable
-from outbox_connectors.shared.service.health_port import serving
+from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_consumers import Event
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -38,7 +38,7 @@ def get(port: int, path: str) -> tuple[int, str]:
 def test_health_and_metrics_of_a_running_consumer(bench: Bench) -> None:
     app = bench.applying()
     bench.send_many(50)
-    with serving(app._monitored(), "127.0.0.1", 0) as port:
+    with open_health_port(app._monitored(), "127.0.0.1", 0) as port:
         assert get(port, "/health")[0] == 503  # it does not run yet
         with running(app):
             until(lambda: app.counters.processed == 50)
@@ -55,7 +55,7 @@ def test_health_and_metrics_of_a_running_consumer(bench: Bench) -> None:
         assert get(port, "/nowhere")[0] == 404
         with (
             pytest.raises(Unreachable, match="choose another --listen"),
-            serving(app._monitored(), "127.0.0.1", port),
+            open_health_port(app._monitored(), "127.0.0.1", port),
         ):
             pass
 

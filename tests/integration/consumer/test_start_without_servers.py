@@ -15,7 +15,7 @@ from psycopg.conninfo import make_conninfo
 
 from fixtures.consumer import Bench, create_topic, write_effect
 from outbox_connectors.errors import LoginFailed, UsageError
-from outbox_connectors.shared.service.health_port import serving
+from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_consumers import Consumer, DurableInbox
 from outbox_consumers.errors import Failed, InboxUnusable
 from outbox_consumers.inbox import job_tables, schema
@@ -59,7 +59,7 @@ def test_without_kafka_it_is_alive_but_not_ready_and_stops_at_once(
             assert (health.alive, health.healthy, health.kafka) == (True, False, False)
             if broker_is == "refusing":
                 await reached(lambda: address in (app.health().problem or ""))
-            with serving(app._monitored(), "127.0.0.1", 0) as port:
+            with open_health_port(app._monitored(), "127.0.0.1", 0) as port:
                 assert (status_of(port, "/livez"), status_of(port, "/health")) == (200, 503)
             began = time.monotonic()
         assert time.monotonic() - began < PROMPT_SECONDS

@@ -56,7 +56,7 @@ def test_the_slot_is_held_while_rows_are_published(
 
     def publish_beside_a_reader(*arguments: Any, **options: Any) -> int:
         write(external)
-        with external.site.admin() as conn, pytest.raises(Refused), slots.held(conn, definition):
+        with external.site.admin() as conn, pytest.raises(Refused), slots.hold(conn, definition):
             pass
         return publish(*arguments, **options)
 

@@ -83,30 +83,30 @@ def test_rights_that_are_missing_are_named_before_anything_is_done(pipeline: Pip
         with pytest.raises(
             Refused, match=r"lacks UPDATE or DELETE or TRUNCATE on public.outbox|CREATE on schema"
         ):
-            preflight.table_rights(conn, "public", table)
+            preflight.check_table_rights(conn, "public", table)
         with pytest.raises(Refused, match="may not create, move or drop replication slots"):
-            preflight.slot_rights(conn, pipeline.site.definition)
+            preflight.check_slot_rights(conn, pipeline.site.definition)
     with pipeline.site.admin() as conn:
-        preflight.table_rights(conn, "public", table)
-        preflight.slot_rights(conn, pipeline.site.definition)
+        preflight.check_table_rights(conn, "public", table)
+        preflight.check_slot_rights(conn, pipeline.site.definition)
 
 
 def test_room_and_topics(pipeline: Pipeline) -> None:
     with pipeline.site.admin() as conn:
         until(lambda: _records(pipeline, conn) > 0, "a record is there")
-        preflight.room_for_ids(conn, pipeline.site.definition)
+        preflight.check_room_for_ids(conn, pipeline.site.definition)
         with pytest.raises(Refused, match=r"may take .* bytes, but only 15 are free"):
-            preflight.room_for_ids(conn, pipeline.site.definition, free_bytes=15)
+            preflight.check_room_for_ids(conn, pipeline.site.definition, free_bytes=15)
         shape = OutboxShape(TableName("public", "outbox"))
         assert preflight.aggregate_types(conn, shape, sql.Identifier("public", "outbox")) == {"order"}
-    preflight.event_topics(pipeline.site.definition, ["order"])
+    preflight.check_event_topics(pipeline.site.definition, ["order"])
     with pytest.raises(Refused, match=r"new does not exist.*kafka-topics.sh .* --create --topic \S+new "):
-        preflight.event_topics(pipeline.site.definition, ["order", "new"])
+        preflight.check_event_topics(pipeline.site.definition, ["order", "new"])
 
 
 def _records(pipeline: Pipeline, conn: psycopg.Connection) -> int:
     try:
-        preflight.room_for_ids(conn, pipeline.site.definition, free_bytes=8192 // 100 * 16 + 15)
+        preflight.check_room_for_ids(conn, pipeline.site.definition, free_bytes=8192 // 100 * 16 + 15)
     except Refused:
         return 1
     return 0

@@ -198,15 +198,15 @@ def test_the_second_names_the_first_and_gives_up_in_the_end(
     shop, another = (replace(place.definition, pipeline=name) for name in ("shop", "another"))
     with place.admin() as first, place.admin() as second:
         first.execute("SET application_name = 'apply in the cellar'")
-        with Pipeline(first, shop, said.append).locked():
+        with Pipeline(first, shop, said.append).hold_lock():
             with (
                 pytest.raises(Failed, match="has been changing pipeline shop for more than 120 s"),
-                Pipeline(second, shop, said.append).locked(clock=lambda: next(now), sleep=lambda _: None),
+                Pipeline(second, shop, said.append).hold_lock(clock=lambda: next(now), sleep=lambda _: None),
             ):
                 pass
-            with Pipeline(second, another, said.append).locked():
+            with Pipeline(second, another, said.append).hold_lock():
                 pass
-        with Pipeline(second, shop, said.append).locked():
+        with Pipeline(second, shop, said.append).hold_lock():
             pass
     assert len(said) == 1
     assert "apply in the cellar" in said[0]
@@ -216,10 +216,10 @@ def test_the_second_names_the_first_and_gives_up_in_the_end(
 def test_the_lock_goes_with_its_session(place: Site) -> None:
     with place.admin() as second:
         first = place.database.connect()
-        held = Pipeline(first, place.definition).locked()
+        held = Pipeline(first, place.definition).hold_lock()
         held.__enter__()
         first.close()
-        with Pipeline(second, place.definition).locked():
+        with Pipeline(second, place.definition).hold_lock():
             pass
 
 

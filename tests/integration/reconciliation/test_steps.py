@@ -125,7 +125,7 @@ def test_each_shard_is_judged_by_its_own_slot(by_hand: HandPublished) -> None:
         status = reconciler.step(PATIENCE_SECONDS)
         assert (status.missing, status.in_flight) == (first, 50 - first)
         by_hand.run("SELECT pg_drop_replication_slot(%s)", sharded.shards[1].postgres.slot)
-        with by_hand.relayed.connect() as conn, Pipeline(conn, sharded).locked():
+        with by_hand.relayed.connect() as conn, Pipeline(conn, sharded).hold_lock():
             assert reconciler.step(PATIENCE_SECONDS).missing == first
         until(lambda: reconciler.step().missing == 50, "the rows of the shard without a slot")
 

@@ -39,15 +39,15 @@ def test_a_session_that_is_silent_is_ended_but_not_behind_a_flush(relayed: Relay
 
 
 def test_a_session_that_cannot_be_set_up_is_closed(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
-    opened, connect = [], postgres.as_admin
+    opened, connect = [], postgres.connect_as_admin
 
-    def as_admin(definition: Definition, application_name: str) -> psycopg.Connection[TupleRow]:
+    def connect_as_admin(definition: Definition, application_name: str) -> psycopg.Connection[TupleRow]:
         opened.append(connect(definition, application_name))
         with suppress(psycopg.errors.DivisionByZero):
             opened[-1].execute("BEGIN; SELECT 1 / 0")
         return opened[-1]
 
-    monkeypatch.setattr(postgres, "as_admin", as_admin)
+    monkeypatch.setattr(postgres, "connect_as_admin", connect_as_admin)
     with pytest.raises(psycopg.errors.InFailedSqlTransaction):
         RelaySession.open(relayed.definition, 4)
     assert [conn.closed for conn in opened] == [True]

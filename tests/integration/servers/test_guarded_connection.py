@@ -69,7 +69,7 @@ class SharedDatabase:
             conn.execute(sql.SQL(statements).format(role=self.role))
 
     def session(self, policy: trust.TrustPolicy = trust.NAMED_BY_OPERATOR) -> Connection:
-        return postgres.admin_session(Secret(self.database.conninfo), None, policy=policy)
+        return postgres.open_admin_session(Secret(self.database.conninfo), None, policy=policy)
 
 
 @pytest.fixture
@@ -149,7 +149,7 @@ def test_the_name_is_checked_that_the_server_gets(shared: SharedDatabase) -> Non
 
 
 def test_a_late_answer_ends_the_session(database: Database) -> None:
-    with postgres.admin_session(Secret(database.conninfo), None, answer_seconds=0.3) as conn:
+    with postgres.open_admin_session(Secret(database.conninfo), None, answer_seconds=0.3) as conn:
         with pytest.raises(psycopg.OperationalError, match=r"no answer within 0\.3 s"):
             conn.execute("SELECT pg_sleep(5)")
         assert conn.closed

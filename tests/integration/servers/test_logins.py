@@ -29,7 +29,7 @@ def view(**changed: str) -> View:
 
 def try_login(conninfo: Secret, database: str = "shop") -> None:
     with suppress(OutboxError):
-        postgres.admin_session(conninfo, database).close()
+        postgres.open_admin_session(conninfo, database).close()
 
 
 @pytest.fixture(params=["variables", "service file", "password file"])
@@ -86,7 +86,7 @@ def test_a_connector_cannot_choose_a_unix_socket_or_the_default_host(hostname: s
 
 def test_a_nul_is_never_given_to_libpq() -> None:
     with pytest.raises(DefinitionError, match="NUL"):
-        postgres.admin_session(Secret("user=cdc\0 password=own"), "shop")
+        postgres.open_admin_session(Secret("user=cdc\0 password=own"), "shop")
 
 
 def test_a_login_for_a_server_is_its_only_candidate() -> None:

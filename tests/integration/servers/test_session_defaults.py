@@ -61,7 +61,7 @@ def test_a_fence_sees_what_was_committed_while_it_waited(relayed: Relayed) -> No
     with relayed.connect() as writer, relayed.connect() as eye:
         spoil(eye)
         eye.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (definition.postgres.slot,))
-        with postgres.as_admin(definition, "test") as conn, ThreadPoolExecutor(1) as aside:
+        with postgres.connect_as_admin(definition, "test") as conn, ThreadPoolExecutor(1) as aside:
             with writer.transaction():
                 writer.execute("LOCK TABLE outbox IN ROW EXCLUSIVE MODE")
                 said: list[str] = []
@@ -91,7 +91,7 @@ def test_an_inactive_slot_can_be_read(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         spoil(conn)
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (name,))
-    with postgres.as_admin(relayed.definition, "test") as conn:
+    with postgres.connect_as_admin(relayed.definition, "test") as conn:
         found = catalog.read_slot(conn, name)
         time.sleep(1.5)  # twice the time after which the database ends an idle session
         conn.execute("SELECT pg_drop_replication_slot(%s)", (name,))

@@ -19,7 +19,7 @@ from psycopg.conninfo import make_conninfo
 
 from fixtures.stack import Database
 from fixtures.webhooks import REFERENCE, SECRET, Hooks
-from outbox_connectors.shared.service.health_port import serving
+from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers.webhooks import DeliveryPolicy
 from outbox_pipeline import cli
@@ -136,7 +136,7 @@ def test_a_restricted_role_delivers_and_reports_metrics(
         hooks.add("paused")
         hooks.endpoints.pause("paused")
         restricted = replace(hooks, dsn=make_conninfo(hooks.dsn, options=f"-c role={role}"))
-        with restricted.working() as app, serving(app._monitored(), "127.0.0.1", 0) as port:
+        with restricted.working() as app, open_health_port(app._monitored(), "127.0.0.1", 0) as port:
             with psycopg.connect(restricted.dsn) as conn:
                 app.publish(conn, "OrderPlaced", id=uuid4())
             until(lambda: hooks.log("outcome"))

@@ -19,12 +19,12 @@ def test_only_equal_settings_share_a_pool() -> None:
 
 def test_a_client_is_lent_again_unless_it_is_in_use_cleared_or_has_failed() -> None:
     pool = ClientPool[object]()
-    with pool.borrowed(object) as first, pool.borrowed(object) as second:
+    with pool.borrow(object) as first, pool.borrow(object) as second:
         assert first is not second
-    with pool.borrowed(object) as again:
+    with pool.borrow(object) as again:
         assert again is first
         pool.clear()
-    with suppress(OSError), pool.borrowed(object) as failed:
+    with suppress(OSError), pool.borrow(object) as failed:
         raise OSError
-    with pool.borrowed(object) as last:
+    with pool.borrow(object) as last:
         assert len({first, second, failed, last}) == 4

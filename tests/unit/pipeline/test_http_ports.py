@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 
 from outbox_connectors.shared.service import http_port
-from outbox_connectors.shared.service.health_port import serving
+from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_consumers import Consumer
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from support.waiting import PATIENCE_SECONDS, until
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.parametrize("option", ["--serve", "--listen"])
 def listening(option: str, host: str = "127.0.0.1") -> Iterator[tuple[str, int]]:
     if option == "--listen":
         app = Consumer("billing", kafka={"bootstrap.servers": "127.0.0.1:1"}, topics=["orders"])
-        with serving(app._monitored(), host, 0) as port:
+        with open_health_port(app._monitored(), host, 0) as port:
             yield host, port
         return
     state = watching(lambda: HEALTHY)

@@ -30,12 +30,12 @@ def options(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
 
 def test_a_client_that_was_told_of_no_controller_soon_asks_again(options: list[dict[str, Any]]) -> None:
     """With the client's own five minutes it waits for a controller until its request times out."""
-    kafka.administrator(reached_by(bootstrap_servers="kafka:9092"))
+    kafka.open_administrator(reached_by(bootstrap_servers="kafka:9092"))
     assert options[0]["topic.metadata.refresh.interval.ms"] == 1000
 
 
 def test_the_definition_has_the_last_word(options: list[dict[str, Any]]) -> None:
-    kafka.administrator(reached_by(topic_metadata_refresh_interval_ms="30000"))
+    kafka.open_administrator(reached_by(topic_metadata_refresh_interval_ms="30000"))
     assert options[0]["topic.metadata.refresh.interval.ms"] == "30000"
 
 
@@ -60,7 +60,7 @@ def test_a_rejected_login_is_told_from_a_broker_that_does_not_answer(
 def test_a_missing_right_is_access_denied(code: int) -> None:
     answer: Future[None] = Future()
     answer.set_exception(KafkaException(KafkaError(code)))
-    admin = kafka.administrator(reached_by(bootstrap_servers="127.0.0.1:1"))
+    admin = kafka.open_administrator(reached_by(bootstrap_servers="127.0.0.1:1"))
     with pytest.raises(AccessDenied, match="Kafka denies access"):
         admin.wait(answer, 1.0)
 
@@ -68,4 +68,4 @@ def test_a_missing_right_is_access_denied(code: int) -> None:
 @pytest.mark.parametrize("module", ["os:system", "unittest.__main__", "", "no_such_module", "os"])
 def test_oauth_cb_names_a_module_with_a_function_of_that_name(module: str) -> None:
     with pytest.raises(DefinitionError, match="has a function oauth_cb"):
-        kafka.administrator(replace(reached_by(), client={"oauth_cb": module}))
+        kafka.open_administrator(replace(reached_by(), client={"oauth_cb": module}))

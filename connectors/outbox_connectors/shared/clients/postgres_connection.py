@@ -55,7 +55,7 @@ def shares_sessions(
     """
 
     def backend() -> int:
-        pid = _serving(conn, answer_seconds)
+        pid = _query_backend_pid(conn, answer_seconds)
         if pid is None:
             raise psycopg.OperationalError(f"no answer within {answer_seconds:g} s of the login")
         return pid
@@ -65,7 +65,7 @@ def shares_sessions(
         return False
     with closing(connect_again()) as second:
         for _ in range(_ATTEMPTS):
-            other = _serving(second, _PATIENCE_SECONDS)
+            other = _query_backend_pid(second, _PATIENCE_SECONDS)
             if other is None:  # the second client is waiting for a backend, which implies session mode
                 return False
             if other == serving or backend() != serving:
@@ -83,7 +83,7 @@ def _is_ready(socket: int, event: int, timeout_seconds: float | None) -> bool:
         return bool(selector.select(timeout_seconds))
 
 
-def _serving(conn: psycopg.Connection[Any], patience_seconds: float | None) -> int | None:
+def _query_backend_pid(conn: psycopg.Connection[Any], patience_seconds: float | None) -> int | None:
     """Return the PID of the PostgreSQL backend that currently serves `conn`, or None on timeout."""
     protocol = conn.pgconn
     protocol.send_query(_STATEMENT.encode())

@@ -16,7 +16,9 @@ _NO_LEADER_YET: Final = (
 _PAUSE_SECONDS: Final = 0.05
 
 
-def watermarks(consumer: Consumer, topic: str, partition: int, timeout_seconds: float) -> tuple[int, int]:
+def fetch_watermarks(
+    consumer: Consumer, topic: str, partition: int, timeout_seconds: float
+) -> tuple[int, int]:
     """Ask the partition's leader for its first offset and its end; wait for a leader if there is none.
 
     Raises KafkaException, also when the time is up.

@@ -29,7 +29,7 @@ class Monitored(Protocol):
 
 
 @contextmanager
-def serving(shown: Monitored, host: str, port: int) -> Iterator[int]:
+def open_health_port(shown: Monitored, host: str, port: int) -> Iterator[int]:
     """Serve /health and /metrics for the duration of a `with` block, and yield the bound port.
 
     If `port` is 0, the operating system picks a free port. Raises Unreachable if the port is in use.

@@ -45,8 +45,8 @@ def outlive_readers() -> None:
         return
 
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-    sys.stdout = _opened(sys.stdout, 1)
-    sys.stderr = _opened(sys.stderr, 2)
+    sys.stdout = _reopen(sys.stdout, 1)
+    sys.stderr = _reopen(sys.stderr, 2)
 
 
 def reader_gone() -> bool:
@@ -56,7 +56,7 @@ def reader_gone() -> bool:
     return isinstance(outlet, _Outlet) and outlet.reader_gone
 
 
-def _opened(stream: TextIO | None, number: int) -> TextIO:
+def _reopen(stream: TextIO | None, number: int) -> TextIO:
     if stream is None:
         null = os.open(os.devnull, os.O_WRONLY)
         if null != number:

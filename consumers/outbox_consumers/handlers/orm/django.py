@@ -19,7 +19,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionDoesNotExist
 from psycopg.pq import TransactionStatus as Status
 
-from outbox_connectors.shared.clients.drivers import UserTransaction, transaction_of
+from outbox_connectors.shared.clients.drivers import UserTransaction, join_transaction
 from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
 from outbox_consumers.errors import TransactionEndedByHandler, UsageError
 from outbox_consumers.event import Event
@@ -221,7 +221,7 @@ class DjangoTransaction(OrmTransaction):
         return self.django_connection.connection
 
     def _statements(self) -> UserTransaction:
-        return transaction_of(self.django_connection, "a handler's transaction")
+        return join_transaction(self.django_connection, "a handler's transaction")
 
     def _script_by_cursor(self, statements: Sequence[str]) -> None:
         with self.django_connection.wrap_database_errors, self._raw.cursor() as cursor:

@@ -14,7 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
-from outbox_connectors.shared.clients.drivers import transaction_of
+from outbox_connectors.shared.clients.drivers import join_transaction
 from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.executor import Call, Executor
@@ -133,7 +133,7 @@ class SqlAlchemy:
             connection = held.connection() if isinstance(held, Session) else held
         except SQLAlchemyError as error:
             raise UsageError(f"test() cannot use the session: {error}") from error
-        transaction_of(held, "test()")
+        join_transaction(held, "test()")
         self._find_flask_app()
         try:
             yield lambda asynchronous: SqlalchemyTransaction(self, connection, IN_A_TEST, ConnectionLimit(1))

@@ -19,7 +19,7 @@ from sqlalchemy import Connection, Engine, event, util
 from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.exc import SQLAlchemyError
 
-from outbox_connectors.shared.clients.drivers import UserTransaction, sqlstate_of, transaction_of
+from outbox_connectors.shared.clients.drivers import UserTransaction, join_transaction, sqlstate_of
 from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
 from outbox_consumers.errors import (
     CommitNotConfirmed,
@@ -285,7 +285,7 @@ class SqlalchemyTransaction(OrmTransaction):
         if self._connection is None:
             self._connection = self._source if isinstance(self._source, Connection) else self._check_out()
             event.listen(self._connection, "before_cursor_execute", self._before_statement)
-            self._adapter = transaction_of(self._connection, "sessions=", allow_autocommit=True)
+            self._adapter = join_transaction(self._connection, "sessions=", allow_autocommit=True)
             if self._adapter.autocommit:
                 raise UsageError(
                     "the engine has the isolation level AUTOCOMMIT, so a handler has no transaction",

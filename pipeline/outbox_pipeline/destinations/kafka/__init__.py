@@ -21,7 +21,7 @@ from outbox_pipeline.destinations.kafka import event_topics, progress
 from outbox_pipeline.destinations.kafka.producers import PlainProducer, StripeProducer, TopicLimits
 from outbox_pipeline.destinations.protocol import Destination, DestinationNames, NewProducer
 from outbox_pipeline.servers import Connection, OnProgress, time_limits
-from outbox_pipeline.servers.kafka import administrator, topics
+from outbox_pipeline.servers.kafka import open_administrator, topics
 from outbox_pipeline.servers.plan import (
     HOLDS_EVENTS,
     ObjectPlan,
@@ -107,7 +107,7 @@ class KafkaDestination(Destination):
 
 def _check_rights(definition: Definition, topic: str) -> None:
     # When Kafka refuses a transaction, it does not name the topic, so the rows would seem to be the cause.
-    admin = administrator(definition.kafka)
+    admin = open_administrator(definition.kafka)
     asked = admin.client.describe_topics(TopicCollection([topic]), include_authorized_operations=True)
     allowed = admin.wait(
         asked[topic], time_limits.KAFKA_ADMIN, "DESCRIBE", f"topic {topic}"

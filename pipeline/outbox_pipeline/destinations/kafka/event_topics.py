@@ -23,7 +23,7 @@ from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.kafka import administrator, topics
+from outbox_pipeline.servers.kafka import open_administrator, topics
 from outbox_pipeline.servers.kafka.topic_reader import Reader, topic_pattern
 from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
@@ -118,7 +118,7 @@ def create_or_alter(kafka: Kafka, spec: TopicSpec, planned: ObjectPlan) -> None:
 
 def remove(definition: Definition, name: str) -> None:
     """Delete a topic with all events in it, and wait until it is deleted. Raises Failed or Unreachable."""
-    admin = administrator(definition.kafka)
+    admin = open_administrator(definition.kafka)
     for future in admin.client.delete_topics([name]).values():
         try:
             admin.wait(future, time_limits.KAFKA_ADMIN, "DELETE", f"topic {name}")
@@ -183,7 +183,7 @@ def read_cluster(definition: Definition) -> ClusterTopics:
     A group is empty if the Kafka user may not describe it. All groups are empty if there is only one broker,
     because nothing can be replicated then. Raises Unreachable.
     """
-    admin = administrator(definition.kafka)
+    admin = open_administrator(definition.kafka)
     brokers = len(admin.wait(admin.client.describe_cluster(), time_limits.KAFKA_ADMIN).nodes)
     if brokers == 1:
         return ClusterTopics(brokers)

@@ -19,7 +19,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, Unreachable
-from outbox_connectors.shared.clients.watermarks import watermarks
+from outbox_connectors.shared.clients.watermarks import fetch_watermarks
 from outbox_pipeline.destinations.protocol import Abandoned
 from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS, client_settings, new_client, unreachable
 from outbox_pipeline.servers.state.relay_names import relay_names
@@ -111,7 +111,7 @@ def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int |
 
     The search begins near the end of the partition. If all batches there were aborted, it goes further back.
     """
-    low, end = watermarks(consumer, part.topic, part.partition, CALL_SECONDS)
+    low, end = fetch_watermarks(consumer, part.topic, part.partition, CALL_SECONDS)
     for begin in search_starts(low, end):
         number = _read_last_between(consumer, part, begin, end, abandoned)
         if number is not None:
@@ -166,7 +166,7 @@ def read_last_published(definition: Definition, stripes: int, timeout_seconds: f
     try:
         searches = {}
         for stripe in range(stripes):
-            low, end = watermarks(consumer, topic, stripe, timeout_seconds)
+            low, end = fetch_watermarks(consumer, topic, stripe, timeout_seconds)
             searches[stripe] = search_starts(low, end)
         found: dict[int, int] = {}
         while tails := [

@@ -102,7 +102,7 @@ class FailedEventAdmin(_ModelAdmin):
         try:
             if request.method == "POST":
                 return self._act(request, form.wanted(), request.get_full_path())
-            with self._opened() as events:
+            with self._open_events() as events:
                 entries = events.find(replace(form.wanted(), limit=self.list_per_page + 1))
         except OutboxError as error:
             self.message_user(request, str(error), messages.ERROR)
@@ -131,7 +131,7 @@ class FailedEventAdmin(_ModelAdmin):
         try:
             if request.method == "POST":
                 return self._act(request, DeadLetterFilter(position=int(position)), list_url)
-            with self._opened() as events:
+            with self._open_events() as events:
                 entry = events.read(int(position))
         except OutboxError as error:
             self.message_user(request, str(error), messages.ERROR)
@@ -151,7 +151,7 @@ class FailedEventAdmin(_ModelAdmin):
             return HttpResponseRedirect(return_to)
         if not self._may(request, action):
             raise PermissionDenied
-        with self._opened() as events:
+        with self._open_events() as events:
             entries = _selected(events, wanted, request)
             if not entries:
                 self.message_user(request, "Nothing is selected, or it is gone already.", messages.WARNING)
@@ -201,9 +201,9 @@ class FailedEventAdmin(_ModelAdmin):
         noun = self.opts.verbose_name if len(entries) == 1 else self.opts.verbose_name_plural
         return f"{len(entries):,} {noun}"
 
-    def _opened(self) -> AbstractContextManager[FailedEvents]:
+    def _open_events(self) -> AbstractContextManager[FailedEvents]:
         setting = settings.read()
-        return failed_events.opened(setting.database, str(setting.inbox), _KINDS[self.model])
+        return failed_events.open_events(setting.database, str(setting.inbox), _KINDS[self.model])
 
     def _render(self, request: HttpRequest, page: str, context: dict[str, Any]) -> HttpResponse:
         request.current_app = self.admin_site.name

@@ -31,13 +31,13 @@ class FailedEvents:
 
     def find(self, wanted: DeadLetterFilter) -> list[Entry]:
         """Return the matching entries without their payloads, the oldest first."""
-        with _psycopg_loaders(self.conn):
+        with _use_psycopg_loaders(self.conn):
             return administration.find(self.conn, wanted, self.table, [self.kind])
 
     def read(self, position: int) -> Entry | None:
         """Return an entry with payload, headers and traceback, or None if it is gone."""
         entries = self.find(DeadLetterFilter(position=position))
-        with _psycopg_loaders(self.conn):
+        with _use_psycopg_loaders(self.conn):
             return next(administration.read_whole(self.conn, entries, self.table), None)
 
     def retry(self, entries: Sequence[Entry]) -> Sequence[Entry]:
@@ -57,7 +57,7 @@ class FailedEvents:
 
 
 @contextmanager
-def opened(alias: str, table: str, kind: str) -> Iterator[FailedEvents]:
+def open_events(alias: str, table: str, kind: str) -> Iterator[FailedEvents]:
     """Yield the failed events of one kind inside `atomic()`.
 
     Raises an OutboxError, after a rollback, for a missing table or right and for an event that is in use.
@@ -78,7 +78,7 @@ def opened(alias: str, table: str, kind: str) -> Iterator[FailedEvents]:
 
 
 @contextmanager
-def _psycopg_loaders(conn: psycopg.Connection[Any]) -> Iterator[None]:
+def _use_psycopg_loaders(conn: psycopg.Connection[Any]) -> Iterator[None]:
     """Undo two of Django's settings: it leaves jsonb as text, and without USE_TZ it drops time zones.
 
     Django's own cursors fail inside this block.

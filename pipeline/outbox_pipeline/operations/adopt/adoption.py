@@ -107,4 +107,4 @@ def _fetch_registered(
 
 
 def _open_session(database: str | None, variable: str = ADMIN_VARIABLE) -> Connection:
-    return postgres.admin_session(Secret(os.environ.get(variable, "")), database)
+    return postgres.open_admin_session(Secret(os.environ.get(variable, "")), database)

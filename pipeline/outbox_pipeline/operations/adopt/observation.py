@@ -263,7 +263,7 @@ def _reads_postgres(config: Mapping[str, str]) -> bool:
 
 
 def _open_session(conninfo: Secret, database: str | None) -> Connection:
-    return postgres.admin_session(conninfo, database, answer_seconds=time_limits.POSTGRES_FIRST_ANSWER)
+    return postgres.open_admin_session(conninfo, database, answer_seconds=time_limits.POSTGRES_FIRST_ANSWER)
 
 
 def _result(answer: Future[Definition]) -> Definition:

@@ -47,7 +47,7 @@ _QUIET: Final = {"log_level": 2, "enable.metrics.push": False}
 # its next metadata refresh, by default five minutes later (librdkafka 2.16, Kafka 4.3).
 DEFAULT_SETTINGS: Final = {**_QUIET, "topic.metadata.refresh.interval.ms": 1000}
 
-# For `groupless_consumer`: read the committed records of a partition, and report its end.
+# For `open_groupless_consumer`: read the committed records of a partition, and report its end.
 TO_THE_END: Final[Mapping[str, Any]] = {
     "enable.partition.eof": True,
     "isolation.level": "read_committed",
@@ -164,7 +164,7 @@ def new_client(kind: Callable[[dict[str, Any]], Result], settings: Mapping[str, 
         raise refused_settings(error) from error
 
 
-def groupless_consumer(
+def open_groupless_consumer(
     kafka: Kafka, group: str, settings: Mapping[str, Any], reasons: list[KafkaError] | None = None
 ) -> Consumer:
     """Create a consumer that never joins `group`, commits nothing and creates no topic.
@@ -256,7 +256,7 @@ def is_forbidden(consumer: Consumer, topic: str, timeout_seconds: float) -> bool
     return error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
 
 
-def administrator(kafka: Kafka, *, clock: Callable[[], float] = time.monotonic) -> Administrator:
+def open_administrator(kafka: Kafka, *, clock: Callable[[], float] = time.monotonic) -> Administrator:
     """Create an admin client; it connects at its first request.
 
     Raises DefinitionError for a property that librdkafka refuses.
@@ -289,7 +289,7 @@ class ClientPool(Generic[Shared]):
         self._idle: list[Shared] = []
 
     @contextmanager
-    def borrowed(self, create: Callable[[], Shared]) -> Iterator[Shared]:
+    def borrow(self, create: Callable[[], Shared]) -> Iterator[Shared]:
         """Lend a client for the duration of a `with` block.
 
         If the block raises, the client is discarded so that its pending errors do not reach the next user.

@@ -28,8 +28,8 @@ from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
     AUTHORIZATION_ERRORS,
     UNREACHABLE_ERRORS,
-    groupless_consumer,
     is_forbidden,
+    open_groupless_consumer,
     place,
     readable_topics,
     unreachable,
@@ -76,7 +76,7 @@ class OffsetReader:
         self._reasons: list[KafkaError] = []
         # Return the end of the log, not of the last finished transaction, without waiting for one.
         settings = {"isolation.level": "read_uncommitted"}
-        self._consumer = groupless_consumer(kafka, group, settings, self._reasons)
+        self._consumer = open_groupless_consumer(kafka, group, settings, self._reasons)
 
     def forget_reasons(self) -> None:
         """Discard recorded connection errors so they are not reported as the cause of a later failure."""

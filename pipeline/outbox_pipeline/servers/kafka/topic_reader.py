@@ -32,14 +32,14 @@ from outbox_connectors.errors import Unreachable
 from outbox_connectors.record import HEADERS, header_column_texts
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.clients.record_headers import read_headers
-from outbox_connectors.shared.clients.watermarks import watermarks
+from outbox_connectors.shared.clients.watermarks import fetch_watermarks
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
     PERMANENT_ERRORS,
     TO_THE_END,
     await_login,
-    groupless_consumer,
+    open_groupless_consumer,
     place,
     readable_topics,
     unreachable,
@@ -188,7 +188,7 @@ class Reader:
         self._reasons: list[KafkaError] = []
         self._next: dict[tuple[str, int], int] = {}  # the next offset to read in each assigned partition
         settings = {"auto.offset.reset": "earliest"}  # if retention removed the offset: the oldest record
-        self._consumer = groupless_consumer(kafka, f"outboxctl-{uuid.uuid4()}", settings, self._reasons)
+        self._consumer = open_groupless_consumer(kafka, f"outboxctl-{uuid.uuid4()}", settings, self._reasons)
 
     def __enter__(self) -> Self:
         return self
@@ -273,7 +273,7 @@ class Reader:
 
     def _watermarks(self, topic: str, partition: int) -> tuple[int, int]:
         try:
-            return watermarks(self._consumer, topic, partition, time_limits.READER_METADATA)
+            return fetch_watermarks(self._consumer, topic, partition, time_limits.READER_METADATA)
         except KafkaException as error:
             self._check(error.args[0], topic)
             raise unreachable(self.servers, [*self._reasons, error.args[0]]) from error
@@ -361,8 +361,8 @@ class RecordSearch:
 
 
 @contextmanager
-def record_search(kafka: Kafka, seconds: float) -> Iterator[RecordSearch]:
+def open_record_search(kafka: Kafka, seconds: float) -> Iterator[RecordSearch]:
     """Connect for a search that may read for `seconds`. Raises Unreachable."""
     settings = {**TO_THE_END, "queued.max.messages.kbytes": 16_384}
-    with closing(groupless_consumer(kafka, GROUP, settings)) as consumer:
+    with closing(open_groupless_consumer(kafka, GROUP, settings)) as consumer:
         yield RecordSearch(consumer, OffsetReader(kafka, GROUP), seconds)

@@ -29,7 +29,7 @@ from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.kafka import Administrator, Result, administrator
+from outbox_pipeline.servers.kafka import Administrator, Result, open_administrator
 
 POLL_SECONDS = 0.05
 SECONDS = time_limits.KAFKA_ADMIN
@@ -87,7 +87,7 @@ def inspect(
     Never triggers automatic topic creation. Raises Unreachable if the broker rejects the client or does not
     answer within `timeout_seconds`.
     """
-    admin = administrator(kafka, clock=clock)
+    admin = open_administrator(kafka, clock=clock)
     descriptions = describe(admin, list(dict.fromkeys(names)), timeout_seconds)
     properties = configs(admin, [name for name, found in descriptions.items() if found], timeout_seconds)
     return {
@@ -104,13 +104,13 @@ def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
     """
     if not specs:
         return ()
-    admin = administrator(kafka)
+    admin = open_administrator(kafka)
     wanted = [
         NewTopic(s.name, s.partitions, replication_factor=s.replication_factor, config=dict(s.config))
         for s in specs
     ]
     answers = admin.client.create_topics(wanted, request_timeout=SECONDS)
-    created = _results(admin, answers, "CREATE", "created", ignored=KafkaError.TOPIC_ALREADY_EXISTS)
+    created = _await_results(admin, answers, "CREATE", "created", ignored=KafkaError.TOPIC_ALREADY_EXISTS)
     _await(
         admin,
         [spec.name for spec in specs],
@@ -127,10 +127,10 @@ def add_partitions(kafka: Kafka, counts: Mapping[str, int]) -> None:
     """
     if not counts:
         return
-    admin = administrator(kafka)
+    admin = open_administrator(kafka)
     wanted = [NewPartitions(name, total) for name, total in counts.items()]
     for name, future in admin.client.create_partitions(wanted, request_timeout=SECONDS).items():
-        _results(admin, {name: future}, "ALTER", f"expanded to {counts[name]} partitions")
+        _await_results(admin, {name: future}, "ALTER", f"expanded to {counts[name]} partitions")
     _await(
         admin,
         list(counts),
@@ -145,10 +145,10 @@ def alter_config(kafka: Kafka, changes: Mapping[str, Mapping[str, str]]) -> None
     """
     if not any(changes.values()):
         return
-    admin = administrator(kafka)
+    admin = open_administrator(kafka)
     resources = [_altered(name, properties) for name, properties in changes.items() if properties]
     answers = admin.client.incremental_alter_configs(resources, request_timeout=SECONDS)
-    _results(admin, {one.name: future for one, future in answers.items()}, "ALTER_CONFIGS", "changed")
+    _await_results(admin, {one.name: future for one, future in answers.items()}, "ALTER_CONFIGS", "changed")
     for _ in backoff.attempts(SECONDS, POLL_SECONDS):
         if _shows(configs(admin, list(changes), SECONDS), changes):
             return
@@ -192,7 +192,7 @@ def describe(
     if "" in names:
         raise UsageError("a topic needs a name")
     answers = admin.client.describe_topics(TopicCollection(list(names)), request_timeout=timeout_seconds)
-    found = _results(admin, answers, "DESCRIBE", "described", timeout_seconds, ignored=_UNKNOWN)
+    found = _await_results(admin, answers, "DESCRIBE", "described", timeout_seconds, ignored=_UNKNOWN)
     return {name: found.get(name) for name in answers}
 
 
@@ -205,7 +205,7 @@ def configs(
     resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
     answers = admin.client.describe_configs(resources, request_timeout=timeout_seconds)
     by_name = {resource.name: future for resource, future in answers.items()}
-    return _results(admin, by_name, "DESCRIBE_CONFIGS", "described", timeout_seconds, ignored=_UNKNOWN)
+    return _await_results(admin, by_name, "DESCRIBE_CONFIGS", "described", timeout_seconds, ignored=_UNKNOWN)
 
 
 def _await(
@@ -228,7 +228,7 @@ def _await(
     )
 
 
-def _results(
+def _await_results(
     admin: Administrator,
     answers: Mapping[str, Future[Result]],
     operation: str,

@@ -14,7 +14,7 @@ from typing import Final
 from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
 from outbox_connectors.definition import Kafka
-from outbox_pipeline.servers.kafka import TO_THE_END, groupless_consumer
+from outbox_pipeline.servers.kafka import TO_THE_END, open_groupless_consumer
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 
 COUNTED: Final = 100  # records that are read in a partition; each later offset is taken for a record
@@ -90,7 +90,9 @@ class UnreadRecords:
 
     def _read(self, readings: dict[Partition, _Reading], wanted: set[Partition]) -> None:
         if self._consumer is None:
-            self._consumer = groupless_consumer(self._kafka, self._client_group, {**TO_THE_END, **_SMALL})
+            self._consumer = open_groupless_consumer(
+                self._kafka, self._client_group, {**TO_THE_END, **_SMALL}
+            )
         consumer = self._consumer
         consumer.incremental_assign([TopicPartition(*one, readings[one].position) for one in wanted])
         deadline = time.monotonic() + READ_SECONDS

@@ -71,19 +71,19 @@ def connect(
     settings = _settings(conninfo, given_as, os.environ, application_name, dbname)
     if replication:
         return _open(settings | {"replication": "database"}, given_as)
-    with _opening(settings, given_as, pooler=pooler) as conn:
+    with _open_and_prepare(settings, given_as, pooler=pooler) as conn:
         trust.refuse_overloads(conn)
     return conn
 
 
-def as_admin(definition: Definition, application_name: str, *, only_look: bool = False) -> Connection:
-    """Open an `admin_session` in the outbox's database, using the `postgres.admin` setting.
+def connect_as_admin(definition: Definition, application_name: str, *, only_look: bool = False) -> Connection:
+    """Open a session with `open_admin_session` in the outbox's database, using the `postgres.admin` setting.
 
     Raises Refused at once if the outbox or one of its auxiliary tables would run code of an untrusted role,
     so that a command does not stop halfway. With `only_look=True`, and for somebody else's connector, only
     a statement that uses such a table is refused.
     """
-    conn = admin_session(
+    conn = open_admin_session(
         definition.postgres.admin,
         definition.postgres.database,
         application_name,
@@ -91,12 +91,12 @@ def as_admin(definition: Definition, application_name: str, *, only_look: bool =
         answer_seconds=time_limits.FOREIGN_ANSWER if definition.observed else None,
     )
     if not (only_look or definition.observed):
-        with _closed_on_failure(conn):
+        with _close_on_failure(conn):
             trust.refuse_untrusted(conn, definition.outbox)
     return conn
 
 
-def admin_session(
+def open_admin_session(
     conninfo: Secret,
     database: str | None,
     application_name: str = "outboxctl",
@@ -109,7 +109,7 @@ def admin_session(
     The session is closed, with psycopg.OperationalError, if an answer takes longer than `answer_seconds`.
     """
     settings = _settings(conninfo, _DEFINITION, os.environ, application_name, database or None)
-    with _opening(settings, _DEFINITION) as conn:
+    with _open_and_prepare(settings, _DEFINITION) as conn:
         administer(conn)
     conn.policy = policy
     conn.answer_seconds = answer_seconds
@@ -122,18 +122,18 @@ def administer(conn: Connection) -> None:
     Sets `search_path` so that only built-in functions and operators are found. Turns off
     `idle_session_timeout`, because a caller may hold a lock for as long as it reads Kafka.
     """
-    with _closed_on_failure(conn):
+    with _close_on_failure(conn):
         conn.execute(statements.get("set_admin_session"))
 
 
 @contextmanager
-def _opening(
+def _open_and_prepare(
     settings: Mapping[str, str], given_as: SettingNames, *, pooler: bool = False
 ) -> Iterator[GuardedConnection]:
     """Open a session. Until the block ends, a server that has accepted the login must answer in time."""
     conn = _open(settings, given_as)
     conn.answer_seconds = time_limits.POSTGRES_FIRST_ANSWER
-    with _closed_on_failure(conn):
+    with _close_on_failure(conn):
         refuse_old_postgres(conn.info.server_version, _place(settings, os.environ))
         if pooler:
             conn.prepare_threshold = None
@@ -169,7 +169,7 @@ def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: Sett
 
 
 @contextmanager
-def _closed_on_failure(conn: Connection) -> Iterator[None]:
+def _close_on_failure(conn: Connection) -> Iterator[None]:
     try:
         yield
     except (psycopg.Error, OutboxError) as error:

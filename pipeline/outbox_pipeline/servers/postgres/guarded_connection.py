@@ -112,7 +112,7 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
     def wait(self, gen: Generator[Any, Any, Result], *args: Any, **kwargs: Any) -> Result:
         """Wait for an answer. psycopg sends every operation through this method."""
         if self.answer_seconds is not None:
-            gen = _until(time.monotonic() + self.answer_seconds, gen)
+            gen = _run_until(time.monotonic() + self.answer_seconds, gen)
         try:
             answer = super().wait(gen, *args, **kwargs)
         except _NoAnswer:
@@ -134,7 +134,7 @@ def _unquoted(name: str) -> str:
     return name.replace('"."', ".")
 
 
-def _until(deadline: float, operation: Generator[Any, Any, Result]) -> Generator[Any, Any, Result]:
+def _run_until(deadline: float, operation: Generator[Any, Any, Result]) -> Generator[Any, Any, Result]:
     """Run one of psycopg's operations, which is resumed ten times a second even if nothing arrives."""
     try:
         awaited = next(operation)

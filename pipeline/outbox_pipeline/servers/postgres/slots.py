@@ -221,7 +221,7 @@ def in_use(name: str) -> Refused:
 
 
 @contextmanager
-def held(conn: Connection, definition: Definition) -> Iterator[None]:
+def hold(conn: Connection, definition: Definition) -> Iterator[None]:
     """Keep every other client from reading the slot while the block runs. Raises Refused if one does already.
 
     A replication session starts to stream and confirms nothing, so the slot does not move.
@@ -230,7 +230,7 @@ def held(conn: Connection, definition: Definition) -> Iterator[None]:
     start = sql.SQL("START_REPLICATION SLOT {} LOGICAL 0/0 (proto_version '1', publication_names {})").format(
         sql.Identifier(name), sql.Literal(quoted(definition.postgres.publication))
     )
-    with closing(_replication_session(definition)) as session:
+    with closing(_open_replication_session(definition)) as session:
         pid = session.info.backend_pid
         session.pgconn.exec_(b"SET wal_sender_timeout = 0")  # this client never answers
         result = session.pgconn.exec_(start.as_bytes(session))
@@ -245,7 +245,7 @@ def held(conn: Connection, definition: Definition) -> Iterator[None]:
             return
 
 
-def _replication_session(definition: Definition) -> Connection:
+def _open_replication_session(definition: Definition) -> Connection:
     admin, database = definition.postgres.admin, definition.postgres.database
     return postgres.connect(admin, application_name="outboxctl", dbname=database, replication=True)
 
@@ -257,7 +257,7 @@ def set_failover(definition: Definition) -> None:
     Raises Failed with the server's reason.
     """
     name = definition.postgres.slot
-    with _replication_session(definition) as conn:
+    with _open_replication_session(definition) as conn:
         # The server waits for a reader of the slot without a limit (measured on PostgreSQL 18).
         limit = threading.Timer(time_limits.SLOT_RELEASE, conn.cancel_safe)
         limit.start()

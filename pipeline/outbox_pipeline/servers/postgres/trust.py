@@ -96,13 +96,13 @@ def check(
         "functions": list(functions),
         "named_by_operator": policy.named_by_operator,
     }
-    with _without_jit(conn), conn.cursor(row_factory=tuple_row) as cursor:
+    with _disable_jit(conn), conn.cursor(row_factory=tuple_row) as cursor:
         ((existing, untrusted),) = cursor.execute(statements.get("read_untrusted_objects"), wanted).fetchall()
     return CheckedTables(existing, [Untrusted(*row) for row in untrusted if row[1] != policy.owner])
 
 
 @contextmanager
-def _without_jit(conn: psycopg.Connection[Any]) -> Iterator[None]:
+def _disable_jit(conn: psycopg.Connection[Any]) -> Iterator[None]:
     """Turn JIT off where `connect` could not: a session that may be pooled keeps no plan and no setting."""
     if conn.prepare_threshold is not None:
         yield

@@ -182,7 +182,7 @@ def record(conn: Connection, shard: Definition, gap: Gap) -> int | None:
     return row[0] if row else None
 
 
-def checkable(conn: Connection, definition: Definition, seconds: float) -> tuple[Gap, ...]:
+def await_checkable(conn: Connection, definition: Definition, seconds: float) -> tuple[Gap, ...]:
     """Return the open gaps once every transaction that is open now has ended; none after `seconds`.
 
     A comparison that begins afterwards sees every row that was written during these gaps.

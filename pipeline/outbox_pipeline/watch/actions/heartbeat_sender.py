@@ -48,7 +48,7 @@ def total(shards: Sequence[HeartbeatCounts]) -> HeartbeatCounts:
 
 def send_once(shard: Definition, *, only_ours: bool) -> HeartbeatCounts:
     """Send a heartbeat. Raises Refused if it could block the connector, Failed if it cannot be written."""
-    with postgres.as_admin(shard, APPLICATION_NAME) as conn:
+    with postgres.connect_as_admin(shard, APPLICATION_NAME) as conn:
         with closing(heartbeats.HeartbeatCheck(shard)) as check:
             reason = check.why_not(only_ours=only_ours)
         if reason:

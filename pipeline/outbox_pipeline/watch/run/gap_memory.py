@@ -194,7 +194,7 @@ class GapMemory:
         if self._unstored and table and table.writable and self._store and not facts.sample.why_foreign:
             with (
                 suppress(OutboxError, psycopg.Error),
-                postgres.as_admin(self._definition, APPLICATION_NAME) as conn,
+                postgres.connect_as_admin(self._definition, APPLICATION_NAME) as conn,
             ):
                 for gap in self._unstored.values():
                     in_table[gap.code] = replace(gap, id=gap_table.record(conn, self._definition, gap))

@@ -210,7 +210,7 @@ class _WatchedShard:
 
     def _open_heartbeat_session(self) -> psycopg.Connection[TupleRow]:
         try:
-            return postgres.as_admin(self._definition, HEARTBEAT_SENDER)
+            return postgres.connect_as_admin(self._definition, HEARTBEAT_SENDER)
         except Refused as error:  # a pooler, for example; the heartbeat sender retries only after Unreachable
             if not self._options.sample:  # no verdict would tell that no heartbeat is sent
                 raise
@@ -336,7 +336,9 @@ class RunningWatch:
         This check runs before the threads start, so that the error is reported only once.
         """
         with suppress(Unreachable):  # the samples report that
-            postgres.as_admin(self._definition, APPLICATION_NAME, only_look=self._options.sample).close()
+            postgres.connect_as_admin(
+                self._definition, APPLICATION_NAME, only_look=self._options.sample
+            ).close()
 
     def _sample(self, show: Callable[[Assessment], None], turn: Turn) -> None:
         due = saved = time.monotonic()
@@ -384,7 +386,7 @@ class RunningWatch:
         Maintenance runs only on pipelines that outboxctl manages. This means that either the connector was
         created by `outboxctl apply`, or the events are published by the built-in relay.
         """
-        with postgres.as_admin(self._definition, APPLICATION_NAME) as conn:
+        with postgres.connect_as_admin(self._definition, APPLICATION_NAME) as conn:
             if publisher.read_current(conn, self._definition) is Publisher.RELAY:
                 return None
         with closing(HeartbeatCheck(self._definition.shards[0])) as check:

@@ -57,7 +57,7 @@ class IdentitySource:
         timeout, patience = time_limits.SAMPLE_ANSWER, time_limits.SAMPLE_REBALANCE
         try:
             with (
-                postgres.as_admin(shard, APPLICATION_NAME, only_look=True) as conn,
+                postgres.connect_as_admin(shard, APPLICATION_NAME, only_look=True) as conn,
                 ConnectClient(shard.connect, timeout=timeout, patience=patience) as client,
             ):
                 return identity.why_connector_is_elsewhere(conn, shard, client)

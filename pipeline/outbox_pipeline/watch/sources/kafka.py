@@ -14,7 +14,7 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaExcep
 
 from outbox_connectors.definition import Kafka
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.kafka import Administrator, ClientPool, PerCluster, administrator
+from outbox_pipeline.servers.kafka import Administrator, ClientPool, PerCluster, open_administrator
 from outbox_pipeline.servers.kafka.offset_reader import GONE, OffsetReader, Partition
 from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
 from outbox_pipeline.servers.kafka.unread_records import UnreadRecords
@@ -175,7 +175,7 @@ class KafkaSource:
     def _look_at_groups(self, clients: _Clients) -> tuple[GroupSample, ...]:
         if not self._groups:
             return ()
-        with clients.admins.borrowed(lambda: administrator(self._kafka, clock=self._clock)) as admin:
+        with clients.admins.borrow(lambda: open_administrator(self._kafka, clock=self._clock)) as admin:
             admin.reasons.clear()
             described = admin.client.describe_consumer_groups(list(self._groups))
             return tuple(

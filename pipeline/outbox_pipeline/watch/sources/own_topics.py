@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from outbox_connectors.connector.config_view import View, passes_filters
+from outbox_connectors.connector.record_format import DEFAULT_HEARTBEAT_PREFIX
 from outbox_connectors.definition import Definition
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample, Sample
 from outbox_pipeline.watch.verdict import UnreachableSource
@@ -58,7 +59,7 @@ def _own_topics(sample: Sample, topics: set[str], *, any_topic_fits: bool) -> se
 def _is_unrouted(topic: str, config: Mapping[str, str], definition: Definition) -> bool:
     """Return whether a topic of the connector has records other than events, such as its heartbeats."""
     view = View(config)
-    if topic.startswith(view.get("topic.heartbeat.prefix") or "__debezium-heartbeat"):
+    if topic.startswith(view.get("topic.heartbeat.prefix") or DEFAULT_HEARTBEAT_PREFIX):
         return True
 
     name = topic.removeprefix(f"{view.get('topic.prefix')}.")

@@ -89,7 +89,7 @@ class ReconciliationSource:
     def _send_heartbeat(self) -> None:
         with (
             suppress(OutboxError, psycopg.Error),
-            postgres.as_admin(self._definition, APPLICATION_NAME) as conn,
+            postgres.connect_as_admin(self._definition, APPLICATION_NAME) as conn,
         ):
             for shard in self._definition.shards:
                 heartbeats.write(conn, shard)

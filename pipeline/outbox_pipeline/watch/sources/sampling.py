@@ -476,7 +476,7 @@ def _kafka_of_tables(definition: Definition) -> KafkaSource:
 
 def _open_session(definition: Definition, policy: TrustPolicy) -> psycopg.Connection[TupleRow]:
     """Open the session for the samples. Raises UnknownServer rather than show another server's slot."""
-    conn = postgres.admin_session(
+    conn = postgres.open_admin_session(
         definition.postgres.admin,
         definition.postgres.database,
         APPLICATION_NAME,

@@ -38,12 +38,12 @@ __all__ = [
     "Rows",
     "Steps",
     "UserTransaction",
-    "async_transaction_of",
+    "join_transaction",
+    "join_transaction_async",
     "must_be_awaited",
     "run",
     "run_async",
     "sqlstate_of",
-    "transaction_of",
     "vendor_of",
 ]
 
@@ -77,7 +77,7 @@ _KINDS: Final = {
 }
 
 
-def transaction_of(
+def join_transaction(
     held: object,
     caller: str,
     *,
@@ -107,7 +107,7 @@ def transaction_of(
     return transaction
 
 
-async def async_transaction_of(
+async def join_transaction_async(
     held: object,
     caller: str,
     *,
@@ -115,7 +115,7 @@ async def async_transaction_of(
     allow_sqlite: bool = False,
     expect_commit: bool = False,
 ) -> AsyncUserTransaction:
-    """Return the transaction of an asynchronous connection or session; see `transaction_of`."""
+    """Return the transaction of an asynchronous connection or session; see `join_transaction`."""
     kind = _kind_of(held, caller, asynchronous=True)
     try:
         _check_vendor(held, allow_sqlite)
