@@ -13,7 +13,7 @@ from dataclasses import replace
 
 import pytest
 
-from conformance.test_former_record import upgrade
+from conformance.test_header_changes import check_header_changes
 from fixtures.pipeline_under_watch import QUICK, Scene, applied
 from fixtures.stack import Database, OlderStack, Stack
 from outbox_connectors.errors import ExitCode
@@ -185,4 +185,4 @@ def test_a_deleted_connector_is_recovered(scene: Scene) -> None:
 def test_the_record_has_the_same_bytes(
     tour: Scene, new_database: Callable[[Stack], Database], pipeline_name: str
 ) -> None:
-    upgrade(tour.stack, new_database(tour.stack), pipeline_name, partition="none")
+    check_header_changes(tour.stack, new_database(tour.stack), pipeline_name, partition="none")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,15 +14,26 @@ from local_stack.layout import REPOSITORY
 from support.waiting import until
 from upgrades.deployment import MISSING, Deployment
 
-PREVIOUS = "6e3453c5"  # until there is a tag: the oldest commit whose databases can be upgraded
+RELEASE_TAG = re.compile(r"v\d+\.\d+\.\d+")
+
+
+def read_previous_tag() -> str | None:
+    """Return the tag of the newest release before this commit. Needs the repository's whole history."""
+    command = ["git", "tag", "--merged=HEAD", "--no-contains=HEAD", "--sort=-version:refname"]
+    tags = subprocess.check_output(command, cwd=REPOSITORY, text=True).split()
+    return next(filter(RELEASE_TAG.fullmatch, tags), None)
 
 
 @pytest.fixture(scope="module")
 def previous_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the packages of the previous release. Needs the repository's whole history."""
+    """A folder with the packages of the previous release."""
+    tag = read_previous_tag()
+    if tag is None:
+        pytest.skip("there is no release to upgrade from: no earlier commit has a tag vX.Y.Z")
+
     folder = tmp_path_factory.mktemp("previous")
     archive = folder / "source.tar"
-    subprocess.run(["git", "archive", f"--output={archive}", PREVIOUS], cwd=REPOSITORY, check=True)
+    subprocess.run(["git", "archive", f"--output={archive}", tag], cwd=REPOSITORY, check=True)
     options = ["--quiet", "--no-deps", "--no-build-isolation", f"--target={folder / 'packages'}"]
     subprocess.run([sys.executable, "-m", "pip", "install", *options, archive], check=True)
     return folder / "packages"

@@ -15,7 +15,7 @@ from typing import Final
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import matches
 from outbox_connectors.connector.profile import Property
-from outbox_connectors.connector.record_format import PLACEMENT, router_alias
+from outbox_connectors.connector.record_format import router_alias
 from outbox_connectors.connector.versions import FIXES_COPY_PAGES, PROVISIONING
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import holds_reference, shown
@@ -27,13 +27,10 @@ _IDENTITY: Final = ("connector.class", "database.dbname")
 # One of these may have been changed by hand. If both differ, the connector belongs to another pipeline.
 _NAMES: Final = ("slot.name", "topic.prefix")
 _INCLUDED: Final = "table.include.list"
-_PLACEMENT: Final = "transforms.outbox.table.fields.additional.placement"
 _SKIPPED: Final = "skipped.operations"
 _LIST: Final = re.compile(r"(?:schema|table|column)\.(?:include|exclude)\.list")
 _ERROR_HANDLING: Final = ("event.converting.failure.handling.mode", "event.processing.failure.handling.mode")
 _NEWEST: Final = FIXES_COPY_PAGES
-# What `apply` set before records had an aggregate type and a content type. It loses nothing.
-_FORMER_RECORD: Final = {"predicates": "isOutbox", "transforms": "outbox", _PLACEMENT: PLACEMENT}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +59,7 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
 
     Two kinds of value are never reported:
 
-    - A value that `apply` would set for the oldest or the newest supported Debezium version, or that it
-      set for the former record.
+    - A value that `apply` would set for the oldest or the newest supported Debezium version.
     - A `${provider:...}` reference, because only a Connect worker can resolve it.
 
     If the configurations are very different, the connector is assumed not to have been created by
@@ -74,8 +70,6 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
         for version in (PROVISIONING.debezium, _NEWEST)
     ]
     wanted = renderings[0]
-    if definition.ownership.all_ours:
-        renderings.append(_former_rendering(definition, wanted))
     protecting = _protecting(definition, wanted)
     if any(live.get(key) != wanted.get(key) for key in _IDENTITY):
         return ()
@@ -88,13 +82,6 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
         return ()
     differences = [*_changed(definition, live, wanted, differing, protecting), *_filters(live, wanted)]
     return tuple(sorted(differences, key=lambda difference: not difference.routes))
-
-
-def _former_rendering(definition: Definition, wanted: Mapping[str, str]) -> dict[str, str]:
-    former = {**wanted, **_FORMER_RECORD, **definition.connect.config}
-    if definition.outbox.header_columns:  # the connector must send these
-        former[_PLACEMENT] = wanted[_PLACEMENT]
-    return former
 
 
 def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:

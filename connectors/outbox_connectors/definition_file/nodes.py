@@ -13,7 +13,6 @@ from enum import StrEnum
 from functools import reduce
 from typing import Any, TypeVar, cast
 
-from outbox_connectors.definition_file.former_keys import FORMER_KEYS
 from outbox_connectors.errors import DefinitionError, nearest
 from outbox_connectors.value_types import FLAG, BadValue, Key, keys_of
 
@@ -88,7 +87,7 @@ class Section:
         for key in node.members:
             if key not in keys:
                 name = self._name(key)
-                remedy = FORMER_KEYS.get(name) or nearest(key, keys)
+                remedy = nearest(key, keys)
                 raise DefinitionError(f"unknown key {name}", where=node.key_where[key], remedy=remedy)
 
     def read(self, cls: type[T], **given: object) -> T:

@@ -32,7 +32,7 @@ def outbox_script(definition: Definition) -> str:
         indexed = (one for index in indexes.outbox_indexes(outbox) for one in index.on_new_table())
         created = (*tables.ddl(outbox, None), *dotted_types.first_check(definition), *indexed)
         parts.append(when_missing(table, text_of(created)))
-        parts += _header_column_upgrades(outbox)
+        parts += _header_column_changes(outbox)
     parts += _delete_trigger_changes(outbox)
     for suffix in auxiliary_tables.CREATED:
         name = tables.identifier(auxiliary_tables.name(outbox.table, suffix))
@@ -63,15 +63,15 @@ def inbox_names(table: str) -> re.Pattern[str]:
     return re.compile("|".join((*names, rf"{re.escape(table)}_(default|p\d{{8}})")))
 
 
-def _header_column_upgrades(outbox: Outbox) -> Iterator[str]:
+def _header_column_changes(outbox: Outbox) -> Iterator[str]:
     table = name_literal(tables.identifier(outbox.table))
     for column in (*header_columns.STANDARD, *header_columns.declared(outbox)):
         if column in header_columns.STANDARD:
-            upgrade = [header_columns.set_default(outbox.table, column)]
+            changes = [header_columns.set_default(outbox.table, column)]
         else:
-            upgrade = header_columns.add(outbox.table, column)
+            changes = header_columns.add(outbox.table, column)
         with_default = f"attrelid = to_regclass({table}) AND attname = {sql.quote(column.name)} AND atthasdef"
-        yield _change_when(f"NOT EXISTS (SELECT FROM pg_attribute WHERE {with_default})", upgrade)
+        yield _change_when(f"NOT EXISTS (SELECT FROM pg_attribute WHERE {with_default})", changes)
 
 
 def _delete_trigger_changes(outbox: Outbox) -> Iterator[str]:

@@ -26,7 +26,6 @@ from outbox_pipeline.provision import tables
 from outbox_pipeline.provision.tables import Change, LiveTable
 from outbox_pipeline.reconciliation.reconciler import count_stored_missing
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.kafka.topic_reader import aggregate_type_of
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, trust, wide_publications
 from outbox_pipeline.servers.postgres.positions import RECOVER
@@ -212,24 +211,6 @@ def add_gaps(pipeline: Pipeline) -> None:
     """Create the gap table, which no plan lists."""
     planned = _plan(pipeline.conn, pipeline.definition.outbox.table, "gap")
     _add(pipeline, planned, "periods in which events may have been skipped cannot be recorded")
-    with suppress(psycopg.errors.InsufficientPrivilege):
-        _take_former_counts(pipeline.conn, pipeline.definition)
-
-
-def _take_former_counts(conn: Connection, definition: Definition) -> None:
-    """Turn into gaps what an earlier version has counted in its table of expired records."""
-    name = auxiliary_tables.name(definition.outbox.table, "expired")
-    former = tables.read(conn, name)
-    if former is None or "accounted" not in (column["name"] for column in former.columns):
-        return
-    if not (definition.has_kafka and gap_table.usable(conn, definition)):
-        return
-    with conn.transaction():
-        query = statements.compose("gap_take_former_counts", expired=tables.identifier(name))
-        for group, topic, records, starts, until in conn.execute(query).fetchall():
-            kind = aggregate_type_of(definition.kafka.topic, topic)
-            expired = gap_table.ExpiredRecords(group, topic, kind, records, starts, until)
-            gap_table.record(conn, definition.shards[0], expired.gap())
 
 
 def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:

@@ -107,7 +107,7 @@ def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Pla
 def init(conn: Connection, definition: Definition, options: SetUpOptions, *, on_progress: OnProgress) -> Plan:
     """Create the relay's missing objects with `apply_steps`, and return the executed plan. Idempotent."""
     pipeline = Pipeline(conn, definition, on_progress)
-    if read(conn, relay_names(definition)).settings:  # an earlier version made no such table for a relay
+    if read(conn, relay_names(definition)).settings:  # no step would notice a missing gap table
         _add_gaps(pipeline)
     done = apply_steps(pipeline, tuple(_steps(pipeline, options)))
     origin.record_if_missing(conn, definition, on_progress)

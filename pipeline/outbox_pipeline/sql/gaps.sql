@@ -81,14 +81,3 @@ WITH renewed AS (
     RETURNING id
 )
 SELECT id FROM renewed UNION ALL SELECT id FROM added
-
--- name: gap_take_former_counts
--- Read and reset what an earlier version has counted in its table of expired records, by group and topic.
-WITH taken AS (
-    UPDATE {expired} AS e SET records = 0 FROM {expired} AS old
-    WHERE (e.consumer_group, e.topic, e.partition) = (old.consumer_group, old.topic, old.partition) AND old.records > 0
-    RETURNING old.*
-)
-SELECT consumer_group, topic, sum(records)::bigint, sum(accounted)::bigint, extract(epoch FROM least(max(until), now() + '1 day'))::bigint
-FROM taken
-GROUP BY 1, 2

@@ -90,8 +90,7 @@ WHERE EXISTS (
 
 -- name: relay_read_settings
 -- Read which pipeline relays the outbox and how many stripes it has.
--- The columns are named by position, so that `plan` also reads a table that `apply` has yet to upgrade.
-SELECT pipeline, stripes, until_position FROM {settings} AS settings (only_row, pipeline, stripes)
+SELECT pipeline, stripes, until_position FROM {settings}
 
 -- name: relay_write_settings
 -- Store the relay's settings, unless they are stored already.

@@ -73,7 +73,7 @@ def test_without_a_usable_correlation_id_the_cause_begins_the_chain(
 ) -> None:
     @app.handler("Placed")
     def placed(conn: psycopg.Connection, event: Event) -> None:
-        assert event.aggregate_type == "order"  # from the topic, since the record is of the former form
+        assert event.aggregate_type == "order"  # from the topic, since the record has no such header
         outbox.add(conn, {}, **INVOICE)
 
     cause = str(outbox.new_id())

@@ -134,7 +134,7 @@ def test_tables_of_another_role_are_left_to_that_role(new_site: NewSite, postgre
     assert structure(site.database) == before
 
 
-def test_a_second_run_waits_for_no_writer_and_an_upgrade_keeps_the_rows(
+def test_a_second_run_waits_for_no_writer_and_a_repair_keeps_the_rows(
     new_site: NewSite, postgres: Stack
 ) -> None:
     site = new_site(postgres)

@@ -90,7 +90,7 @@ def test_prune_forgets_only_keys_older_than_keep_and_a_day(new_site: NewSite, se
     assert (is_new(site, "old"), is_new(site, "young")) == (True, False)
 
 
-def test_apply_adds_the_table_and_its_grants_to_an_older_pipeline(new_site: NewSite, server: Stack) -> None:
+def test_apply_restores_the_table_and_its_grants(new_site: NewSite, server: Stack) -> None:
     site = applied(new_site, server)
     with site.admin() as conn:
         for damage in ("DROP TABLE outbox_dedup", f"REVOKE INSERT ON outbox_dedup FROM {site.writer}"):

@@ -1,4 +1,4 @@
-"""The heartbeat table: who gets its rows, who may write them, and how an older pipeline gets the table."""
+"""The heartbeat table: who gets its rows, who may write them, and how a running pipeline gets the table."""
 
 from __future__ import annotations
 
@@ -155,17 +155,17 @@ def test_without_a_heartbeat_sender_the_connector_writes_the_table(own_pipeline:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_apply_upgrades_a_pipeline_that_used_logical_messages(own_pipeline: Pipeline) -> None:
+def test_apply_repairs_a_connector_that_was_changed_to_logical_messages(own_pipeline: Pipeline) -> None:
     pipeline = own_pipeline.changed(outbox={"payload": "bytea"})
     definition, name = pipeline.site.definition, pipeline.site.definition.connect.connector
-    old_topic = f"{definition.connect.topic_prefix}.message"
+    message_topic = f"{definition.connect.topic_prefix}.message"
     assert pipeline.run("apply", "--no-wait").code == 0
-    topics.create(definition.kafka, [TopicSpec(old_topic, 1, 1, {})])
+    topics.create(definition.kafka, [TopicSpec(message_topic, 1, 1, {})])
     with pipeline.site.admin() as conn, pipeline.client() as client:
         config = client.config(name) or {}
         del config["message.prefix.exclude.list"]
-        older = {"table.include.list": r"public\.outbox", "message.prefix.include.list": "heartbeat"}
-        client.put_config(name, config | older | {"guardrail.collections.max": "1"})
+        by_hand = {"table.include.list": r"public\.outbox", "message.prefix.include.list": "heartbeat"}
+        client.put_config(name, config | by_hand | {"guardrail.collections.max": "1"})
         conn.execute("DROP TABLE outbox_heartbeat")
 
         def message_stored() -> bool:
@@ -180,8 +180,8 @@ def test_apply_upgrades_a_pipeline_that_used_logical_messages(own_pipeline: Pipe
         )
         with pipeline.site.database.connect() as long, long.transaction():
             write_events(long, 3)
-            upgraded = pipeline.run("apply")
-            assert upgraded.code == 0, upgraded.err
+            repaired = pipeline.run("apply")
+            assert repaired.code == 0, repaired.err
         # As a record, this message would be too large for Kafka.
         conn.execute(
             "SELECT pg_logical_emit_message(true, 'heartbeat', decode(repeat('00', 1600000), 'hex'))"
@@ -198,4 +198,4 @@ def test_apply_upgrades_a_pipeline_that_used_logical_messages(own_pipeline: Pipe
     status = pipeline.run("--json", "status", "--interval", "0.2", "--no-history").document()
     assert status["verdict"] == "heartbeat_missing"
     assert status["next_step"]["commands"][0].endswith(" apply")
-    event_topics.remove(definition, old_topic)
+    event_topics.remove(definition, message_topic)

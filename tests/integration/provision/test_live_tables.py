@@ -76,7 +76,7 @@ def test_writers_pass_while_the_relay_is_set_up(relayed: Relayed, dropped: str) 
 
 
 @pytest.mark.slow
-def test_an_outbox_from_before_the_reconciliation_is_upgraded_beside_its_writers(relayed: Relayed) -> None:
+def test_a_missing_index_and_checkpoint_are_added_beside_the_writers(relayed: Relayed) -> None:
     relayed.write(10)
     with relayed.site.admin() as conn:
         conn.execute("DROP INDEX public.outbox_position; DROP TABLE public.outbox_checkpoint")
@@ -88,7 +88,7 @@ def test_an_outbox_from_before_the_reconciliation_is_upgraded_beside_its_writers
         beside_an_open_transaction(relayed.site, apply)
         assert not relay_objects.plan(conn, relayed.definition, relay_objects.SetUpOptions(4)).differences
     with Reconciler(relayed.definition) as reconciler:
-        until(lambda: reconciler.step().in_flight == 12, "the rows from before and during the upgrade")
+        until(lambda: reconciler.step().in_flight == 12, "the rows from before and during the change")
         assert reconciler.status().stored
 
 

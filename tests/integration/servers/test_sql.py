@@ -83,7 +83,6 @@ WORDS = {
     "deletable": sql.SQL("true"),
     "relayed_at": sql.SQL("NULL"),
     "cause": sql.SQL("NULL"),
-    "expired": sql.SQL("former_counts"),
 }
 
 
@@ -95,10 +94,6 @@ def test_every_statement_is_understood(site: Site) -> None:
             replace(site.definition.outbox, payload=Payload.BYTEA, table=BYTEA), TODAY
         ):
             conn.execute(statement)
-        conn.execute(
-            "CREATE TABLE former_counts (consumer_group text, topic text, partition int, accounted bigint,"
-            " records bigint, until timestamptz)"
-        )
         conn.execute(
             "CREATE TABLE x (id bigint, event_id uuid, consumer text, reason text, selection text,"
             " events bigint, publisher text, why text, only_row boolean, since timestamptz, slot text,"

@@ -125,18 +125,11 @@ def test_an_expired_marker_is_no_loss_and_a_write_off_covers_no_later_one(watche
 
 
 @pytest.mark.slow
-def test_what_an_earlier_version_has_counted_becomes_a_gap(watched: Watched) -> None:
+def test_setting_up_a_relay_again_restores_its_gap_table(watched: Watched) -> None:
     with watched.relayed.connect() as conn:
-        conn.execute(
-            "CREATE TABLE outbox_expired (consumer_group text, topic text, partition int, committed bigint,"
-            " accounted bigint, records bigint, until timestamptz)"
-        )
-        conn.execute(
-            "INSERT INTO outbox_expired VALUES (%s, %s, 0, 0, 7, 7, now())", (watched.group, watched.topic)
-        )
         conn.execute("DROP TABLE outbox_gap, outbox_write_off")
-    assert watched.run("relay", "--init", "--archive").code == 0
-    assert "up to 7 records" in watched.status(lag=0)["records_expired"]["cause"]
+        assert watched.run("relay", "--init", "--archive").code == 0
+        assert conn.execute("SELECT to_regclass('outbox_gap') IS NOT NULL").fetchone() == (True,)
 
 
 @pytest.mark.sampled(every=2)

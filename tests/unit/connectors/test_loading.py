@@ -144,9 +144,6 @@ def changed(old: str, new: str) -> str:
         ("a: " + "[" * 2000 + "\n", None, "nested too deeply"),
         (MINIMAL + "pipeline: other\n", 10, "pipeline is given twice, first on line 1; remove one"),
         (MINIMAL + "outbx: {}\n", 10, "unknown key outbx; did you mean outbox?"),
-        (MINIMAL + "watch: {webhooks: {inbox: inbox}}\n", 10, "unknown key watch.webhooks; delete it; the"),
-        (MINIMAL + "watch: {reconcile: true}\n", 10, "unknown key watch.reconcile; delete it; the"),
-        (MINIMAL + "relay: {exchange_type: topic}\n", 10, "unknown key relay.exchange_type; delete it; for"),
         (MINIMAL + "slot: x\n", 10, "unknown key slot; known here: connect, kafka"),
         (
             changed("    user:", "    usr: x\n    user:"),

@@ -122,6 +122,12 @@ def test_a_damaged_checkpoint_is_refused_or_can_be_used(wrong: Any) -> None:
         stored_form.parse(json.dumps({**stored_example(), "position": wrong}))
 
 
+@pytest.mark.parametrize("number", [stored_form.FORMAT - 1, stored_form.FORMAT + 1])
+def test_a_checkpoint_of_another_format_is_refused(number: int) -> None:
+    with pytest.raises(MalformedCheckpoint, match=r"^its format is not known$"):
+        stored_form.parse(json.dumps({**stored_example(), "format": number}))
+
+
 def test_what_the_slots_have_confirmed() -> None:
     assert confirmed({CaptureShard(2, 2): 7}, 2) == [MAX_BIGINT, 7]
     assert confirmed({CaptureShard(1, 1): 3, CaptureShard(2, 2): 7}, 2) == [3, 3]

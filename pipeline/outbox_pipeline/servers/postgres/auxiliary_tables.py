@@ -25,7 +25,6 @@ CREATED: Final[Mapping[str, tuple[str, ...]]] = {
 # The tables that a command creates when it needs them.
 _ON_DEMAND: Final = (
     "publisher",
-    "expired",  # of an earlier version, which counted expired records there
     "relay",
     "relay_batch",
     "dead_letter",

@@ -10,10 +10,9 @@ is stored in the table `<outbox>_publisher`. `relay.admission` checks that table
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from enum import StrEnum
-from typing import Final, LiteralString
+from typing import LiteralString
 
 import psycopg
 from psycopg import sql
@@ -45,15 +44,7 @@ class Why(StrEnum):
     DESTROYED = "destroyed"  # the connector
     OUTBOX_EMPTY = "outbox_empty"
     NOTHING_PUBLISHED = "nothing_published"  # none of the rows is in Kafka
-    OTHER = "other"  # stored by another release; nothing is concluded from it
-
-
-# Earlier versions stored sentences. These are the ones on which a decision depends.
-_FORMER_SENTENCES: Final = {
-    "switch to relay()": Why.SWITCH_TO_RELAY,
-    "slot (.*) was seen": Why.SLOT_SEEN,
-    "taken over from a poller, which had published: (.*)": Why.TAKEN_OVER,
-}
+    OTHER = "other"  # no code, or an unknown one; nothing is concluded from it
 
 
 def parse_why(stored: str) -> tuple[Why, str]:
@@ -61,9 +52,6 @@ def parse_why(stored: str) -> tuple[Why, str]:
     code, _, detail = stored.partition(":")
     if code in list(Why):
         return Why(code), detail
-    for pattern, why in _FORMER_SENTENCES.items():
-        if match := re.fullmatch(pattern, stored, re.DOTALL):
-            return why, match[1]
     return Why.OTHER, stored
 
 

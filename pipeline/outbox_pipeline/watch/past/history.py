@@ -27,8 +27,6 @@ COARSE_SECONDS = 10.0  # older points are downsampled to this interval
 KEPT_SECONDS = 1800.0  # points that are older than this are dropped, except the newest
 FORMAT = 1
 RESTART_TOLERANCE = 2.0
-# The fields of a point as older files name them.
-_RENAMED_FIELDS = {"tickers": "heartbeat_senders", "unseen": "unreachable", "never_proven": "in_first_pass"}
 _EMPTY: tuple[object, ...] = (None, (), {})
 
 
@@ -213,9 +211,9 @@ def load(path: Path) -> History:
         return History(
             points=tuple(_point(raw) for raw in document["points"]),
             buckets=tuple(Bucket(*raw) for raw in document["buckets"]),
-            trend=tuple(map(restored, document.get("trend", ()))),
-            arrivals=arrivals.restored(document.get("arrivals", {})),
-            expected=_expected(document.get("expected", {})),
+            trend=tuple(map(restored, document["trend"])),
+            arrivals=arrivals.restored(document["arrivals"]),
+            expected=_expected(document["expected"]),
         )
     except (OSError, ValueError, TypeError, KeyError, AttributeError, OverflowError):
         return History()
@@ -228,7 +226,6 @@ def _expected(raw: Mapping[str, Any]) -> ExpectedChanges:
 
 def _point(raw: Mapping[str, Any]) -> Point:
     groups = {name: GroupPoint(**group) for name, group in raw.get("groups", {}).items()}
-    raw = {_RENAMED_FIELDS.get(name, name): value for name, value in raw.items()}
     return Point(
         **{
             **{name: value for name, value in raw.items() if name in Point.__slots__},

@@ -1,4 +1,4 @@
-"""A pipeline whose records had null headers is brought up to date while its writers and its backlog stay."""
+"""`apply` restores the defaults of header columns and adds a column, while writers and a backlog stay."""
 
 from __future__ import annotations
 
@@ -11,9 +11,6 @@ from psycopg import sql
 
 from conformance.publishers import ConnectedPipeline, connected_pipeline
 from fixtures.stack import Database, Stack
-from outbox_connectors import checks
-from outbox_connectors.connector.drift import drift
-from outbox_connectors.connector.record_format import PLACEMENT
 from outbox_connectors.connector.wire_form import deviations
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import canary
@@ -33,22 +30,15 @@ WRITE_NULLS: Final = """
 """
 
 
-def make_former(made: ConnectedPipeline) -> dict[str, str]:
-    """Give table and connector the former record, and return the connector's configuration."""
+def drop_defaults(made: ConnectedPipeline) -> None:
+    """Drop the defaults, which a hand-made table may lack, and restart the connector on that table."""
     for name in OPTIONAL:
         made.conn.execute(sql.SQL("ALTER TABLE outbox ALTER {} DROP DEFAULT").format(sql.Identifier(name)))
     name = made.definition.connect.connector
-    live = made.client.config(name) or {}
-    former = {key: value for key, value in live.items() if "contentType" not in key and "isTomb" not in key}
-    former["transforms"] = "outbox"
-    former["predicates"] = "isOutbox"
-    former["transforms.outbox.table.fields.additional.placement"] = PLACEMENT
     made.client.stop(name)
     await_stopped(made)
-    made.client.put_config(name, former)
     made.client.resume(name)
     canary.send_and_wait(made.conn, made.definition, timeout_seconds=PATIENCE_SECONDS)
-    return former
 
 
 def await_stopped(made: ConnectedPipeline) -> None:
@@ -61,25 +51,20 @@ def await_stopped(made: ConnectedPipeline) -> None:
 def test_apply_ends_null_headers_and_adds_a_column_behind_a_backlog(
     stack: Stack, new_database: Callable[[Stack], Database], pipeline_name: str, partition: str
 ) -> None:
-    upgrade(stack, new_database(stack), pipeline_name, partition)
+    check_header_changes(stack, new_database(stack), pipeline_name, partition)
 
 
-def upgrade(stack: Stack, database: Database, pipeline_name: str, partition: str) -> None:
+def check_header_changes(stack: Stack, database: Database, pipeline_name: str, partition: str) -> None:
     extra = f"outbox: {{partition: {partition}}}\n"
     with connected_pipeline(stack, database, pipeline_name, extra, "order: {}") as made:
         conn, name = made.conn, made.definition.connect.connector
-        former = make_former(made)
-        conn.execute(WRITE_NULLS, ("Former",))
+        drop_defaults(made)
+        conn.execute(WRITE_NULLS, ("WithoutDefaults",))
         made.read(1)
-        assert drift(made.definition, former, 18) == ()
-        assert deviations(former, made.definition) == ()
-        assert "contract_headers" not in {finding.code for finding in checks.check(former)}
 
         provision.apply_postgres(Pipeline(conn, made.definition))
-        conn.execute(WRITE_NULLS, ("AfterTheTable",))  # the task has not restarted
+        conn.execute(WRITE_NULLS, ("WithDefaults",))  # the task has not restarted
         made.read(2)
-        provision.apply(Pipeline(conn, made.definition, print, lambda: made.client))
-        assert (made.client.config(name) or {})["transforms"] == "outbox,contentType"
 
         canary.send_and_wait(conn, made.definition, timeout_seconds=PATIENCE_SECONDS)
         made.client.stop(name)
@@ -91,7 +76,7 @@ def upgrade(stack: Stack, database: Database, pipeline_name: str, partition: str
         provision.apply_postgres(pipeline)
         made.client.put_config(name, debezium_connector.wanted_config(pipeline))
         made.client.resume(name)
-        conn.execute(WRITE_NULLS, ("FormerWriter",))
+        conn.execute(WRITE_NULLS, ("WithoutTenant",))
         with conn.transaction():
             tenant = {"tenant_id": "acme"}
             outbox.add(
@@ -106,10 +91,10 @@ def upgrade(stack: Stack, database: Database, pipeline_name: str, partition: str
         empty = (("traceparent", b""), ("correlation_id", b""), ("causation_id", b""), ("headers", b"{}"))
         order, content_type = ("aggregate_type", b"order"), ("content-type", b"application/json")
         assert headers == {
-            b"Former": tuple((header, None) for header in OPTIONAL),
-            b"AfterTheTable": empty,
+            b"WithoutDefaults": (*((header, None) for header in OPTIONAL), order, content_type),
+            b"WithDefaults": (*empty, order, content_type),
             b"Backlog": (*empty, order, content_type),
-            b"FormerWriter": (*empty, order, ("tenant_id", b""), content_type),
+            b"WithoutTenant": (*empty, order, ("tenant_id", b""), content_type),
             b"New": (*empty, order, ("tenant_id", b"acme"), content_type),
         }
         sample = record_sample.newest(made.definition.kafka, [made.definition.kafka.topic_of("order")])
