@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -141,17 +140,13 @@ def test_the_trend_is_bounded_and_keeps_peaks() -> None:
     assert trend.extended(kept, TrendPoint(100)) == (TrendPoint(100),)  # the clock was set back
 
 
-def test_the_trend_survives_a_restart_and_a_file_without_it_is_read(tmp_path: Path) -> None:
+def test_the_trend_survives_a_restart(tmp_path: Path) -> None:
     assessor = Assessor(Thresholds(), extends_trend=True)
     for sample in stopped_for(120):
         assessor.step(sample)
     file, past = tmp_path / "history.json", assessor.history
     history.save(file, history.remember(past, later(HEALTHY, 130)))
     assert history.load(file).trend == past.trend != ()
-    older = json.loads(file.read_text())
-    del older["trend"]
-    file.write_text(json.dumps(older))
-    assert history.load(file).points
 
 
 def test_a_stage_is_rated_by_its_own_state() -> None:

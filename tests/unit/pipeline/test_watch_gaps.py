@@ -188,6 +188,8 @@ def test_a_damaged_or_unwritable_folder_hides_no_loss(
 ) -> None:
     remembering(with_postgres(TABLES, slots=()), definition=OF_TABLES)
     (file,) = tmp_path.glob("outboxctl/*/*.json")
+    file.write_text('{"format": 99}')
+    assert "format is not known" in remembering(TABLES, definition=OF_TABLES).cause
     file.write_text('{"seen_at": "')
     assert remembering(TABLES, definition=OF_TABLES).key == "events_missing"
     monkeypatch.setenv("XDG_STATE_HOME", str(file))

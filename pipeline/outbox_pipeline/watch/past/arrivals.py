@@ -337,9 +337,7 @@ def restored(raw: Mapping[str, Any]) -> Arrivals:
         )
 
     def entry(raw: Mapping[str, Any]) -> TableArrivals:
-        # Without a stored tally, the records that are ahead must still excuse the rows that are counted late.
-        tally = Tally(*raw.get("tally", (raw.get("ahead", 0),)))
-        return TableArrivals(**{**raw, "table": table(raw["table"]), "tally": tally})
+        return TableArrivals(**{**raw, "table": table(raw["table"]), "tally": Tally(*raw["tally"])})
 
     tables = tuple(map(entry, raw.get("tables", ())))
     counts = {int(oid): TableStatistics(*values) for oid, values in raw.get("counts", {}).items()}

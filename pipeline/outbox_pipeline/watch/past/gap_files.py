@@ -21,6 +21,7 @@ from outbox_pipeline.servers.state import local_state, scope
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.servers.state.scope import ScopePart
 
+FORMAT = 1
 _WRITE_OFFS = "write-offs.log"
 
 
@@ -47,6 +48,7 @@ class GapFiles:
     def record(self, gap: Gap) -> None:
         """Store a gap in place of one with the same code. Raises OSError."""
         document = {
+            "format": FORMAT,
             "cause": gap.cause,
             "seen_at": gap.seen_at,
             "position": gap.position,
@@ -92,10 +94,13 @@ class GapFiles:
 def _read(path: Path) -> Gap | None:
     try:
         document = json.loads(path.read_text("utf-8"))
+        if document["format"] != FORMAT:
+            return Gap(path.stem, f"a loss is recorded in {path}, whose format is not known")
+
         seen_at = datetime.fromtimestamp(document["seen_at"], UTC).timestamp()
         position = None if document["position"] is None else int(document["position"])
-        gap_id = abs(int(document.get("id") or 0))
-        return Gap(path.stem, str(document["cause"]), seen_at, position, gap_id, document.get("server"))
+        gap_id = abs(int(document["id"] or 0))
+        return Gap(path.stem, str(document["cause"]), seen_at, position, gap_id, document["server"])
     except FileNotFoundError:  # written off just now
         return None
     except (OSError, ValueError, TypeError, KeyError, OverflowError):
