@@ -27,7 +27,7 @@ from outbox_consumers.handlers.database import (
     Database,
     Dsn,
     connect,
-    located,
+    locate_tables,
     outage_as_unreachable,
 )
 from outbox_consumers.handlers.executor import Executor
@@ -70,9 +70,9 @@ from outbox_consumers.processes.fleet import (
     Fleet,
     Role,
     can_fork,
-    fill,
     rare_collections,
     require_supported_process,
+    run_role,
     stopping_within,
     warn_of_single_worker,
 )
@@ -329,7 +329,7 @@ class Consumer:
         with self._stop.run():
             if workers == 1 or not can_fork():
                 warn_of_single_worker(workers)
-                fill(self._role(), self.name, listen)
+                run_role(self._role(), self.name, listen)
                 return
             if self._orm is not None:
                 self._orm.before_fork()
@@ -382,7 +382,7 @@ class Consumer:
             self._consume(Host(stop.is_set))
 
     def _consume(self, host: Host) -> None:
-        database = located(self._database)
+        database = locate_tables(self._database)
         crashes = ProcessCrashes(
             self.name, database.table, uuid.uuid4(), self._batch_size, disabled=database.pooler
         )
@@ -400,7 +400,7 @@ class Consumer:
                 transactions = stack.enter_context(
                     handler_transactions(self._orm, bookkeeping, pool, executor)
                 )
-                loop = self._loop(member, offsets, crashes, executor, transactions)
+                loop = self._build_loop(member, offsets, crashes, executor, transactions)
                 if host.waiting is not None:
                     member.check_settings()
                     TopicListing(self._settings, OPEN_SECONDS).wait_for_broker(host.stopping, host.waiting)
@@ -421,7 +421,7 @@ class Consumer:
                 loop.run(host.stopping)
         log.info("%s: stopped, %s", self.name, self.counters)
 
-    def _loop(
+    def _build_loop(
         self,
         member: GroupMember,
         offsets: Offsets,
@@ -487,7 +487,7 @@ class Consumer:
         minimum. `requested`, or else `id_retention`, asks for a longer time. Raises RefusedWindow if
         `requested` is below the minimum, and Unreachable if no broker responds.
         """
-        return self._maintenance.window(requested)
+        return self._maintenance.read_window(requested)
 
     def _subscription(self) -> Subscription:
         """Return this consumer's topics, its event types, and its rules for deriving event ids."""

@@ -33,11 +33,11 @@ def outbox_connection(outbox_dsn: str) -> Iterator[psycopg.Connection[Any]]:
     A missing inbox is created in that transaction. An existing one is left alone, and so is not locked.
     """
     from outbox_consumers import testing
-    from outbox_consumers.handlers.database import qualified
+    from outbox_consumers.handlers.database import find_qualified_name
     from outbox_consumers.inbox import schema
 
     with testing.connection(outbox_dsn) as conn:
-        if qualified(conn, "inbox") == "inbox":  # no schema has it
+        if find_qualified_name(conn, "inbox") == "inbox":  # no schema has it
             schema.apply(conn, schema.steps())
         yield conn
 

@@ -123,7 +123,7 @@ def crash_matrix(
         for nth in nths:
             before_each(step)
             child = _start(reference, step, nth, environ, folder)
-            crashes.append(Crash(step, nth, _died(child, patience)))
+            crashes.append(Crash(step, nth, _wait_for_kill(child, patience)))
     last = _start(reference, "", 0, environ, folder)
     try:
         end = time.monotonic() + patience
@@ -146,7 +146,7 @@ def _start(
     return subprocess.Popen(command, env=os.environ | (environ or {}), cwd=folder)
 
 
-def _died(child: subprocess.Popen[bytes], patience: float) -> bool:
+def _wait_for_kill(child: subprocess.Popen[bytes], patience: float) -> bool:
     try:
         return child.wait(patience) == -signal.SIGKILL
     except subprocess.TimeoutExpired:

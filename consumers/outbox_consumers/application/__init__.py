@@ -29,7 +29,7 @@ def load(reference: str) -> Application:
     module_name, colon, attribute = reference.partition(":")
     if not colon or not module_name or not attribute:
         raise UsageError(f"{reference!r} is not module:attribute", remedy="for example, write billing:app")
-    module = _module(module_name)
+    module = _import_module(module_name)
     _enable_loggers()
     application = _attribute(module, attribute)
     if not isinstance(application, Application):
@@ -40,7 +40,7 @@ def load(reference: str) -> Application:
     return application
 
 
-def _module(name: str) -> ModuleType:
+def _import_module(name: str) -> ModuleType:
     try:
         _set_up_django()
         return importlib.import_module(name)

@@ -91,7 +91,7 @@ def rehearse(app: Application, conn: psycopg.Connection[Any] | None, last: int) 
     rehearsal = Rehearsal()
     dead_ids = set()
     if conn is not None:
-        for row in _dead_letters(app, conn):
+        for row in _read_dead_letters(app, conn):
             event = dead_letter.event_of(row, app._layout)
             dead_ids.add(event._packed_id)
             rehearsal.dead_letters += 1
@@ -188,7 +188,9 @@ def _forecast_of(app: Consumer | DurableInbox, route: Route | None, error: Excep
     }[route.on_failure]
 
 
-def _dead_letters(app: Consumer | DurableInbox, conn: psycopg.Connection[Any]) -> Iterator[dict[str, Any]]:
+def _read_dead_letters(
+    app: Consumer | DurableInbox, conn: psycopg.Connection[Any]
+) -> Iterator[dict[str, Any]]:
     for kind in (dead_letter.EVENT, dead_letter.JOB):
         wanted = DeadLetterFilter(consumer=app.name, limit=_PAGE_SIZE)
         while page := dead_letter.find(conn, wanted, app.table, kind):

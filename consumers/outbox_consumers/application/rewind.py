@@ -94,16 +94,16 @@ def plan_rewind(
     if not topics.offsets:
         raise MissingTopic(f"no topic matches {', '.join(consumer.topics)}", where=topics.listing.where)
     _refuse_members(consumer, topics)
-    current = _current_offsets(consumer, topics, conn)
-    later = topics.offsets_from(moment)
-    every = topics.offsets_from(datetime.fromtimestamp(0, UTC))
+    current = _read_current_offsets(consumer, topics, conn)
+    later = topics.read_offsets_from(moment)
+    every = topics.read_offsets_from(datetime.fromtimestamp(0, UTC))
     moves = []
     for partition, held in topics.offsets.items():
         truncated = held.start > 0 and later[partition].start == every[partition].start
         target = min(current[partition], later[partition].start)
         moves.append(OffsetMove(*partition, current[partition], target, truncated))
     tally = _EventTally(consumer, conn, moment, forgotten_type)
-    for events in _events(consumer, topics, later):
+    for events in _read_events(consumer, topics, later):
         tally.add(events)
     if tally.overtaking:
         raise Refused(
@@ -120,7 +120,7 @@ def plan_rewind(
         tally.to_read_again,
         len(tally.too_old),
         len(tally.too_old_to_forget),
-        _inbox_since(consumer, conn, moment),
+        _read_inbox_since(consumer, conn, moment),
         _read_loss(consumer, topics, conn),
     )
 
@@ -196,7 +196,7 @@ def _read_loss(consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connect
     return None if row is None or row[0] is None else datetime.fromtimestamp(row[0], UTC)
 
 
-def _current_offsets(
+def _read_current_offsets(
     consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]
 ) -> dict[Partition, int]:
     """Return where the consumer would go on reading, also if Kafka has forgotten the group's offsets."""
@@ -237,7 +237,7 @@ def _commit(consumer: Consumer, topics: ConsumerTopics, plan: RewindPlan, state:
         raise Refused(f"members have joined group {group_of(consumer)}; {state}", remedy=_STOP_THEM) from None
 
 
-def _events(
+def _read_events(
     consumer: Consumer, topics: ConsumerTopics, wanted: dict[Partition, range]
 ) -> Iterator[list[Event]]:
     reader = event_reader(consumer, topics)
@@ -253,7 +253,7 @@ def _events(
             yield batch.events
 
 
-def _inbox_since(consumer: Consumer, conn: psycopg.Connection[Any], moment: datetime) -> datetime | None:
+def _read_inbox_since(consumer: Consumer, conn: psycopg.Connection[Any], moment: datetime) -> datetime | None:
     window = retention.window_start(conn, consumer.table, consumer.name)
     if window <= retention.first_id(moment).bytes:
         return None
@@ -269,7 +269,7 @@ class _WaitingRow:
     parked: bool
 
 
-def _waiting_rows(consumer: Consumer, conn: psycopg.Connection[Any]) -> dict[bytes, _WaitingRow]:
+def _read_waiting_rows(consumer: Consumer, conn: psycopg.Connection[Any]) -> dict[bytes, _WaitingRow]:
     names = {"consumer": consumer.name, "parked": consumer.name + sql.PARKED_SUFFIX}
     rows = cursor_of(conn).execute(sql.of(consumer.table)["parked_or_queued"], names)
     return {
@@ -296,7 +296,7 @@ class _EventTally:
         self.to_read_again: dict[int, bytes] = {}  # position in the job table: id
         self.overtaking = 0
         self._waiting_of_type: set[bytes] = set()
-        self._waiting_rows = _waiting_rows(consumer, conn)
+        self._waiting_rows = _read_waiting_rows(consumer, conn)
         self._queues_to_handle: set[bytes | None] = set()  # of the events so far that will reach a handler
         self._consumer = consumer
         self._conn = conn
@@ -313,10 +313,10 @@ class _EventTally:
     def add(self, events: Sequence[Event]) -> None:
         """Count events, which must come in the order of their partitions."""
         statements = OwnStatements(self._conn)
-        known = self._inbox.handled(statements, events)
-        stale = {event._packed_id for event in self._inbox.stale(statements, events)}
+        known = self._inbox.find_handled(statements, events)
+        stale = {event._packed_id for event in self._inbox.find_stale(statements, events)}
         self.known |= known
-        forgettable = self._forgettable(events)
+        forgettable = self._find_forgettable(events)
         for event in events:
             packed_id = event._packed_id
             reaches_handler = packed_id not in stale or self._consumer._routes.trusts_stale
@@ -354,7 +354,7 @@ class _EventTally:
         elif row.parked or is_of_type:
             self.overtaking += 1
 
-    def _forgettable(self, events: Sequence[Event]) -> set[bytes]:
+    def _find_forgettable(self, events: Sequence[Event]) -> set[bytes]:
         """Return the ids of the type to forget, without those of events that were handled before the time.
 
         A replay or a restarted connector gives such an event a later record.

@@ -20,7 +20,7 @@ from outbox_consumers.errors import MissingTopic
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import Partition, partition_of
 from outbox_consumers.loop.kafka_settings import connection_settings
-from outbox_consumers.loop.offsets import REQUEST_SECONDS, offsets_at
+from outbox_consumers.loop.offsets import REQUEST_SECONDS, read_offsets_at
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.skipped_types import MAX_NAME_BYTES
@@ -51,7 +51,7 @@ class ConsumerTopics:
     def __init__(self, client: confluent_kafka.Consumer, listing: TopicListing, names: Sequence[str]) -> None:
         self.client = client
         self.listing = listing
-        described = listing.described(names, REQUEST_SECONDS)
+        described = listing.describe(names, REQUEST_SECONDS)
         self.topic_ids = {name: topic_id for name, (topic_id, _) in described.items()}
         self.offsets = {
             (name, number): range(*fetch_watermarks(client, name, number, REQUEST_SECONDS))
@@ -59,9 +59,9 @@ class ConsumerTopics:
             for number in range(count)
         }
 
-    def offsets_from(self, moment: datetime) -> dict[Partition, range]:
+    def read_offsets_from(self, moment: datetime) -> dict[Partition, range]:
         """Return the offsets of each partition from its first record with that timestamp or a later one."""
-        starts = offsets_at(self.client, list(self.offsets), max(0, int(moment.timestamp() * 1000)))
+        starts = read_offsets_at(self.client, list(self.offsets), max(0, int(moment.timestamp() * 1000)))
         later = {}
         for partition, held in self.offsets.items():
             start = held.stop if starts[partition] < 0 else min(starts[partition], held.stop)

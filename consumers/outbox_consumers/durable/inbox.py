@@ -35,7 +35,7 @@ from outbox_consumers.event import Event, type_and_data
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.administration import DeadJob, dead_job
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
-from outbox_consumers.handlers.database import Database, Dsn, located
+from outbox_consumers.handlers.database import Database, Dsn, locate_tables
 from outbox_consumers.handlers.middleware import M
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import check_handler, dsn_of, orm_of, pool_size_of
@@ -51,7 +51,7 @@ from outbox_consumers.handlers.routes import (
 )
 from outbox_consumers.handlers.settings import Policies, Timeouts, stall_limit
 from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claiming, cursor_of, giving_back
+from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claim_steps, cursor_of, give_back_statement
 from outbox_consumers.loop.maintenance import IdRetention
 from outbox_consumers.loop.offsets import Start
 from outbox_consumers.loop.trial import Result, Trial
@@ -252,7 +252,7 @@ class DurableInbox(JobApplication):
         """
         jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
         transaction = join_transaction(conn, "put()", allow_autocommit=allow_autocommit, expect_commit=True)
-        return bool(run(transaction, self._putting(transaction, jobs)))
+        return bool(run(transaction, self._put_steps(transaction, jobs)))
 
     @must_be_awaited
     async def put_async(
@@ -273,7 +273,7 @@ class DurableInbox(JobApplication):
         transaction = await join_transaction_async(
             conn, "put_async()", allow_autocommit=allow_autocommit, expect_commit=True
         )
-        return bool(await run_async(transaction, self._putting(transaction, jobs)))
+        return bool(await run_async(transaction, self._put_steps(transaction, jobs)))
 
     def put_many(
         self, conn: ConnectionOrSession, jobs: Sequence[Job], *, allow_autocommit: bool = False
@@ -282,7 +282,7 @@ class DurableInbox(JobApplication):
         transaction = join_transaction(
             conn, "put_many()", allow_autocommit=allow_autocommit, expect_commit=True
         )
-        return run(transaction, self._putting(transaction, jobs))
+        return run(transaction, self._put_steps(transaction, jobs))
 
     @must_be_awaited
     async def put_many_async(
@@ -292,16 +292,16 @@ class DurableInbox(JobApplication):
         transaction = await join_transaction_async(
             conn, "put_many_async()", allow_autocommit=allow_autocommit, expect_commit=True
         )
-        return await run_async(transaction, self._putting(transaction, jobs))
+        return await run_async(transaction, self._put_steps(transaction, jobs))
 
-    def _putting(self, transaction: Joined, jobs: Sequence[Job]) -> Steps[int]:
-        steps = self._adding(transaction, [(job, job.event()) for job in jobs])
+    def _put_steps(self, transaction: Joined, jobs: Sequence[Job]) -> Steps[int]:
+        steps = self._add_steps(transaction, [(job, job.event()) for job in jobs])
         has_claims = any(job.id is not None for job in jobs)  # or else there is only one statement
         return _in_own_transaction(steps) if transaction.autocommit and has_claims else steps
 
-    def _adding(self, transaction: Joined, jobs: Sequence[tuple[Job, Event]]) -> Steps[int]:
+    def _add_steps(self, transaction: Joined, jobs: Sequence[tuple[Job, Event]]) -> Steps[int]:
         named = [job.id for job, _ in jobs if job.id is not None]
-        fresh: set[Any] = set((yield from claiming(self.name, named, self.table, self._stale)))
+        fresh: set[Any] = set((yield from claim_steps(self.name, named, self.table, self._stale)))
         unused = set(fresh)  # of several jobs with the same id, only the first is new
         new = []
         for job, event in jobs:
@@ -310,11 +310,13 @@ class DurableInbox(JobApplication):
                 new.append((job, event))
         try:
             if new:
-                yield from self._writer.enqueuing(transaction, [e for _, e in new], [job for job, _ in new])
+                yield from self._writer.enqueue_steps(
+                    transaction, [e for _, e in new], [job for job, _ in new]
+                )
         except Exception:
             if fresh:
                 with suppress(Exception):  # fails if the transaction is aborted, which releases them too
-                    yield giving_back(self.name, self.table, fresh)
+                    yield give_back_statement(self.name, self.table, fresh)
             raise
         return len(new)
 
@@ -323,14 +325,14 @@ class DurableInbox(JobApplication):
     def _check(self) -> None:
         if not self._routes.by_type:
             raise UsageError(f"{self!r} has no handlers", remedy='add one with @durable.handler("...")')
-        with self._connected() as conn:
+        with self._open_connection() as conn:
             if job_tables.missing(conn, self.table):
                 raise missing(self.table, "worker")
 
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
         lease = Lease(self._lease, self._grace, kill)
         settings = WorkerSettings(
-            located(self._database),
+            locate_tables(self._database),
             lease,
             self._retry,
             self._retention,

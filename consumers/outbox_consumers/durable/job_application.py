@@ -232,7 +232,7 @@ class JobApplication(ABC):
         record. Pass `requested` to request a longer time. Raises RefusedWindow if `requested` is below the
         minimum. If the application reads no topics, the minimum is a day and the default is forever.
         """
-        return self._maintenance.window(requested)
+        return self._maintenance.read_window(requested)
 
     def _subscription(self) -> Subscription:
         """Return the Kafka subscription of the application. Raises UsageError if it has no topics."""
@@ -270,7 +270,7 @@ class JobApplication(ABC):
         return MonitoredWorker(self.name, self.counters, lambda: self._renewal, self._state)
 
     @contextmanager
-    def _connected(self) -> Iterator[psycopg.Connection[Any]]:
+    def _open_connection(self) -> Iterator[psycopg.Connection[Any]]:
         with outage_as_unreachable(), closing(WorkerConnection(self._database)) as bookkeeping:
             bookkeeping.open()
             yield bookkeeping.connection()

@@ -144,9 +144,9 @@ class JobWriter:
 
     def enqueue(self, conn: object, events: Sequence[Event]) -> None:
         transaction = join_transaction(conn, "enqueue()", allow_autocommit=True)
-        run(transaction, self.enqueuing(transaction, events))
+        run(transaction, self.enqueue_steps(transaction, events))
 
-    def enqueuing(
+    def enqueue_steps(
         self, transaction: Joined, events: Sequence[Event], jobs: Sequence[Job] | None = None
     ) -> Steps[None]:
         """Insert events as jobs, in order, and notify the workers on commit.

@@ -61,9 +61,9 @@ class JobQueue(KeyQueues):
         New jobs are sorted and due ones made ready first, in the same transaction. This method begins and
         commits it, so `conn` must be in autocommit mode. Without new jobs, that takes two round trips.
         """
-        cursor = execute_together(conn, ["BEGIN", self._reading_new(conn)])
+        cursor = execute_together(conn, ["BEGIN", self._read_new_statement(conn)])
         cursor.nextset()
-        preparing = self._placing(conn, cursor.fetchall())
+        preparing = self._lock_and_plan(conn, cursor.fetchall())
         preparing.append(self._bound(conn, "durable_make_due_ready", limit=ACTIVATE_AT_ONCE))
         taking = self._bound(conn, "durable_take", worker=worker, limit=limit)
         cursor = execute_together(conn, [*preparing, taking, "COMMIT"])
@@ -79,7 +79,7 @@ class JobQueue(KeyQueues):
     def finish(self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob]) -> int:
         """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped."""
         ended = transaction.execute(self._finish, _fences(worker, jobs))
-        run(transaction, self.advancing([queue for (queue,) in ended]))
+        run(transaction, self.advance_steps([queue for (queue,) in ended]))
         return len(ended)
 
     def finish_statement(self, worker: int, job: LeasedJob) -> str:
@@ -112,7 +112,7 @@ class JobQueue(KeyQueues):
         """
         values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn)}
         ended = cursor_of(conn).execute(self._sql["durable_mark_dead"], values).fetchall()
-        run(OwnStatements(conn), self.advancing([queue for (queue,) in ended]))
+        run(OwnStatements(conn), self.advance_steps([queue for (queue,) in ended]))
         return len(ended) == 1
 
     def give_back(

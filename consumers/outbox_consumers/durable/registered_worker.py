@@ -104,7 +104,7 @@ class RegisteredWorker(ABC):
         """
         with outage_as_unreachable(), closing(self._bookkeeping), ExitStack() as running:
             self._bookkeeping.open()
-            running.enter_context(self._prepared_for(host))
+            running.enter_context(self._prepare_run(host))
             self._ensure_registered()
             running.enter_context(explaining_vanished_tables())
             running.enter_context(
@@ -125,7 +125,7 @@ class RegisteredWorker(ABC):
         """Jobs wait in the database, so progress is always expected. Called by the watchdog's thread."""
         return Backlog(self._progress, waiting=True, unstarted=not self._outages)
 
-    def _prepared_for(self, host: Host) -> AbstractContextManager[object]:
+    def _prepare_run(self, host: Host) -> AbstractContextManager[object]:
         """Surround the run with whatever its handlers need."""
         return nullcontext()
 
@@ -137,7 +137,7 @@ class RegisteredWorker(ABC):
     def _finish(self) -> None:
         """Complete or release the jobs that this worker still holds."""
 
-    def _registered(self) -> None:
+    def _on_registered(self) -> None:
         """Follow each registration, once `renewal.label` is known."""
         return
 
@@ -175,7 +175,7 @@ class RegisteredWorker(ABC):
         self._registered_conn = conn
         self.renewal.label = row[1]
         self.renewal.set_worker(self._worker_id)
-        self._registered()
+        self._on_registered()
 
     def _unregister(self) -> None:
         try:

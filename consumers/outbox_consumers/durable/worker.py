@@ -99,7 +99,7 @@ class JobWorker(RegisteredWorker):
         self._put_off_at = 0.0
 
     @contextmanager
-    def _prepared_for(self, host: Host) -> Iterator[None]:
+    def _prepare_run(self, host: Host) -> Iterator[None]:
         settings = self._settings
         try:
             with (
@@ -113,7 +113,7 @@ class JobWorker(RegisteredWorker):
         finally:
             self._pool.close()
 
-    def _registered(self) -> None:
+    def _on_registered(self) -> None:
         """Label the handlers' sessions, so that another worker can end them when this lease has expired."""
         self._bookkeeping.database = replace(self._bookkeeping.database, label=self.renewal.label)
         if self._settings.orm is None:
@@ -238,10 +238,10 @@ class JobWorker(RegisteredWorker):
         attempts = Attempts(
             self._new_transaction, self._executor, self.watchdog, self._settings.database.schemas
         )
-        function = partial(self._attempt, attempts, attempt)
+        function = partial(self._make_attempt, attempts, attempt)
         self._submitted[self._executor.submit(function, asynchronous=route.asynchronous)] = attempt
 
-    async def _attempt(self, attempts: Attempts, attempt: JobAttempt, call: Call) -> None:
+    async def _make_attempt(self, attempts: Attempts, attempt: JobAttempt, call: Call) -> None:
         """Runs in the executor. Does nothing if the job was released while it waited."""
 
         async def mark_done(transaction: HandlerTransaction) -> None:

@@ -82,7 +82,7 @@ class Parked:
         self._queues = KeyQueues(self._name, table)
         self._sql = sql.of(table)
 
-    def waiting(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
+    def find_waiting(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
         """Return the events that have to be parked because their key has parked events.
 
         An event that is too old for the inbox's duplicate check never waits, but becomes a dead letter.
@@ -114,7 +114,7 @@ class Parked:
         """Return the oldest event that is due and first in its queue, or None if there is none.
 
         The attempt is counted in the table. Commit before making it, so that the count survives a crash.
-        End it with `removing`, `postpone` or `give_back`. Until then nobody else takes the event, unless the
+        End it with `remove_steps`, `postpone` or `give_back`. Until then nobody else takes it, unless the
         session of `conn` ends, or the handler's time limit passes without a call of `renew`.
         """
         cursor_of(conn).execute(self._sql["parked_take_back"], {"consumer": self._name}, prepare=False)
@@ -160,14 +160,14 @@ class Parked:
         event._attempt = stored.attempt
         return event
 
-    def removing(self, parked: ParkedEvent) -> Steps[bool]:
+    def remove_steps(self, parked: ParkedEvent) -> Steps[bool]:
         """Delete a taken event and let the next one of its key follow.
 
         Returns False if the event must not be handled now: it was discarded, taken by another process, or
         overtaken by an older event that was retried.
         """
         removed = yield self._sql["parked_remove"], _fence(parked)
-        yield from self._queues.advancing([queue for (queue,) in removed])
+        yield from self._queues.advance_steps([queue for (queue,) in removed])
         return bool(removed)
 
     def postpone(

@@ -76,36 +76,36 @@ class Attempts:
         have happened, HandlerInterrupted after its time limit, and HandlerCancelled if the call was
         cancelled.
         """
-        given = _Arguments(call, route, events, mark_done)
+        arguments = _Arguments(call, route, events, mark_done)
         context = self._context.copy()
         context.run(handled_event.set, None if route.batch_of else events[0])
 
         if call.asynchronous:
-            attempt = _returning_errors(self._watched(given))
+            attempt = _catch_error(self._run_watched(arguments))
             if error := await asyncio.create_task(attempt, name="outbox handler", context=context):
                 raise error
         elif route.asynchronous:
             self._executor.run_in_loop(lambda task: self.make(task, route, events, mark_done), call)
         else:
             try:
-                context.run(run_blocking, self._watched(given))
+                context.run(run_blocking, self._run_watched(arguments))
             except FoundAsynchronous:
                 route.asynchronous = True
                 await self.make(call, route, events, mark_done)
 
-    async def _watched(self, given: _Arguments) -> None:
-        call = given.call
+    async def _run_watched(self, arguments: _Arguments) -> None:
+        call = arguments.call
         if not call.asynchronous:
             other_connections.reset_django_queries()
 
         task = asyncio.current_task() if call.asynchronous else None
-        running = RunningAttempt(given.events[0], given.route.timeout or self._limit, task)
+        running = RunningAttempt(arguments.events[0], arguments.route.timeout or self._limit, task)
         self._running.add(running)
         try:
-            if given.route.middleware:
-                await self._in_middleware(running, given)
+            if arguments.route.middleware:
+                await self._run_in_middleware(running, arguments)
             else:
-                await self._attempt(running, given, {}, skipped=False)
+                await self._run_transaction(running, arguments, {}, skipped=False)
         except (Exception, asyncio.CancelledError) as error:
             if not call.cancelled:
                 running.require_in_time(error)
@@ -113,36 +113,36 @@ class Attempts:
         finally:
             self._running.discard(running)
 
-    async def _in_middleware(self, running: RunningAttempt, given: _Arguments) -> None:
-        for event in given.events:
-            event._route = given.route  # a middleware reads `event.data` as the handler does
-        attempt = Attempt(given.events)
+    async def _run_in_middleware(self, running: RunningAttempt, arguments: _Arguments) -> None:
+        for event in arguments.events:
+            event._route = arguments.route  # a middleware reads `event.data` as the handler does
+        attempt = Attempt(arguments.events)
         stack = MiddlewareStack(attempt)
 
         try:
-            skipped = not await _enter_middleware(stack, given)
+            skipped = not await _enter_middleware(stack, arguments)
             settings = {} if skipped else attempt._settings
-            skipped = await self._attempt(running, given, settings, skipped=skipped)
+            skipped = await self._run_transaction(running, arguments, settings, skipped=skipped)
         except BaseException as failure:
             error = await stack.leave(failure)
-            for event in given.events:
+            for event in arguments.events:
                 event._forget_data()  # a middleware may have changed it
         else:
             error = await stack.leave(None, skipped=skipped)
         if error is not None:
             raise error
 
-    async def _attempt(
-        self, running: RunningAttempt, given: _Arguments, settings: Mapping[str, str], *, skipped: bool
+    async def _run_transaction(
+        self, running: RunningAttempt, arguments: _Arguments, settings: Mapping[str, str], *, skipped: bool
     ) -> bool:
         """Return whether the event was skipped: by its handler, or already by a middleware."""
-        call = given.call
+        call = arguments.call
         transaction = running.transaction = self._new_transaction(call.asynchronous)
         transaction.stopwatch = running.stopwatch
         try:
             for name, value in settings.items():
                 await transaction.set_local(name, value)
-            skipped = skipped or await _call_handler(transaction, given)
+            skipped = skipped or await _call_handler(transaction, arguments)
 
             if skipped and await transaction.has_failed():  # done, but without the handler's writes
                 await transaction.close()
@@ -151,11 +151,11 @@ class Attempts:
             transaction.verify()
 
             running.begin_commit()
-            if given.mark_done is not None:
-                await given.mark_done(transaction)
+            if arguments.mark_done is not None:
+                await arguments.mark_done(transaction)
             await transaction.commit()
         except BaseException as error:
-            for event in given.events:
+            for event in arguments.events:
                 event._forget_data()  # the handler may have changed it
             if call.asynchronous and call.cancelled:
                 raise HandlerCancelled from error
@@ -171,41 +171,43 @@ class Attempts:
         return skipped
 
 
-async def _enter_middleware(stack: MiddlewareStack, given: _Arguments) -> bool:
+async def _enter_middleware(stack: MiddlewareStack, arguments: _Arguments) -> bool:
     """Enter the middleware. Returns whether the handler is to be called: none of them has raised Skip."""
     try:
-        await stack.enter(given.route.middleware)
+        await stack.enter(arguments.route.middleware)
     except Skip:
-        if len(given.events) > 1:
+        if len(arguments.events) > 1:
             raise
         return False
     finally:
-        if given.call.asynchronous and given.call.cancelled:  # also if a middleware has caught that
+        if arguments.call.asynchronous and arguments.call.cancelled:  # also if a middleware has caught that
             raise HandlerCancelled
     return True
 
 
-async def _call_handler(transaction: HandlerTransaction, given: _Arguments) -> bool:
+async def _call_handler(transaction: HandlerTransaction, arguments: _Arguments) -> bool:
     """Return whether the handler has raised Skip. For several events, that is an error like any other."""
     skipped = False
     try:
-        with other_connections.watching(given.route.event_type, transaction):
-            given.route.prepare(given.events)
-            await transaction.call(given.route, given.events)
+        with other_connections.watching(arguments.route.event_type, transaction):
+            arguments.route.prepare(arguments.events)
+            await transaction.call(arguments.route, arguments.events)
     except Skip:
-        if len(given.events) > 1:
+        if len(arguments.events) > 1:
             raise
         skipped = True
     except (Exception, KeyboardInterrupt, FoundAsynchronous):
         raise
     except BaseException as error:
         raise HandlerInterrupted(f"the handler ended with {error!r}") from error
-    if given.call.asynchronous and given.call.cancelled:  # and the handler has caught the cancellation
+    if (
+        arguments.call.asynchronous and arguments.call.cancelled
+    ):  # and the handler has caught the cancellation
         raise HandlerCancelled
     return skipped
 
 
-async def _returning_errors(attempt: Awaitable[None]) -> BaseException | None:
+async def _catch_error(attempt: Awaitable[None]) -> BaseException | None:
     """Return the attempt's error instead of raising it.
 
     A task that raises KeyboardInterrupt ends its event loop, which may be the application's.

@@ -290,7 +290,7 @@ async def send(pgconn: pq.abc.PGconn, statements: str, *, asynchronous: bool) ->
     cancellations: list[asyncio.CancelledError] = []
     while True:
         if asynchronous:
-            await _until_readable(pgconn, cancellations)
+            await _wait_until_readable(pgconn, cancellations)
         else:
             _block_until_readable(pgconn)
         if (result := pgconn.get_result()) is None:
@@ -318,7 +318,7 @@ def _block_until_readable(pgconn: pq.abc.PGconn) -> None:
         pgconn.consume_input()
 
 
-async def _until_readable(pgconn: pq.abc.PGconn, cancellations: list[asyncio.CancelledError]) -> None:
+async def _wait_until_readable(pgconn: pq.abc.PGconn, cancellations: list[asyncio.CancelledError]) -> None:
     """Wait until `get_result` does not block (libpq docs, Asynchronous Command Processing)."""
     loop = asyncio.get_running_loop()
     while pgconn.is_busy():

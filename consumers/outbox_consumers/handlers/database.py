@@ -223,7 +223,7 @@ def require_commit(tag: str | None) -> None:
         raise CommitNotConfirmed(f"PostgreSQL answered COMMIT with {tag}")
 
 
-def located(database: Database) -> Database:
+def locate_tables(database: Database) -> Database:
     """Return a copy of `database` with its `schemas`, and with a full table name such as `public.inbox`.
 
     The consumer needs them because a handler may change search_path, for example to a tenant's schema. They
@@ -239,7 +239,7 @@ def located(database: Database) -> Database:
     return replace(database, table=table, schemas=schemas)
 
 
-def qualified(conn: psycopg.Connection[Any], table: str) -> str:
+def find_qualified_name(conn: psycopg.Connection[Any], table: str) -> str:
     """Return the schema-qualified name of a table, or the name unchanged if the table is not found."""
     if "." in table:
         return table

@@ -46,7 +46,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, Result]) -> Result:
     raise RuntimeError("a synchronous call has awaited the event loop")
 
 
-async def until_done(future: Future[Any]) -> None:
+async def wait_until_done(future: Future[Any]) -> None:
     """Wait for a future of another thread. A cancellation of this task leaves it alone."""
     loop = asyncio.get_running_loop()
     done = asyncio.Event()
@@ -152,7 +152,7 @@ class Executor:
         ended = threading.Event()
         self._start_task(call, function, ended.set)
         while not ended.wait(CHECK_SECONDS):
-            if self._event_loop().is_closed():
+            if self._ensure_event_loop().is_closed():
                 raise HandlerCancelled
             if caller is not None and (caller.cancelled or self._must_cancel()):
                 call.cancel()
@@ -215,11 +215,11 @@ class Executor:
 
         call.error = HandlerCancelled()  # stays if the task never begins
         try:
-            self._event_loop().call_soon_threadsafe(start)
+            self._ensure_event_loop().call_soon_threadsafe(start)
         except RuntimeError:  # the loop is closed
             on_end()
 
-    def _event_loop(self) -> asyncio.AbstractEventLoop:
+    def _ensure_event_loop(self) -> asyncio.AbstractEventLoop:
         with self._lock:
             if self._loop is None:
                 self._loop, self._end_loop = _start_event_loop()

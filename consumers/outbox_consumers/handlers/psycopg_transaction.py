@@ -29,7 +29,7 @@ from outbox_consumers.handlers.connection import (
     send,
 )
 from outbox_consumers.handlers.database import Database, require_commit
-from outbox_consumers.handlers.executor import CANCEL_SECONDS, run_blocking, until_done
+from outbox_consumers.handlers.executor import CANCEL_SECONDS, run_blocking, wait_until_done
 from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.silent_connections import shut_down
@@ -128,7 +128,7 @@ class PsycopgTransaction(HandlerTransaction):
             request = self._request = self._request or self._pool.request(self._pooled)
             if not request.done():
                 with self.stopwatch.paused():
-                    await until_done(request) if self.asynchronous else request.exception()
+                    await wait_until_done(request) if self.asynchronous else request.exception()
             if request is self._request:
                 self._take_result(request)
             elif not self._running:
@@ -280,8 +280,8 @@ class PsycopgTransaction(HandlerTransaction):
         await self.begin()
         cursor = self._own_connection().cursor(binary=True)
         cursor.adapters.register_dumper(PackedIds, PackedIdsDumper)
-        await _completed(cursor.execute(statement, values, prepare=None if prepare else False))
-        rows: Rows = await _completed(cursor.fetchall()) if cursor.pgresult.nfields else []
+        await _complete(cursor.execute(statement, values, prepare=None if prepare else False))
+        rows: Rows = await _complete(cursor.fetchall()) if cursor.pgresult.nfields else []
         return rows
 
     async def _commit(self, first: Sequence[str]) -> None:
@@ -309,7 +309,7 @@ class PsycopgTransaction(HandlerTransaction):
         """psycopg's `rollback` also forgets the prepared statements: a stale one may be the cause."""
         try:
             if self._status() in (Status.INTRANS, Status.INERROR):
-                await _completed(self._own_connection().rollback())
+                await _complete(self._own_connection().rollback())
         except psycopg.Error as error:
             log.warning("closing the database connection: %s", error)
         finally:
@@ -344,7 +344,7 @@ class PsycopgSavepoint(PsycopgTransaction):
             raise OuterTransactionLost from error
 
 
-async def _completed(result: Any) -> Any:
+async def _complete(result: Any) -> Any:
     """Return the result of a method that is a coroutine only on an asynchronous connection."""
     return await result if inspect.iscoroutine(result) else result
 

@@ -117,7 +117,7 @@ def claim(
     placeholder (empty, blank, `null`, the nil UUID). Raises TypeError for an id of another type, and
     InboxUnusable if the inbox table is missing.
     """
-    return run(join_transaction(conn, "claim()"), claiming(consumer, ids, table, stale, record, scope))
+    return run(join_transaction(conn, "claim()"), claim_steps(consumer, ids, table, stale, record, scope))
 
 
 @overload
@@ -158,11 +158,11 @@ async def claim_async(
     `if claim_async(...)` without `await` raises UsageError. It would take every duplicate for a new event.
     """
     transaction = await join_transaction_async(conn, "claim_async()")
-    return await run_async(transaction, claiming(consumer, ids, table, stale, record, scope))
+    return await run_async(transaction, claim_steps(consumer, ids, table, stale, record, scope))
 
 
 @contextmanager
-def claimed(
+def hold_claims(
     conn: psycopg.Connection[Any], consumer: str, ids: Sequence[UUID], table: str
 ) -> Iterator[set[UUID]]:
     """Claim ids and yield the new ones. If the block raises, the transaction keeps none of these claims."""
@@ -171,7 +171,7 @@ def claimed(
         yield set(fresh)
     except BaseException:
         if fresh and conn.info.transaction_status == pq.TransactionStatus.INTRANS:
-            cursor_of(conn).execute(*giving_back(consumer, table, fresh))
+            cursor_of(conn).execute(*give_back_statement(consumer, table, fresh))
         raise
 
 
@@ -188,7 +188,7 @@ def stale_event(what: str) -> Stopped:
     )
 
 
-def claiming(
+def claim_steps(
     consumer: str,
     given: Any,
     table: str,
@@ -206,7 +206,7 @@ def claiming(
     wanted: dict[bytes, Any] = {}
     for item in items:
         if record is None:
-            wanted.setdefault(_packed(item, scope), item)
+            wanted.setdefault(_pack_id(item, scope), item)
         else:
             message = as_message(item)
             layout = foreign_layout(record)
@@ -214,7 +214,7 @@ def claiming(
                 event = read_event(message, IdentityRules(scope=scope or {}), layout)
                 wanted.setdefault(event._packed_id, event)
     try:
-        fresh = yield from _new_ids(consumer, wanted, table, stale)
+        fresh = yield from _insert_ids(consumer, wanted, table, stale)
     except Exception as error:
         if sqlstate_of(error) in _MISSING:
             raise inbox_missing(table) from None
@@ -223,21 +223,23 @@ def claiming(
     return set(new) if record is None else new
 
 
-def _new_ids(consumer: str, wanted: Mapping[bytes, object], table: str, stale: OnStale) -> Steps[set[bytes]]:
+def _insert_ids(
+    consumer: str, wanted: Mapping[bytes, object], table: str, stale: OnStale
+) -> Steps[set[bytes]]:
     if not wanted:
         return set()
     rows = yield _statement("claim", consumer, table, list(wanted))
     claimed = {row[0] for row in rows}
     if stale == "process":
         return claimed
-    old = _old(claimed)
+    old = _possibly_stale(claimed)
     if not old:
         return claimed
     rows = yield sql.of(table)["read_window"], {"consumer": consumer}
     if not rows:
         return claimed
     window = rows[0][0]
-    stale_ids = [packed_id for packed_id in old if _forgotten(packed_id, wanted[packed_id], window)]
+    stale_ids = [packed_id for packed_id in old if _may_be_forgotten(packed_id, wanted[packed_id], window)]
     if not stale_ids:
         return claimed
     if stale == "stop":
@@ -247,7 +249,7 @@ def _new_ids(consumer: str, wanted: Mapping[bytes, object], table: str, stale: O
     return claimed.difference(stale_ids)
 
 
-def giving_back(consumer: str, table: str, ids: Iterable[UUID]) -> tuple[bytes, dict[str, object]]:
+def give_back_statement(consumer: str, table: str, ids: Iterable[UUID]) -> tuple[bytes, dict[str, object]]:
     """Return the statement that releases claims, and its values."""
     return _statement("give_back", consumer, table, [event_id.bytes for event_id in ids])
 
@@ -256,7 +258,7 @@ def _statement(name: str, consumer: str, table: str, ids: Sequence[bytes]) -> tu
     return sql.of(table)[name], {"consumer": consumer, "ids": PackedIds.of(ids)}
 
 
-def _old(ids: Iterable[bytes]) -> list[bytes]:
+def _possibly_stale(ids: Iterable[bytes]) -> list[bytes]:
     """Return the ids that are old enough to be stale. Ids are kept for MARGIN at least.
 
     The window is read only for these, and after their claim: maintenance that has deleted one of them has
@@ -266,7 +268,7 @@ def _old(ids: Iterable[bytes]) -> list[bytes]:
     return [packed_id for packed_id in ids if packed_id < limit and is_stale(packed_id, limit)]
 
 
-def _forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
+def _may_be_forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
     """Return whether an id is stale, unless the event's own time shows that the id contains no time."""
     if not is_stale(packed_id, window):
         return False
@@ -276,7 +278,7 @@ def _forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
     return True
 
 
-def _packed(value: object, scope: str) -> bytes:
+def _pack_id(value: object, scope: str) -> bytes:
     if isinstance(value, UUID) and value.int:
         return value.bytes
     if not isinstance(value, UUID | str | bytes):
@@ -330,11 +332,11 @@ class Inbox:
         self._consumer = consumer
         self._quoted_consumer = quote(consumer)
 
-    def handled(self, statements: Statements, events: Sequence[Event]) -> set[bytes]:
+    def find_handled(self, statements: Statements, events: Sequence[Event]) -> set[bytes]:
         """Return the ids of those events that are in the inbox. Takes no lock."""
-        return self.known(statements, [event._packed_id for event in events])
+        return self.find_known(statements, [event._packed_id for event in events])
 
-    def known(self, statements: Statements, ids: Sequence[bytes]) -> set[bytes]:
+    def find_known(self, statements: Statements, ids: Sequence[bytes]) -> set[bytes]:
         """Return those of some packed ids that are in the inbox. Takes no lock."""
         bounds = {"lowest": UUID(bytes=min(ids)), "highest": UUID(bytes=max(ids))}
         values = {"consumer": self._consumer, "ids": PackedIds.of(ids)} | bounds
@@ -349,28 +351,28 @@ class Inbox:
         if ids := [packed for packed in duplicates if not is_stale(packed, now)]:
             statements.execute(self._sql["renew_ids"], {"consumer": self._consumer, "ids": PackedIds.of(ids)})
 
-    def stale(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
+    def find_stale(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
         """Return those of some new events that the inbox may have forgotten."""
-        if not _old([event._packed_id for event in events]):
+        if not _possibly_stale([event._packed_id for event in events]):
             return []
         windows = statements.execute(self._sql["read_window"], {"consumer": self._consumer}, prepare=True)
         window = (windows[0][0] if windows else None) or b""
-        return [event for event in events if _forgotten(event._packed_id, event, window)]
+        return [event for event in events if _may_be_forgotten(event._packed_id, event, window)]
 
     def claim(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
         """Claim events, and return those that are not duplicates."""
-        return run(transaction, self.claiming(events))
+        return run(transaction, self.claim_steps(events))
 
-    def claiming(self, events: Sequence[Event]) -> Steps[Sequence[Event]]:
+    def claim_steps(self, events: Sequence[Event]) -> Steps[Sequence[Event]]:
         rows = yield self._sql["claim"], self._values(events)
         return events if len(rows) == len(events) else first_occurrences(events, {row[0] for row in rows})
 
-    def claim_one(self, event: Event) -> str:
+    def claim_one_statement(self, event: Event) -> str:
         """Return a statement without parameters that claims an event, and fails if it is a duplicate."""
         values = {"consumer": self._quoted_consumer, "id": f"'{event._packed_id.hex()}'"}
         return self._sql["claim_one"].decode() % values
 
-    def claim_all(self, events: Sequence[Event]) -> tuple[bytes, Values]:
+    def claim_all_statement(self, events: Sequence[Event]) -> tuple[bytes, Values]:
         """Return a statement that claims events and fails if one is a duplicate, and its values."""
         return self._sql["claim_new"], self._values(events)
 

@@ -115,15 +115,15 @@ class KeyQueues:
 
         Returns 0 if another worker is already doing this.
         """
-        new = execute_together(conn, [self._reading_new(conn)]).fetchall()
-        if statements := self._placing(conn, new):
+        new = execute_together(conn, [self._read_new_statement(conn)]).fetchall()
+        if statements := self._lock_and_plan(conn, new):
             execute_together(conn, statements)
         return len(new)
 
     def activate_due(self, conn: psycopg.Connection[Any]) -> None:
         self._run(cursor_of(conn), "durable_make_due_ready", limit=ACTIVATE_AT_ONCE)
 
-    def advancing(self, queues: Sequence[bytes | None]) -> Steps[None]:
+    def advance_steps(self, queues: Sequence[bytes | None]) -> Steps[None]:
         """Let the next job in each of these queues run.
 
         Run this after finishing a queue's first job, in the same transaction. None entries are ignored.
@@ -133,10 +133,10 @@ class KeyQueues:
             values = {"consumer": self._consumer, "queues": named}
             yield self._sql["durable_advance"], values
 
-    def _reading_new(self, conn: psycopg.Connection[Any]) -> str:
+    def _read_new_statement(self, conn: psycopg.Connection[Any]) -> str:
         return self._bound(conn, "durable_read_new", lock=self._lock_name, limit=SORT_AT_ONCE)
 
-    def _placing(self, conn: psycopg.Connection[Any], new: Sequence[tuple[int, bytes]]) -> list[str]:
+    def _lock_and_plan(self, conn: psycopg.Connection[Any], new: Sequence[tuple[int, bytes]]) -> list[str]:
         """Lock the heads of the new jobs' queues, and return the statements that place the jobs."""
         if not new:
             return []

@@ -122,9 +122,11 @@ def plan(
     return RetentionPlan(tuple(day for day in wanted if day not in there), drop, before, (*consumers,))
 
 
-def sparing_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> RetentionPlan:
+def spare_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> RetentionPlan:
     """Change a plan to prune, instead of drop, the days with more than MOST_MOVED rows that must stay."""
-    drop = tuple(p for p in todo.drop if _kept(conn, table, p, todo, MOST_MOVED + 1)["count"] <= MOST_MOVED)
+    drop = tuple(
+        p for p in todo.drop if _read_kept(conn, table, p, todo, MOST_MOVED + 1)["count"] <= MOST_MOVED
+    )
     return replace(todo, drop=drop)
 
 
@@ -149,7 +151,7 @@ def consumers(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]
     return cursor.execute(sql.of(table)["count_inbox"]).fetchall()
 
 
-def create_day(table: str, day: date) -> bytes:
+def create_day_statement(table: str, day: date) -> bytes:
     """Return the statement that creates the partition of a day, whatever the default partition holds."""
     first, behind = _ids_of(day)
     partition = sql.table(f"{table}_p{day:%Y%m%d}")
@@ -178,7 +180,7 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
     """
     locked = [sql.table(table)]
     for day in todo.create:
-        table_locks.run(conn, locked, partial(conn.execute, create_day(table, day)))
+        table_locks.run(conn, locked, partial(conn.execute, create_day_statement(table, day)))
     for consumer in todo.consumers:
         table_locks.run(conn, locked, partial(renew_claims, conn, table, consumer))
     for partition in todo.drop:
@@ -199,7 +201,7 @@ def _identifier(table: str, partition: Partition) -> composing.Identifier:
     return composing.Identifier(*table.split(".", 1)[:-1], partition.name)
 
 
-def _kept(
+def _read_kept(
     conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan, limit: int | None
 ) -> dict[str, Any]:
     statement = sql.compose("read_kept_claims", table, partition=_identifier(table, partition))
@@ -220,7 +222,7 @@ def drop_day(conn: psycopg.Connection[Any], table: str, partition: Partition, to
             conn.execute(sql.compose("lock_inbox_day", table, partition=_identifier(table, partition)))
     except psycopg.errors.UndefinedTable:
         return
-    kept = _kept(conn, table, partition, todo, None)
+    kept = _read_kept(conn, table, partition, todo, None)
     conn.execute(sql.of(table)["lock_inbox"])
     conn.execute(sql.compose("drop_inbox_day", table, partition=_identifier(table, partition)))
     conn.execute(sql.of(table)["restore_claims"], kept)

@@ -16,7 +16,7 @@ from psycopg.sql import Composable, Identifier
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, cursor_of
-from outbox_consumers.inbox.retention import AHEAD, create_day
+from outbox_consumers.inbox.retention import AHEAD, create_day_statement
 
 RELATIONS = ("table", "partition", "index", "view")  # steps of other kinds are applied anew each time
 # Maps the kind of job that an index covers to the statement that creates the index.
@@ -85,7 +85,7 @@ def _inbox_steps(table: str, daily_from: date | None) -> Iterator[Step]:
 
     for days_ahead in range(-1, AHEAD.days + 1):
         day = daily_from + timedelta(days=days_ahead)
-        yield Step("partition", f"{table}_p{day:%Y%m%d}", create_day(table, day).decode())
+        yield Step("partition", f"{table}_p{day:%Y%m%d}", create_day_statement(table, day).decode())
 
 
 def _job_steps(table: str) -> Iterator[Step]:

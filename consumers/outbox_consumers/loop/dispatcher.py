@@ -168,7 +168,7 @@ class Dispatcher:
         while not stopping():
             try:
                 self._crashes.find_crashed(self._bookkeeping.connection())
-                self.commits.are_lost()
+                self.commits.check_for_loss()
                 return
             except Exception as error:
                 self._back_off_or_raise(error)
@@ -238,7 +238,7 @@ class Dispatcher:
         if self.outage.waiting() or self._stopping() or self._isolated_call_runs():
             return
         try:
-            if self.commits.are_lost():
+            if self.commits.check_for_loss():
                 return
             self._update_parked()
             parked_event_waits = self._start_parked()
@@ -295,7 +295,7 @@ class Dispatcher:
                 return
             queue.events[0]._attempt = queue.history.attempts + 1
             if not self._crashes.suspects:
-                self._submit(self._next_work(queue))
+                self._submit(self._gather_work(queue))
             elif not self._start_after_crash(queue) or self._isolated_call_runs():
                 return
 
@@ -308,7 +308,7 @@ class Dispatcher:
         """Take the next queue that has an event for a handler."""
         while queue := self.schedule.take(time.monotonic()):
             try:
-                lookup = self._recent_lookup(queue)
+                lookup = self._look_up(queue)
                 self._skip_duplicates(queue, lookup)
                 self._park_waiting(queue, lookup)
             except BaseException:
@@ -319,7 +319,7 @@ class Dispatcher:
             self.schedule.put_back(queue)
         return None
 
-    def _recent_lookup(self, queue: EventQueue) -> Lookup:
+    def _look_up(self, queue: EventQueue) -> Lookup:
         """Return what the inbox knows of a queue's events. One query also serves the next ready queues."""
         valid_from = max(self._lookups_valid_from, time.monotonic() - LOOKUP_SECONDS)
         if queue.lookup is not None and queue.lookup.at > valid_from:
@@ -353,7 +353,7 @@ class Dispatcher:
             self._tables.park_behind(waiting)
             self.schedule.finish(queue, waiting)
 
-    def _next_work(self, queue: EventQueue) -> _Work:
+    def _gather_work(self, queue: EventQueue) -> _Work:
         """Choose the events for a call that begins with the first event of this queue."""
         first = queue.events[0]
         route: Route = first._route
@@ -435,9 +435,9 @@ class Dispatcher:
 
     async def _claim(self, events: Sequence[Event], transaction: HandlerTransaction) -> None:
         if len(events) == 1:
-            transaction.send_with_commit(self._tables.inbox.claim_one(events[0]))
+            transaction.send_with_commit(self._tables.inbox.claim_one_statement(events[0]))
         else:
-            await transaction.execute(*self._tables.inbox.claim_all(events), prepare=True)
+            await transaction.execute(*self._tables.inbox.claim_all_statement(events), prepare=True)
 
     # -- Ending
 
@@ -513,7 +513,7 @@ class Dispatcher:
         due = AT_ONCE
         try:
             if error is not None and any(queue in self.schedule for queue in work.events_by_queue):
-                due = self._after_failure(work, classify_attempt(error))
+                due = self._handle_failure(work, classify_attempt(error))
         finally:
             for queue in work.events_by_queue:
                 self.schedule.put_back(queue, due)
@@ -526,7 +526,7 @@ class Dispatcher:
         if work.has_crash_count and self._bookkeeping.usable():
             self._crashes.clear_attempts(self._bookkeeping.connection(), work.attempts[0])
 
-    def _after_failure(self, work: _Work, failure: Failure) -> float:
+    def _handle_failure(self, work: _Work, failure: Failure) -> float:
         """Act on a failed attempt, and return the time at which its queues may go on."""
         events = work.attempts[work.committed_attempts]
         self._lookups_valid_from = time.monotonic()
@@ -555,7 +555,7 @@ class Dispatcher:
         queue.history = retry.history
         return retry.due
 
-    def retry_of_undecoded(self, event: Event, error: Exception, history: FailureHistory) -> Retry:
+    def note_undecoded(self, event: Event, error: Exception, history: FailureHistory) -> Retry:
         """Count and log the failure of a record that cannot be decoded yet. Its partition is blocked."""
         retry = self._apply_policy(event, Failure(FailureKind.EVENT, error), history)
         assert retry is not None

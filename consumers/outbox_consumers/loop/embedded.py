@@ -102,7 +102,7 @@ class Embedded:
         """
         with self._stop.run():
             threads = [
-                _in_thread(partial(self._keep_trying, part, started))
+                _start_thread(partial(self._keep_trying, part, started))
                 for part, started in zip(self._parts, self._started, strict=True)
             ]
             try:
@@ -138,7 +138,7 @@ class Embedded:
         run = asyncio.create_task(self.run(), name=f"outbox {self._name}")
         run.add_done_callback(interrupt)
         try:
-            await self._start_of(run)
+            await self._wait_for_start(run)
             if run.done():
                 run.result()
             inside = True
@@ -152,7 +152,7 @@ class Embedded:
             self._ending = True
             if interrupted:
                 block.uncancel()
-            await _end_of(run)
+            await _wait_for_end(run)
 
     def _keep_trying(self, part: HostedPart, settled: asyncio.Event) -> None:
         """Run a part, and start it again for as long as a server or a topic is away."""
@@ -191,19 +191,19 @@ class Embedded:
     def _stopping(self) -> bool:
         return self._ending or self._stop.is_set() or self._loop.is_closed()
 
-    async def _start_of(self, run: asyncio.Task[None]) -> None:
-        async def all_started() -> None:
+    async def _wait_for_start(self, run: asyncio.Task[None]) -> None:
+        async def wait_for_all() -> None:
             for started in self._started:
                 await started.wait()
 
-        starting = asyncio.create_task(all_started())
+        starting = asyncio.create_task(wait_for_all())
         try:
             await asyncio.wait([run, starting], timeout=START_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         finally:
             starting.cancel()
 
 
-async def _end_of(run: asyncio.Task[None]) -> None:
+async def _wait_for_end(run: asyncio.Task[None]) -> None:
     """Wait for a task and raise its error. A cancellation is passed on, and raised when it has ended."""
     try:
         await asyncio.wait([run])
@@ -215,7 +215,7 @@ async def _end_of(run: asyncio.Task[None]) -> None:
         run.result()
 
 
-def _in_thread(work: Callable[[], None]) -> asyncio.Future[BaseException | None]:
+def _start_thread(work: Callable[[], None]) -> asyncio.Future[BaseException | None]:
     """Start a thread. The result is its error, so that an error which nobody asks for is no warning."""
 
     def run() -> BaseException | None:

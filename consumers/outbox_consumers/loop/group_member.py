@@ -208,7 +208,7 @@ class GroupMember:
         if first is not None and partition_of(first) not in self._changed[changes_before:]:
             messages.insert(0, first)
         if any(error is not None for error in map(Message.error, messages)):
-            messages = self._without_errors(messages)
+            messages = self._handle_errors(messages)
         partitions: Any = zip(map(Message.topic, messages), map(Message.partition, messages), strict=True)
         last_records = dict(zip(partitions, messages, strict=True))
         self._unstored |= last_records
@@ -224,7 +224,7 @@ class GroupMember:
         try:
             self._store_positions(client)
             assigned = {topic for topic, _ in self._stored}
-            topics = self._listing.described(assigned or self._first_topics[:1], CHECK_SECONDS * 2)
+            topics = self._listing.describe(assigned or self._first_topics[:1], CHECK_SECONDS * 2)
             self._failed_checks = 0
             self._deleted = assigned - topics.keys()
             recreated = {
@@ -359,7 +359,7 @@ class GroupMember:
             raise Failed("the consumer is not connected to Kafka")
         return self._client
 
-    def _without_errors(self, messages: list[Message]) -> list[Message]:
+    def _handle_errors(self, messages: list[Message]) -> list[Message]:
         """Act on the messages that report an error, and return the others."""
         records = []
         for message in messages:
@@ -416,7 +416,7 @@ class GroupMember:
 
     def _set_start_offsets(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         self._forget([(p.topic, p.partition) for p in partitions])
-        starts = self._offsets.start_offsets(client, self._listing, partitions)
+        starts = self._offsets.decide_starts(client, self._listing, partitions)
         assignment = {(p.topic, p.partition): p for p in (*partitions, *starts)}
         self._stored |= {name: max(-1, assigned.offset) for name, assigned in assignment.items()}
         if starts:

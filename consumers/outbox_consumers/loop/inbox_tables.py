@@ -53,20 +53,20 @@ class InboxTables:
         """
         now = time.monotonic()
         statements = OwnStatements(self.bookkeeping.connection())
-        duplicates = self.inbox.handled(statements, events)
+        duplicates = self.inbox.find_handled(statements, events)
         self.inbox.renew(statements, duplicates)
         new = events
         if duplicates:
             new = [event for event in events if event._packed_id not in duplicates]
-        for event in self.inbox.stale(statements, new):
+        for event in self.inbox.find_stale(statements, new):
             if not self.accepts_stale(event):
                 duplicates.add(event._packed_id)
-        waiting = {event._packed_id for event in self.parked.waiting(statements, new)}
+        waiting = {event._packed_id for event in self.parked.find_waiting(statements, new)}
         return Lookup(now, duplicates, waiting - duplicates)
 
     def is_any_claimed(self, events: Sequence[Event]) -> bool:
         """Return whether one of the events is in the inbox."""
-        return bool(self.inbox.handled(OwnStatements(self.bookkeeping.connection()), events))
+        return bool(self.inbox.find_handled(OwnStatements(self.bookkeeping.connection()), events))
 
     def park_behind(self, events: Sequence[Event]) -> None:
         """Claim and park events whose keys have parked events."""

@@ -179,7 +179,7 @@ class Loop:
             if undecoded := self._reader.first_undecoded(batch):
                 event, error = undecoded
                 batch = batch.before(event._index)
-                retry = self._dispatcher.retry_of_undecoded(event, error, history)
+                retry = self._dispatcher.note_undecoded(event, error, history)
                 self._undecoded.hold(event.message, retry.due, retry.history)
             self._reader.count_skipped(batch)
             self._add_to_schedule(batch)

@@ -32,8 +32,8 @@ from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.retention import MARGIN, Partition, RetentionPlan
 from outbox_consumers.loop.kafka_settings import connection_settings
-from outbox_consumers.loop.offsets import offsets_at
-from outbox_consumers.loop.topic_listing import RETENTION_SECONDS, TopicListing, retentions
+from outbox_consumers.loop.offsets import read_offsets_at
+from outbox_consumers.loop.topic_listing import RETENTION_SECONDS, TopicListing, read_retentions
 from outbox_consumers.records.subscription import includes_topic
 
 log = logging.getLogger("outbox_consumers")
@@ -75,12 +75,12 @@ class InboxMaintenance:
                 remedy='write timedelta(days=30) or "forever"',
             )
 
-    def window(self, requested: timedelta | None = None) -> timedelta | None:
-        """Return how long ids must be kept, or None if forever. See `Consumer.window`."""
+    def read_window(self, requested: timedelta | None = None) -> timedelta | None:
+        """Return how long ids must be kept, or None if forever. See `Consumer._id_window`."""
         if not self.topics:
             return self._window_of({}, requested)
         listing = TopicListing(self.kafka, RETENTION_SECONDS)
-        return self._window_of(retentions(listing, self._existing(listing, self.topics)), requested)
+        return self._window_of(read_retentions(listing, self._find_topics(listing, self.topics)), requested)
 
     @contextmanager
     def running(self, database: Database) -> Iterator[None]:
@@ -125,12 +125,12 @@ class InboxMaintenance:
         days = days_to_create(at_most, partitions, now.date())
         if not (has_old_rows or days or at_most.drop):
             return
-        window = self._verified_window(conn, table, now)
+        window = self._verify_window(conn, table, now)
         if window is None:  # daily partitions would only pile up
             return
         with suppress(*_BUSY):
             for day in days:
-                steps.run(partial(conn.execute, retention.create_day(table, day)))
+                steps.run(partial(conn.execute, retention.create_day_statement(table, day)))
         self._remove_expired(steps, retention.plan(partitions, now, window, [self.consumer]))
 
     def _remove_expired(self, steps: _Steps, todo: RetentionPlan) -> None:
@@ -138,7 +138,7 @@ class InboxMaintenance:
         table = steps.table
         steps.run(partial(retention.renew_claims, conn, table, self.consumer))
         with suppress(*_BUSY, errors.UndefinedTable):  # the latter: another process has dropped the day
-            for partition in retention.sparing_others(conn, table, todo).drop:
+            for partition in retention.spare_others(conn, table, todo).drop:
                 steps.run(partial(retention.drop_day, conn, table, partition, todo))
                 log.info("%s: dropped the expired partition %s", self.consumer, partition.name)
         total = 0
@@ -147,7 +147,7 @@ class InboxMaintenance:
         if total:
             log.info("%s: deleted %d expired ids from the inbox", self.consumer, total)
 
-    def _verified_window(self, conn: psycopg.Connection[Any], table: str, now: datetime) -> timedelta | None:
+    def _verify_window(self, conn: psycopg.Connection[Any], table: str, now: datetime) -> timedelta | None:
         """Return the window for all topics that any process of this name has read, not only this one.
 
         Raises Failed unless Kafka shows that none of them has a record from before the window.
@@ -160,11 +160,11 @@ class InboxMaintenance:
                 raise Failed("another application of this name reads from Kafka", remedy=remedy)
             return self._window_of({}, None)
         listing = TopicListing(self.kafka, RETENTION_SECONDS)
-        names = self._existing(listing, [*self.topics, *(topic for _, topic in known)])
+        names = self._find_topics(listing, [*self.topics, *(topic for _, topic in known)])
         for cluster, _ in known:
             if cluster != listing.cluster_id:
                 raise Failed(f"this consumer has also read from the Kafka cluster {cluster}", remedy=remedy)
-        window = self._window_of(retentions(listing, names), None)
+        window = self._window_of(read_retentions(listing, names), None)
         if window is not None:
             self._refuse_older_records(listing, names, now - window + MARGIN / 2)
         return window
@@ -175,15 +175,15 @@ class InboxMaintenance:
         Kafka deletes a segment by its newest timestamp, and none behind one that stays. So a single record
         with a time in the future keeps records far beyond retention.ms.
         """
-        described = listing.described(names, RETENTION_SECONDS)
+        described = listing.describe(names, RETENTION_SECONDS)
         partitions = [
             (name, partition) for name, (_, count) in described.items() for partition in range(count)
         ]
         # This client joins no group. The same request of AdminClient can crash the process.
         settings = connection_settings(self.kafka) | {"group.id": self.kafka["group.id"], "log_level": 0}
         with closing(confluent_kafka.Consumer(settings)) as client:
-            oldest = offsets_at(client, partitions, 0)
-            recent = offsets_at(client, partitions, int(moment.timestamp() * 1000))
+            oldest = read_offsets_at(client, partitions, 0)
+            recent = read_offsets_at(client, partitions, int(moment.timestamp() * 1000))
         for (topic, partition), offset in oldest.items():
             if offset >= 0 and offset != recent[topic, partition]:
                 raise Failed(
@@ -192,7 +192,7 @@ class InboxMaintenance:
                     remedy="set id_retention to more than the age of its oldest record",
                 )
 
-    def _existing(self, listing: TopicListing, wanted: Sequence[str]) -> list[str]:
+    def _find_topics(self, listing: TopicListing, wanted: Sequence[str]) -> list[str]:
         names = [name for name in sorted(listing.names(wanted)) if includes_topic(wanted, name)]
         if not names:
             raise Failed(f"no such topic: {', '.join(self.topics)}")

@@ -60,22 +60,22 @@ class Offsets:
         self._key = {"consumer": self.database.consumer, "cluster": listing.cluster_id, "group": group}
         known = self._query("read_group")
         self._starts = known or {}
-        new = listing.described([topic for topic in topics if topic not in self._starts], REQUEST_SECONDS)
+        new = listing.describe([topic for topic in topics if topic not in self._starts], REQUEST_SECONDS)
         latest = known is None and self.rules.start == "latest"
         if latest and new:
             partitions = [TopicPartition(name, n) for name, (_, count) in new.items() for n in range(count)]
             latest = all(current.offset < 0 for current in committed(client, partitions))
         if new or known is None:
-            self._add(client, new, latest=latest)
+            self._store_starts(client, new, latest=latest)
 
-    def start_offsets(
+    def decide_starts(
         self, client: Consumer, listing: TopicListing, assigned: list[TopicPartition]
     ) -> list[TopicPartition]:
         """Return the start of each assigned partition that has no committed offset in its present topic."""
-        topics = listing.described({current.topic for current in assigned}, REQUEST_SECONDS)
+        topics = listing.describe({current.topic for current in assigned}, REQUEST_SECONDS)
         self.topic_ids.update({name: topic_id for name, (topic_id, _) in topics.items()})
         if new := {name: topic for name, topic in topics.items() if name not in self._starts}:
-            self._add(client, new, latest=False)
+            self._store_starts(client, new, latest=False)
         starts = []
         recreated = set()
         for current in committed(client, assigned):
@@ -140,7 +140,7 @@ class Offsets:
         seconds = self._query("add_group_loss", starts=Jsonb(self._starts), rewind_to=rewind_to)
         return datetime.fromtimestamp(seconds, UTC)
 
-    def _add(self, client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> None:
+    def _store_starts(self, client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> None:
         """Store where the group begins in these topics: at their ends if `latest`, else at their starts."""
         starts = {
             name: [
@@ -178,26 +178,26 @@ def first_offset(began: Sequence[Any], topic_id: str, partition: int) -> int:
     return int(starts[partition]) if topic_id == first_id and partition < len(starts) else 0
 
 
-def offsets_at(
+def read_offsets_at(
     client: Consumer, partitions: Sequence[tuple[str, int]], milliseconds: int
 ) -> dict[tuple[str, int], int]:
     """Return the offset of each partition's first record from a time on; negative if there is none."""
     asked = [TopicPartition(topic, partition, milliseconds) for topic, partition in partitions]
-    answers = _checked(client.offsets_for_times(asked, REQUEST_SECONDS))
+    answers = _require_success(client.offsets_for_times(asked, REQUEST_SECONDS))
     return {(answer.topic, answer.partition): answer.offset for answer in answers}
 
 
 def committed(client: Consumer, partitions: list[TopicPartition]) -> Sequence[TopicPartition]:
     """Return the group's offsets, which are negative where it has none. Raises KafkaException."""
-    return _checked(client.committed(partitions, REQUEST_SECONDS))
+    return _require_success(client.committed(partitions, REQUEST_SECONDS))
 
 
 def commit(client: Consumer, offsets: list[TopicPartition]) -> None:
     """Commit offsets and wait for the broker's answer. Raises KafkaException."""
-    _checked(client.commit(offsets=offsets, asynchronous=False))
+    _require_success(client.commit(offsets=offsets, asynchronous=False))
 
 
-def _checked(answers: Sequence[TopicPartition]) -> Sequence[TopicPartition]:
+def _require_success(answers: Sequence[TopicPartition]) -> Sequence[TopicPartition]:
     for answer in answers:
         if answer.error is not None:
             raise KafkaException(answer.error)

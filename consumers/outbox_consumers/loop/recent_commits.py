@@ -109,7 +109,7 @@ class RecentCommits:
         oldest_record = min([event.message.timestamp()[1] for event in events])
         self._noted.append(CommitSpan(now, now, events[-1]._packed_id, oldest_record))
 
-    def are_lost(self) -> bool:
+    def check_for_loss(self) -> bool:
         """Return whether commits were lost. Asks the database after a reconnect, and else every few seconds.
 
         Raises psycopg.Error if the database does not answer.
@@ -139,10 +139,10 @@ class RecentCommits:
         if (conn, server) != (self._conn, self._server):
             # Nothing is merged yet: a commit on the new server would hide the lost ones before it.
             recent = _recent(self._spans, now)
-            self._note_loss(find_loss(recent, self._missing(statements, recent)))
+            self._note_loss(find_loss(recent, self._find_missing(statements, recent)))
         else:
             spans = thinned(self._spans, now)
-            deleted = self._missing(statements, spans)
+            deleted = self._find_missing(statements, spans)
             if deleted and self._identify_server(statements) != server:
                 return  # a pooler has changed the server between the two statements
             self._spans = [replace(s, event_id=None) if s.event_id in deleted else s for s in spans]
@@ -156,9 +156,9 @@ class RecentCommits:
         inbox = sql.table(self._bookkeeping.database.table).as_string(None)
         return statements.execute(sql.get("identify_inbox"), {"inbox": inbox})
 
-    def _missing(self, statements: OwnStatements, spans: Sequence[CommitSpan]) -> set[bytes]:
+    def _find_missing(self, statements: OwnStatements, spans: Sequence[CommitSpan]) -> set[bytes]:
         ids = {span.event_id for span in spans if span.event_id is not None}
-        return ids - self._inbox.known(statements, list(ids)) if ids else set()
+        return ids - self._inbox.find_known(statements, list(ids)) if ids else set()
 
 
 def reference_to(application: object) -> str | None:

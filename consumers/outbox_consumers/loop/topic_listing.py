@@ -48,7 +48,7 @@ class TopicListing:
 
         Raises the errors of `names`, and Unreachable as soon as `stopping()` is true.
         """
-        answer = background_thread.start(self._listed)
+        answer = background_thread.start(self._list_topics)
         told = False
         while not wait([answer], _LOOK_SECONDS).done:
             if stopping():
@@ -66,13 +66,13 @@ class TopicListing:
         AccessDenied if a topic in `wanted` is hidden for that reason. Regular expressions in `wanted` are
         ignored. Raises Unreachable or LoginFailed if the connection fails.
         """
-        known = self._listed()
+        known = self._list_topics()
         for name in wanted:
             if name and not name.startswith("^") and name not in known and self._is_forbidden(name):
                 raise missing_acl("READ", f"topic {name}", self.where)
         return known
 
-    def described(self, names: Collection[str], seconds: float) -> dict[str, tuple[str, int]]:
+    def describe(self, names: Collection[str], seconds: float) -> dict[str, tuple[str, int]]:
         """Return the id and the number of partitions of each topic that exists. Raises KafkaException."""
         if not names:
             return {}
@@ -96,14 +96,14 @@ class TopicListing:
         access to the topic, because Kafka then does not reveal whether it exists. The missing ACL is logged
         later, when a dead letter is sent.
         """
-        if name not in self._listed() and not self._is_forbidden(name):
+        if name not in self._list_topics() and not self._is_forbidden(name):
             remedy = 'create it, or correct dead_letter="..."'
             raise MissingTopic(f"no such dead letter topic: {name}", where=self.where, remedy=remedy)
 
     def unreachable(self, reason: KafkaError) -> Unreachable:
         return failed_connection(reason.name(), reason.str(), self.where, setting=_SETTING)
 
-    def _listed(self) -> set[str]:
+    def _list_topics(self) -> set[str]:
         for seconds in (FIRST_SECONDS, self._seconds):
             try:
                 metadata = self.admin.list_topics(timeout=seconds)
@@ -134,7 +134,7 @@ def refused_client(error: Exception, where: str) -> OutboxError:
     return Failed(f"Kafka's client rejects the configuration: {cause}", remedy=f"correct {_SETTING}")
 
 
-def retentions(listing: TopicListing, names: Collection[str]) -> dict[str, timedelta | None]:
+def read_retentions(listing: TopicListing, names: Collection[str]) -> dict[str, timedelta | None]:
     """Return how long each topic may hold a record, or None if forever (retention.ms=-1 or compaction only).
 
     Raises Unreachable or AccessDenied.

@@ -101,7 +101,7 @@ class Trial:
         result = Result()
         parked = set[bytes | None]()
         trace_handlers(self.routes, self.consumer)
-        schemas = await _table_schemas(new_transaction(call.asynchronous))
+        schemas = await _read_table_schemas(new_transaction(call.asynchronous))
         with closing(Executor()) as executor:
             attempts = Attempts(new_transaction, executor, schemas=schemas)
             for event in map(_delivered, events):
@@ -130,7 +130,7 @@ class Trial:
     async def _is_duplicate(self, transaction: HandlerTransaction, event: Event) -> bool:
         """Try the claim and roll it back. As in a consumer, a duplicate gets no attempt."""
         try:
-            return not await run_async(transaction, Inbox(self.consumer, self.table).claiming([event]))
+            return not await run_async(transaction, Inbox(self.consumer, self.table).claim_steps([event]))
         except Exception as error:
             if sqlstate_of(error) == psycopg.errors.UndefinedTable.sqlstate:
                 raise inbox_missing(self.table) from None
@@ -142,7 +142,7 @@ class Trial:
         """Return the error of the attempt, if any. Raises if the test's transaction is lost."""
 
         async def claim(transaction: HandlerTransaction) -> None:
-            await run_async(transaction, Inbox(self.consumer, self.table).claiming([event]))
+            await run_async(transaction, Inbox(self.consumer, self.table).claim_steps([event]))
 
         event._forget_data()
         try:
@@ -154,7 +154,7 @@ class Trial:
         return None
 
 
-async def _table_schemas(transaction: HandlerTransaction) -> dict[str, str]:
+async def _read_table_schemas(transaction: HandlerTransaction) -> dict[str, str]:
     try:
         return dict(await transaction.execute(sql.get("find_table_schemas"), {}))
     finally:

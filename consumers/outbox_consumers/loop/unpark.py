@@ -67,14 +67,14 @@ class Unparker:
             if parked is None:
                 return None
             try:
-                if taken := self._for_attempt(parked):
+                if taken := self._prepare_or_remove(parked):
                     self.taken.append(taken)
                     return taken
             except Exception:
                 self._to_give_back.append(parked)
                 raise
 
-    def _for_attempt(self, parked: ParkedEvent) -> TakenEvent | None:
+    def _prepare_or_remove(self, parked: ParkedEvent) -> TakenEvent | None:
         """Return the event with its handler, or None after removing an event that gets no attempt."""
         if problem := crashed_too_often(parked.crashes):
             attempts = parked.history.attempts + parked.crashes
@@ -84,7 +84,7 @@ class Unparker:
         if not taken.has_new_id or not self._tables.is_any_claimed([taken.event]):
             return taken
         with self._bookkeeping.transaction() as transaction:  # decoded again, it is a duplicate
-            run(transaction, self._parked.removing(parked))
+            run(transaction, self._parked.remove_steps(parked))
         self._tables.counters.unparked += 1
         self._tables.counters.duplicates += 1
         return None
@@ -93,10 +93,10 @@ class Unparker:
         """Make an attempt. The row is deleted after the handler, where a new event is claimed."""
 
         async def remove(transaction: HandlerTransaction) -> None:
-            if not await run_async(transaction, self._parked.removing(taken.parked)):
+            if not await run_async(transaction, self._parked.remove_steps(taken.parked)):
                 raise Superseded
             if taken.has_new_id:
-                transaction.send_with_commit(self._tables.inbox.claim_one(taken.event))
+                transaction.send_with_commit(self._tables.inbox.claim_one_statement(taken.event))
 
         await self._attempts.make(call, taken.route, [taken.event], remove)
         self._tables.counters.unparked += 1
@@ -148,7 +148,7 @@ class Unparker:
 
     def _add_dead_letter(self, parked: ParkedEvent, history: FailureHistory, error: Exception) -> None:
         with self._bookkeeping.transaction() as transaction:
-            if not run(transaction, self._parked.removing(parked)):
+            if not run(transaction, self._parked.remove_steps(parked)):
                 self._parked.give_back(transaction, parked)
                 return
             self._tables.dead_letters.add(transaction.cursor, parked.event, history, error, parked.letter)

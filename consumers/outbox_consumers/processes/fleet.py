@@ -106,7 +106,7 @@ class Fleet:
         member.name = f"{self._run}/{place}.{self._count}"
         member.reason = ""
         member.temporary = False
-        return _child, (member.role, member.name, member.listen, os.getpid(), channel)
+        return _run_child, (member.role, member.name, member.listen, os.getpid(), channel)
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
         process.terminate()
@@ -180,7 +180,7 @@ def require_supported_process() -> None:
         )
 
 
-def fill(role: Role, name: str, listen: Address | None) -> None:
+def run_role(role: Role, name: str, listen: Address | None) -> None:
     """Call `role.run` in this process, and meanwhile serve its health and metrics on `listen`, if set.
 
     Raises Unreachable if the port is in use.
@@ -210,7 +210,7 @@ def stopping_within(grace: float, stop: Callable[[], None]) -> Iterator[None]:
         ended.set()
 
 
-def _child(role: Role, name: str, listen: Address | None, parent: int, channel: Connection) -> None:
+def _run_child(role: Role, name: str, listen: Address | None, parent: int, channel: Connection) -> None:
     trace_crashes()
     random.seed()  # otherwise all children of one parent would draw the same delays
     stop_requested = threading.Event()
@@ -222,7 +222,7 @@ def _child(role: Role, name: str, listen: Address | None, parent: int, channel: 
     with Stopping(stop_requested.set):
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # blocked by the supervisor at its start
         try:
-            fill(role, name, listen)
+            run_role(role, name, listen)
         except OutboxError as error:
             with suppress(OSError):  # the parent is gone
                 channel.send((str(error), isinstance(error, Unreachable | ReadOnlyDatabase)))

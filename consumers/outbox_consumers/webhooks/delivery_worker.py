@@ -203,7 +203,7 @@ class DeliveryWorker(RegisteredWorker):
         try:
             self._ensure_registered()
             self._prune()
-            more = self._round(take=True)
+            more = self._run_round(take=True)
         except DATABASE_ERRORS as error:
             self._back_off_or_raise(error)
             return
@@ -216,9 +216,9 @@ class DeliveryWorker(RegisteredWorker):
     def _finish(self) -> None:
         self._collect(self._limits.running)
         if self._unrecorded:
-            self._round(take=False)
+            self._run_round(take=False)
 
-    def _round(self, *, take: bool) -> bool:
+    def _run_round(self, *, take: bool) -> bool:
         """Save the results of finished webhook requests, and optionally start new requests.
 
         If `take` is true, waiting jobs are leased in the transaction that saves the results. Their

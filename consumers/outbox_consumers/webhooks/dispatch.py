@@ -23,10 +23,10 @@ from outbox_consumers.durable.lease import Lease
 from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.handlers.database import Database, Dsn, Status, located, secret_of
+from outbox_consumers.handlers.database import Database, Dsn, Status, locate_tables, secret_of
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.settings import Expired, Policies, Timeouts, stall_limit
-from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
+from outbox_consumers.inbox.claims import DEFAULT_TABLE, hold_claims
 from outbox_consumers.loop.maintenance import IdRetention
 from outbox_consumers.loop.offsets import Start
 from outbox_consumers.records.mapped_event import MappedEvent
@@ -137,7 +137,7 @@ class Webhooks(JobApplication):
         named = [] if id is None else [id]
         with (
             conn.transaction() if alone else nullcontext(),
-            claimed(conn, self.name, named, self.table) as fresh,
+            hold_claims(conn, self.name, named, self.table) as fresh,
         ):
             if named and not fresh:
                 return 0
@@ -151,7 +151,7 @@ class Webhooks(JobApplication):
 
         The attempt is neither stored nor retried.
         """
-        with self._connected() as conn:
+        with self._open_connection() as conn:
             endpoint = Endpoints(conn, self.table).get(name)
         event = Job(TEST_TYPE, {"endpoint": name}).event()
         with self._client() as client:
@@ -168,13 +168,13 @@ class Webhooks(JobApplication):
 
     def _check(self) -> None:
         self._client()
-        with self._connected() as conn:
+        with self._open_connection() as conn:
             Endpoints(conn, self.table).find(())
 
     def _new_worker(self, name: str, kill: bool) -> DeliveryWorker:
         policy = self._policy
         settings = WorkerSettings(
-            located(self._database),
+            locate_tables(self._database),
             self._lease,
             policy.retry,
             self._retention,
@@ -184,10 +184,12 @@ class Webhooks(JobApplication):
         return DeliveryWorker(name, settings, policy, self._client(), self._counts, self._now, self._clock)
 
     def _monitored(self) -> MonitoredDeliveries:
-        return MonitoredDeliveries(self.name, self._counts, lambda: self._renewal, self._status, self._state)
+        return MonitoredDeliveries(
+            self.name, self._counts, lambda: self._renewal, self._read_status, self._state
+        )
 
-    def _status(self) -> list[dict[str, Any]]:
-        with self._connected() as conn:
+    def _read_status(self) -> list[dict[str, Any]]:
+        with self._open_connection() as conn:
             return Endpoints(conn, self.table).status()
 
 

@@ -103,7 +103,7 @@ class WebhookClient:
             limit=0,
             ssl=self._tls,
             resolver=self._resolver,
-            socket_factory=self._checked_socket,
+            socket_factory=self._open_checked_socket,
             keepalive_timeout=IDLE_SECONDS,
         )
         self._session = aiohttp.ClientSession(
@@ -118,7 +118,7 @@ class WebhookClient:
             await self._closing.wait()
         await self._resolver.close()
 
-    def _checked_socket(self, target: aiohttp.AddrInfoType) -> socket.socket:
+    def _open_checked_socket(self, target: aiohttp.AddrInfoType) -> socket.socket:
         family, kind, protocol, _, (address, *_) = target
         if not is_allowed(address, self._policy.allow_networks):
             raise OSError(errno.EACCES, f"{address} is neither a public address nor in allow_networks")
@@ -148,7 +148,7 @@ class WebhookClient:
         async with self._session.post(
             endpoint.url, data=body, headers=headers, allow_redirects=False
         ) as response:
-            start = await _start_of(response.content)  # also after a success, to reuse the connection
+            start = await _read_start(response.content)  # also after a success, to reuse the connection
         result = AttemptResult(response.status)
         if result.delivered:
             return result
@@ -180,7 +180,7 @@ def _detail(text: str) -> str:
     return without_secrets(text[:BODY_BYTES])
 
 
-async def _start_of(body: aiohttp.StreamReader) -> bytes:
+async def _read_start(body: aiohttp.StreamReader) -> bytes:
     start = b""
     if not body.at_eof():
         with suppress(TimeoutError, aiohttp.ClientError):

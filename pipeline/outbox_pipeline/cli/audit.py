@@ -11,7 +11,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import UsageError
-from outbox_consumers.handlers.database import qualified
+from outbox_consumers.handlers.database import find_qualified_name
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
@@ -114,7 +114,7 @@ def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTabl
     conn = opened.enter_context(
         postgres.connect(consumer.dsn, application_name="outboxctl audit", given_as=postgres.CONSUMER_DSN)
     )
-    schema, _, name = qualified(conn, consumer.table).rpartition(".")
+    schema, _, name = find_qualified_name(conn, consumer.table).rpartition(".")
     table = TableName(schema or "public", name)
     postgres.administer(conn)
     trust.refuse_first(trust.find_untrusted(conn, [sql.Identifier(table.schema, name).as_string(None)]))

@@ -227,7 +227,7 @@ def maintain(reference: str, duration: str | None, also: tuple[str, ...], dry_ru
     with consumer_database.open_inbox_session(app.dsn.value, "inbox maintain", app.table) as conn:
         partitions = retention.partitions(conn, app.table)
         todo = retention.plan(partitions, datetime.now(UTC), window, (app.name, *also))
-        todo = retention.sparing_others(conn, app.table, todo)
+        todo = retention.spare_others(conn, app.table, todo)
         if not dry_run:
             pruned = retention.maintain(conn, app.table, todo)
     made, dropped = [day.isoformat() for day in todo.create], [p.name for p in todo.drop]

@@ -57,7 +57,7 @@ def age_inbox(bench: Bench, *consumers: str, daily: bool = False) -> None:
         for age in AGES:
             then = NOW - age * DAY
             if daily:
-                conn.execute(retention.create_day("inbox", then.date()))
+                conn.execute(retention.create_day_statement("inbox", then.date()))
             for consumer in consumers or ["billing"]:
                 rows = [(id_of(then), consumer, then), (uuid4(), consumer, then)]
                 conn.cursor().executemany("INSERT INTO inbox VALUES (%s, %s, %s)", rows)

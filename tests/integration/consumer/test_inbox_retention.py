@@ -72,7 +72,7 @@ def set_retention(bench: Bench, milliseconds: int) -> None:
 
 def expire(conn: psycopg.Connection[Any], window: timedelta = 10 * DAY, consumer: str = "billing") -> int:
     todo = retention.plan(retention.partitions(conn, "inbox"), NOW, window, [consumer])
-    return retention.maintain(conn, "inbox", retention.sparing_others(conn, "inbox", todo))
+    return retention.maintain(conn, "inbox", retention.spare_others(conn, "inbox", todo))
 
 
 def forget_an_old_id(bench: Bench) -> None:
@@ -101,7 +101,7 @@ def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliv
     set_retention(bench, 5 * 86_400_000)
     with bench.database.connect() as conn:
         for days in (9, 4):
-            conn.execute(retention.create_day("inbox", (NOW - days * DAY).date()))
+            conn.execute(retention.create_day_statement("inbox", (NOW - days * DAY).date()))
         with conn.transaction():
             claim(conn, "billing", [id_of(NOW - 9 * DAY), id_of(NOW - 4 * DAY), id_of(NOW), uuid4()])
         conn.execute("UPDATE inbox SET received_at = now() - interval '9 days'")
@@ -150,7 +150,7 @@ def test_events_are_stale_once_their_ids_are_pruned_from_the_default_partition(b
     partition_inbox(bench)
     old, later, future = id_of(NOW - 20 * DAY), id_of(NOW - 19 * DAY), id_of(NOW + 400 * DAY)
     with bench.database.connect() as conn:
-        conn.execute(retention.create_day("inbox", (NOW - 30 * DAY).date()))
+        conn.execute(retention.create_day_statement("inbox", (NOW - 30 * DAY).date()))
         with conn.transaction():
             claim(conn, "billing", [old, future, random_id_near(NOW - 30 * DAY)])
         conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
@@ -184,7 +184,7 @@ def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(database: D
     ids = [random_id_near(NOW - 20 * DAY), id_of(NOW - 20 * DAY)]
     with database.connect() as conn, psycopg.connect(database.conninfo) as busy, ThreadPoolExecutor() as pool:
         schema.apply(conn, schema.steps(daily_from=NOW.date()))
-        conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
+        conn.execute(retention.create_day_statement("inbox", (NOW - 20 * DAY).date()))
         claim(busy, "billing", ids)
         done = pool.submit(expire, conn)
         waits = "SELECT FROM pg_locks WHERE NOT granted AND locktype = 'relation'"

@@ -238,7 +238,7 @@ def test_only_current_events_of_the_key_wait_and_jobs_are_separate(database: Dat
         for key in "k", "":
             PARKED.park(OwnStatements(conn), routed(key))
         same, *others = routed("k"), routed("k", Routes().stale), routed("other"), routed("")
-        assert PARKED.waiting(OwnStatements(conn), [same, *others]) == [same]
+        assert PARKED.find_waiting(OwnStatements(conn), [same, *others]) == [same]
         assert DurableInbox("billing").status(conn).keys() == {"ready"}
 
 
@@ -265,10 +265,10 @@ def test_the_work_for_one_event_does_not_grow_with_a_queue(
         with conn.transaction():
             [(before,)] = conn.execute(rows_read)
             for key in "short", "long":
-                assert len(PARKED.waiting(OwnStatements(conn), [routed(key), routed("free")])) == 1
+                assert len(PARKED.find_waiting(OwnStatements(conn), [routed(key), routed("free")])) == 1
                 taken = PARKED.take(conn)
                 assert taken is not None
-                assert (taken.event.key, run(OwnStatements(conn), PARKED.removing(taken))) == (key, True)
+                assert (taken.event.key, run(OwnStatements(conn), PARKED.remove_steps(taken))) == (key, True)
                 conn.execute("UPDATE inbox_job SET due_at = now() WHERE position = 1")
             [(after,)] = conn.execute(rows_read)
     assert after - before < 100

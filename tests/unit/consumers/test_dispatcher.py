@@ -36,7 +36,7 @@ def test_no_offset_passes_an_attempt_that_did_not_commit(failing: int, error: Ba
 
     tables: Any = Mock(counters=ConsumerCounters())
     tables.look_up.return_value = Lookup(0.0, set(), set())
-    tables.is_any_claimed.return_value = tables.commits.are_lost.return_value = False
+    tables.is_any_claimed.return_value = tables.commits.check_for_loss.return_value = False
     with closing(Executor()) as executor:
         dispatcher = Dispatcher(
             tables, executor, Mock(make=make), Mock(suspects=0), Routes(), RetryStrategy(), 9

@@ -109,7 +109,7 @@ def handler_transactions(
     if orm is None:
         yield psycopg_transactions(own.database, pool)
         return
-    with orm.used(executor):
+    with orm.prepare_run(executor):
         closing = closing_in_role(_check(orm, own, executor))
         limit = ConnectionLimit(pool.size)
 

@@ -44,7 +44,7 @@ class Orm(Protocol):
     def wrong_handler(self, name: str) -> UsageError:
         """Return the error for a handler that is asynchronous if the sessions are not, or the reverse."""
 
-    def used(self, executor: Executor) -> AbstractContextManager[None]:
+    def prepare_run(self, executor: Executor) -> AbstractContextManager[None]:
         """Check the settings, and surround a run whose handlers the executor calls."""
 
     def transaction(self, settings: TransactionSettings, limit: ConnectionLimit) -> HandlerTransaction:
@@ -84,14 +84,14 @@ class OrmTransaction(HandlerTransaction):
         return self._raw
 
     async def _send(self, statements: Sequence[str]) -> None:
-        await self._io(lambda: self._script(statements))
+        await self._run_io(lambda: self._run_script(statements))
 
     async def _execute(self, statement: str | bytes, values: Values, *, prepare: bool) -> Rows:
         def work() -> Rows:
             self._begin()
             return self._statements().execute(statement, values)
 
-        return await self._io(work)
+        return await self._run_io(work)
 
     async def _commit(self, first: Sequence[str]) -> None:
         """The ORM does not tell what the server answers to COMMIT, but `first` fails if that would.
@@ -101,13 +101,13 @@ class OrmTransaction(HandlerTransaction):
 
         def work() -> None:
             self._begin()
-            self._script([*first, "COMMIT"] if self._may_commit_first() else first)
+            self._run_script([*first, "COMMIT"] if self._may_commit_first() else first)
             self._commit_in_orm()
 
-        await self._io(work)
+        await self._run_io(work)
 
     async def _commit_nothing(self) -> None:
-        await self._io(self._commit_in_orm)
+        await self._run_io(self._commit_in_orm)
 
     def _may_commit_first(self) -> bool:
         """Return whether COMMIT may precede the ORM's commit. Other drivers than psycopg would repeat it."""
@@ -122,16 +122,16 @@ class OrmTransaction(HandlerTransaction):
         if not self._guarded:
             self._raw = self._connect()
             self._guarded = True
-            self._script([*self._settings.opening, OPEN_GUARD])
+            self._run_script([*self._settings.opening, OPEN_GUARD])
         elif self._status() == Status.IDLE:
             raise self.ended_by_handler()
         self._note_activity()
 
-    def _script(self, statements: Sequence[str]) -> None:
+    def _run_script(self, statements: Sequence[str]) -> None:
         """Execute statements without parameters, unseen by the ORM."""
         raw = self._raw
         if not isinstance(raw, psycopg.BaseConnection) or raw.isolation_level or raw.read_only:
-            self._script_by_cursor(statements)
+            self._run_script_by_cursor(statements)
             return
         # psycopg would send BEGIN apart, and its cursor takes longer for these statements than the server.
         begin = ["BEGIN"] if self._status() == Status.IDLE else []
@@ -150,7 +150,7 @@ class OrmTransaction(HandlerTransaction):
             return Status.UNKNOWN
         return Status.INTRANS if self._raw.is_in_transaction() else Status.IDLE
 
-    async def _io(self, work: Callable[[], T]) -> T:
+    async def _run_io(self, work: Callable[[], T]) -> T:
         """Run `work` where it can use the connection. The methods below are called only there."""
         return work()
 
@@ -167,8 +167,8 @@ class OrmTransaction(HandlerTransaction):
         """Return the adapter that executes our statements."""
 
     @abstractmethod
-    def _script_by_cursor(self, statements: Sequence[str]) -> None:
-        """Do what `_script` does, on any driver."""
+    def _run_script_by_cursor(self, statements: Sequence[str]) -> None:
+        """Do what `_run_script` does, on any driver."""
 
     @abstractmethod
     def _has_commit_hook(self) -> bool:

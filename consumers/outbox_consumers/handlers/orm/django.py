@@ -76,7 +76,7 @@ class Django:
         return _asynchronous_handler(name)
 
     @contextmanager
-    def used(self, executor: Executor) -> Iterator[None]:
+    def prepare_run(self, executor: Executor) -> Iterator[None]:
         connection = _connection(self.alias)
         if connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]:
             raise UsageError(
@@ -223,7 +223,7 @@ class DjangoTransaction(OrmTransaction):
     def _statements(self) -> UserTransaction:
         return join_transaction(self.django_connection, "a handler's transaction")
 
-    def _script_by_cursor(self, statements: Sequence[str]) -> None:
+    def _run_script_by_cursor(self, statements: Sequence[str]) -> None:
         with self.django_connection.wrap_database_errors, self._raw.cursor() as cursor:
             cursor.execute(";".join(statements))
 

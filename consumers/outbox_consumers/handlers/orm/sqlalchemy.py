@@ -70,7 +70,9 @@ class SqlAlchemy:
         return engine
 
     def dsn(self) -> str:
-        settings = {_LIBPQ_NAMES.get(name, name): value for name, value in _connect_args(self.engine).items()}
+        settings = {
+            _LIBPQ_NAMES.get(name, name): value for name, value in _probe_connect_args(self.engine).items()
+        }
         if isinstance(tls := settings.get("sslmode", ""), bool):
             settings["sslmode"] = "verify-full" if tls else "disable"
         elif not isinstance(tls, str | None) or callable(settings.get("password")):
@@ -95,7 +97,7 @@ class SqlAlchemy:
         )
 
     @contextmanager
-    def used(self, executor: Executor) -> Iterator[None]:
+    def prepare_run(self, executor: Executor) -> Iterator[None]:
         """An asynchronous connection works only in the loop that made it, so none enters or leaves ours."""
         engine = self._engine = self.engine
         if isinstance(engine.pool, StaticPool | SingletonThreadPool):
@@ -252,7 +254,7 @@ class _ConnectArgs(BaseException):
     """Carries the driver's arguments out of a pool that was about to connect with them."""
 
 
-def _connect_args(engine: Engine) -> dict[str, Any]:
+def _probe_connect_args(engine: Engine) -> dict[str, Any]:
     """Return the arguments with which an engine connects. Only its event `do_connect` shows them all."""
     arguments = dict(engine.dialect.create_connect_args(engine.url)[1])
     # The dialect holds the listener. `contains` goes by id(), and a new engine may have that of an old one.

@@ -29,7 +29,7 @@ from outbox_consumers.errors import (
     UsageError,
 )
 from outbox_consumers.event import Event
-from outbox_consumers.handlers.executor import until_done
+from outbox_consumers.handlers.executor import wait_until_done
 from outbox_consumers.handlers.orm.base import OrmTransaction, is_overridden, log_failed_callback
 from outbox_consumers.handlers.orm.connection_limit import ConnectionLimit
 from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, JoinedSession, overrides
@@ -220,7 +220,7 @@ class SqlalchemyTransaction(OrmTransaction):
             return False
 
         self._require_finished()
-        if await self._io(work):
+        if await self._run_io(work):
             await self._call_method("commit")
             if self.refusal is None and self._has_changes():
                 raise UsageError(
@@ -257,7 +257,7 @@ class SqlalchemyTransaction(OrmTransaction):
         """asyncpg does not tell whether an error has aborted the transaction, so it is tried."""
         try:
             if self.begun:
-                self._script(["SELECT"])
+                self._run_script(["SELECT"])
         except Exception as error:
             if sqlstate_of(error) != "25P02":
                 raise
@@ -272,7 +272,7 @@ class SqlalchemyTransaction(OrmTransaction):
 
     # -- The connection
 
-    async def _io(self, work: Callable[[], T]) -> T:
+    async def _run_io(self, work: Callable[[], T]) -> T:
         if not self.asynchronous:
             return work()
         result: T = await self._given.run_unnoted(lambda _: work())
@@ -314,7 +314,7 @@ class SqlalchemyTransaction(OrmTransaction):
         while True:
             request = self._request = self._limit.request()
             if self.asynchronous and not request.done():
-                _await(until_done(request))
+                _await(wait_until_done(request))
             if request.cancelled():  # the attempt has ended, and this is a task that it left behind
                 raise used_afterwards("session")
             request.result()
@@ -327,7 +327,7 @@ class SqlalchemyTransaction(OrmTransaction):
     def _statements(self) -> UserTransaction:
         return self._adapter
 
-    def _script_by_cursor(self, statements: Sequence[str]) -> None:
+    def _run_script_by_cursor(self, statements: Sequence[str]) -> None:
         pooled = self._connection.connection
         if self._connection.dialect.driver != "asyncpg":
             _execute(pooled, ";".join(statements))
@@ -368,7 +368,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 log.exception("the close() of a handler's session failed")
             finally:
                 try:
-                    await self._io(self._close)
+                    await self._run_io(self._close)
                 finally:
                     if self._request is not None:
                         self._limit.give_back(self._request)
