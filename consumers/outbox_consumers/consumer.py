@@ -180,6 +180,7 @@ class Consumer:
             raise UsageError("topics must be a list of topic names", where=f"Consumer({name!r})")
         if batch_size < 1:
             raise UsageError(f"batch_size={batch_size}: a batch holds at least one event")
+
         policies = policies or Policies()
         timeouts = timeouts or Timeouts()
         self.name = name
@@ -188,12 +189,14 @@ class Consumer:
         self._pool_size = pool_size_of(pool_size, concurrency, self._orm)
         self.topics = tuple(topics)
         self.counters = ConsumerCounters()
+
         patterns = any(topic.startswith("^") for topic in topics)
         self._settings = checked(kafka, name=name, batch_size=batch_size, patterns=patterns)
         self._offset_rules = OffsetRules(start, policies.expired)
         self._database = Database(
             dsn_of(dsn, self._orm), name, table, timeouts.lock, timeouts.idle, pooler=pooler
         )
+
         self._batch_size = batch_size
         self._retry = retry or RetryStrategy()
         self._routes = Routes(policies)
@@ -203,6 +206,7 @@ class Consumer:
         self._limit = policies.dead_letter_limit
         self._dead_letter_topic = dead_letter
         self._maintenance = InboxMaintenance(name, self._settings, self.topics, id_retention)
+
         self._stop = StopRequest()
         self._watchdog = Watchdog(stall_limit(timeouts, 3 * poll_budget(self._settings)), timeouts.handler)
         self._state = ProcessState(watchdog=self._watchdog)
@@ -326,11 +330,13 @@ class Consumer:
         self._check()
         if workers < 1:
             raise UsageError(f"workers={workers}: at least one worker is needed")
+
         with self._stop.run():
             if workers == 1 or not can_fork():
                 warn_of_single_worker(workers)
                 run_role(self._role(), self.name, listen)
                 return
+
             if self._orm is not None:
                 self._orm.before_fork()
             roles = {f"{self.name}-{number}": self._role() for number in range(1, workers + 1)}
@@ -374,6 +380,7 @@ class Consumer:
         return Embedded(self.name, [HostedPart(self._consume, self._state)], self._stop, FINISH_SECONDS)
 
     def _consume_alone(self, stop: StopRequest) -> None:
+        """Consume as the main work of this process, with handlers for its signals."""
         with (
             stopping_within(STOP_SECONDS, stop.set),
             rare_collections(20 * self._batch_size),
@@ -382,10 +389,12 @@ class Consumer:
             self._consume(Host(stop.is_set))
 
     def _consume(self, host: Host) -> None:
+        """Connect, join the group, and run the loop on this thread until `host.stopping()` is true."""
         database = locate_tables(self._database)
         crashes = ProcessCrashes(
             self.name, database.table, uuid.uuid4(), self._batch_size, disabled=database.pooler
         )
+
         with outage_as_unreachable(), ExitStack() as stack:
             bookkeeping = stack.enter_context(closing(BookkeepingConnection(database, crashes.join)))
             bookkeeping.open()
@@ -393,14 +402,17 @@ class Consumer:
                 self._offset_rules, database, bookkeeping, self.counters, self._id_rules.topic_ids
             )
             member = GroupMember(self._settings, self.topics, self.counters, offsets, self._commit_timeout)
+
             new_connection = partial(connect, database, "outbox consumer")
             pool = stack.enter_context(closing(Pool(new_connection, self._pool_size)))
             executor = stack.enter_context(closing(host.executor(self._concurrency)))
+
             try:
                 transactions = stack.enter_context(
                     handler_transactions(self._orm, bookkeeping, pool, executor)
                 )
                 loop = self._build_loop(member, offsets, crashes, executor, transactions)
+
                 if host.waiting is not None:
                     member.check_settings()
                     TopicListing(self._settings, OPEN_SECONDS).wait_for_broker(host.stopping, host.waiting)
@@ -408,14 +420,17 @@ class Consumer:
                     TopicListing(self._settings, OPEN_SECONDS).require_dead_letter_topic(topic)
                 member.open()
             except BaseException:
+                # A start that fails is no crash, so the next process must not look for its cause.
                 with suppress(psycopg.Error):
                     crashes.leave(bookkeeping.connection())
                 raise
+
             log.info("%s: consuming %s", self.name, ", ".join(self.topics))
             stack.enter_context(self._maintenance.running(database))
             stack.enter_context(
                 self._watchdog.watching(database, loop.backlog, lambda: [bookkeeping.current])
             )
+
             host.started()
             with explaining_vanished_tables():
                 loop.run(host.stopping)
@@ -433,9 +448,11 @@ class Consumer:
         bookkeeping = offsets.bookkeeping
         table = bookkeeping.database.table
         group = str(self._settings["group.id"])
+
         copies = None
         if self._dead_letter_topic:
             copies = DeadLetterTopic(connection_settings(self._settings), self._dead_letter_topic, group)
+
         trace_handlers(self._routes, name, group)
         reader = EventReader(self._routes, self._id_rules, self.counters, self._layout)
         inbox = Inbox(name, table)
@@ -448,11 +465,13 @@ class Consumer:
             self.counters,
             reader.accepts_stale,
         )
+
         attempts = Attempts(transactions, executor, self._watchdog, bookkeeping.database.schemas)
         dispatcher = Dispatcher(
             tables, executor, attempts, crashes, self._routes, self._retry, self._batch_size
         )
         self._watchdog.on_stall = dispatcher.excuse_stalled
+
         budget = poll_budget(self._settings)
         return Loop(member, reader, dispatcher, self._state, batch_size=self._batch_size, poll_budget=budget)
 

@@ -90,10 +90,12 @@ class Attempts:
             try:
                 context.run(run_blocking, self._run_watched(arguments))
             except FoundAsynchronous:
+                # The handler has returned a coroutine that has not begun, so it is called again as a task.
                 route.asynchronous = True
                 await self.make(call, route, events, mark_done)
 
     async def _run_watched(self, arguments: _Arguments) -> None:
+        """Run the attempt where the watchdog sees it and can enforce its time limit."""
         call = arguments.call
         if not call.asynchronous:
             other_connections.reset_django_queries()
@@ -114,6 +116,7 @@ class Attempts:
             self._running.discard(running)
 
     async def _run_in_middleware(self, running: RunningAttempt, arguments: _Arguments) -> None:
+        """Enter the middleware, run the transaction, and show its outcome to the middleware."""
         for event in arguments.events:
             event._route = arguments.route  # a middleware reads `event.data` as the handler does
         attempt = Attempt(arguments.events)
@@ -135,7 +138,10 @@ class Attempts:
     async def _run_transaction(
         self, running: RunningAttempt, arguments: _Arguments, settings: Mapping[str, str], *, skipped: bool
     ) -> bool:
-        """Return whether the event was skipped: by its handler, or already by a middleware."""
+        """Call the handler, mark the event as done, and commit. Any error rolls the transaction back.
+
+        Returns whether the event was skipped: by its handler, or already by a middleware.
+        """
         call = arguments.call
         transaction = running.transaction = self._new_transaction(call.asynchronous)
         transaction.stopwatch = running.stopwatch
@@ -186,7 +192,7 @@ async def _enter_middleware(stack: MiddlewareStack, arguments: _Arguments) -> bo
 
 
 async def _call_handler(transaction: HandlerTransaction, arguments: _Arguments) -> bool:
-    """Return whether the handler has raised Skip. For several events, that is an error like any other."""
+    """Call the handler, and return whether it raised Skip. For several events, Skip is an error."""
     skipped = False
     try:
         with other_connections.watching(arguments.route.event_type, transaction):
@@ -200,9 +206,9 @@ async def _call_handler(transaction: HandlerTransaction, arguments: _Arguments) 
         raise
     except BaseException as error:
         raise HandlerInterrupted(f"the handler ended with {error!r}") from error
-    if (
-        arguments.call.asynchronous and arguments.call.cancelled
-    ):  # and the handler has caught the cancellation
+
+    # The handler may have caught the cancellation.
+    if arguments.call.asynchronous and arguments.call.cancelled:
         raise HandlerCancelled
     return skipped
 

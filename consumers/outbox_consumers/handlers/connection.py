@@ -235,6 +235,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         self.owner.require_running()
         if name or self.cursor_factory is not _AsyncCursor:  # such a cursor keeps its libpq connection
             return super().cursor(name, binary=binary, row_factory=row_factory, **options)
+
         self.pooled = self.owner.template
         try:
             cursor = _AsyncCursor(self, row_factory=row_factory)
@@ -286,6 +287,7 @@ async def send(pgconn: pq.abc.PGconn, statements: str, *, asynchronous: bool) ->
     would give the last error, which hides why the server ended a session.
     """
     pgconn.send_query(statements.encode())
+
     results: list[pq.abc.PGresult] = []
     cancellations: list[asyncio.CancelledError] = []
     while True:
@@ -296,6 +298,7 @@ async def send(pgconn: pq.abc.PGconn, statements: str, *, asynchronous: bool) ->
         if (result := pgconn.get_result()) is None:
             break
         results.append(result)
+
     if cancellations:
         raise cancellations[0]
     for result in results:

@@ -67,7 +67,10 @@ def secret_of(dsn: Dsn) -> Secret:
 
 
 def _call_for_dsn(function: Callable[[], object]) -> str:
-    """A failure counts as a failed connection, so that a running consumer waits and asks again."""
+    """Call the application's function for a connection string.
+
+    A failure counts as a failed connection, so that a running consumer waits and asks again.
+    """
     try:
         dsn = function()
     except Exception as error:
@@ -102,9 +105,9 @@ class Database:
         settings["application_name"] = f"{purpose} {self.consumer}"[:63]
         return settings
 
-    def connect_briefly(self) -> psycopg.Connection[Any]:
-        """Open a connection in autocommit mode for the watchdog, without the checks of `connect`."""
-        settings = self.connection_settings("outbox watchdog")
+    def connect_briefly(self, purpose: str = "outbox watchdog") -> psycopg.Connection[Any]:
+        """Open a connection in autocommit mode for a background thread, without the checks of `connect`."""
+        settings = self.connection_settings(purpose)
         return psycopg.connect("", autocommit=True, prepare_threshold=None, **settings)
 
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
@@ -232,6 +235,7 @@ def locate_tables(database: Database) -> Database:
     with outage_as_unreachable(), closing(BookkeepingConnection(database)) as bookkeeping:
         bookkeeping.open()
         rows = cursor_of(bookkeeping.connection()).execute(sql.get("find_table_schemas")).fetchall()
+
     schemas = dict(rows)
     table = database.table
     if table in schemas:
@@ -278,11 +282,12 @@ def connect(database: Database, purpose: str) -> psycopg.Connection[Any]:
     conn = psycopg.connect("", autocommit=True, **settings)
     if database.pooler:
         conn.prepare_threshold = None
+
     try:
         refuse_old_postgres(conn.info.server_version, f"Consumer({database.consumer!r})")
         if not database.pooler:
             _refuse_pooler(conn, settings)
-        _check(conn, database)
+        _set_up_session(conn, database)
     except BaseException:
         conn.close()
         raise
@@ -319,21 +324,25 @@ def conninfo_of(dsn: Secret) -> dict[str, Any]:
         ) from None
 
 
-def _check(conn: psycopg.Connection[Any], database: Database) -> None:
+def _set_up_session(conn: psycopg.Connection[Any], database: Database) -> None:
+    """Check that the server is writable and the inbox usable, then apply the session's settings."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     tables = {kind: name.as_string(None) for kind, name in sql.tables(database.table).items()}
     names = {"inbox": tables["inbox"], "tables": [*tables.values()], "journal": tables["journal"]}
     server = cursor.execute(sql.get("check_server"), names).fetchone()
     assert server is not None
+
     if server["standby"] or server["read_only"]:
         raise ReadOnlyDatabase(
             "the database is a standby" if server["standby"] else "the session is read only",
             where=f"Consumer({database.consumer!r})",
             remedy="add target_session_attrs=read-write to the dsn, or point it at the primary",
         )
+
     _check_inbox(server, database.table)
     if server["row_security"]:
         row_security.check_consumer(conn, database.table, database.consumer)
+
     if server["synchronous_commit"] in ("off", "local"):
         log.warning(
             "synchronous_commit is %s; setting it to on for this session", server["synchronous_commit"]

@@ -121,10 +121,12 @@ class Executor:
         call = Call(asynchronous=asynchronous)
         inline = self.concurrency == 1 and not asynchronous and not self.calls
         self.calls.add(call)
+
         if inline:
             run_blocking(_run(call, function))
             self._ended.put(call)
             return call
+
         with self._lock:
             self._waiting.append((call, function))
             self._start_waiting()
@@ -135,6 +137,7 @@ class Executor:
         if self._must_cancel():
             for call in self.calls:
                 call.cancel()
+
         ended = []
         with suppress(Empty):
             ended.append(self._ended.get(timeout=max(0.0, timeout)))
@@ -151,6 +154,7 @@ class Executor:
         call = Call(asynchronous=True)
         ended = threading.Event()
         self._start_task(call, function, ended.set)
+
         while not ended.wait(CHECK_SECONDS):
             if self._ensure_event_loop().is_closed():
                 raise HandlerCancelled
@@ -165,6 +169,7 @@ class Executor:
         self._closing.set()
         for _ in self._threads:
             self._for_threads.put(None)
+
         for thread in self._threads:
             thread.join(max(0.0, end - time.monotonic()))
         if self._end_loop is not None:
@@ -180,6 +185,7 @@ class Executor:
             if call.asynchronous:
                 self._start_task(call, function, partial(self._note_end, call))
                 continue
+
             self._busy_threads += 1
             if len(self._threads) < self._busy_threads:
                 name = f"outbox handler {len(self._threads) + 1}"
@@ -227,7 +233,10 @@ class Executor:
 
 
 async def _run(call: Call, function: CallFunction) -> None:
-    """Keep the function's error in the call: in a task, SystemExit would end the application's loop."""
+    """Run the function of a call, and store its error there.
+
+    It is not raised, because in a task SystemExit would end the application's loop.
+    """
     call.begun = True
     try:
         if call.withdrawn:

@@ -119,9 +119,8 @@ def check_middleware(middleware: Middleware) -> None:
     try:
         inspect.signature(middleware).bind(None)
     except TypeError as error:
-        raise UsageError(
-            f"middleware {name} cannot be called with one argument: {error}", remedy=remedy
-        ) from None
+        problem = f"middleware {name} cannot be called with one argument: {error}"
+        raise UsageError(problem, remedy=remedy) from None
 
 
 def is_async_middleware(middleware: Middleware) -> bool:
@@ -149,7 +148,10 @@ def _outcome(error: BaseException | None, *, skipped: bool) -> Outcome:
 
 
 def _can_be_rejected(error: BaseException | None) -> bool:
-    """An outage or a deadlock is no fault of the event, whatever `except Exception` in a middleware says."""
+    """Return whether a middleware may turn this error into a dead letter.
+
+    An outage or a deadlock is no fault of the event, whatever `except Exception` in a middleware says.
+    """
     if not isinstance(error, Exception) or isinstance(error, Stopped):
         return False
     return not is_transient(error, connected=True)
@@ -167,6 +169,7 @@ async def _finish(running: _Running, error: BaseException | None) -> None:
     finally:
         if error is not None:
             error.__traceback__ = traceback  # so that the stored one begins at the handler
+
     if yielded_again:
         if isinstance(running, AsyncGenerator):
             await running.aclose()

@@ -1,4 +1,9 @@
-"""Let many handlers share few connections: each borrows one from its first statement to its commit."""
+"""Let many handlers share few connections: each borrows one from its first statement to its commit.
+
+This is not psycopg_pool, which has one class of pool for threads and another for the tasks of one event loop.
+A consumer can have handlers of both kinds, and `pool_size` limits them together. A task may also have to know
+its connection before it can wait for it (see `choose`), and psycopg_pool cannot be asked for a certain one.
+"""
 
 from __future__ import annotations
 
@@ -88,9 +93,11 @@ class Pool:
             conn.close()
 
     def _serve(self) -> None:
+        """Grant the requests that can be granted, and open a connection for the rest. Needs the lock."""
         for conn in [conn for conn in self._idle if conn.closed]:
             self._idle.remove(conn)
             self._open.remove(conn)
+
         waiting = []
         for request in self._requests:
             if self._closed or (request.wanted is not None and request.wanted not in self._open):
@@ -103,6 +110,7 @@ class Pool:
             else:
                 waiting.append(request)
         self._requests = waiting
+
         has_room = len(self._open) + self._connecting < self.size
         may_grow = self.empty or time.monotonic() >= self._grow_at
         if has_room and may_grow and len(waiting) > self._connecting:
@@ -117,6 +125,7 @@ class Pool:
         except Exception as error:
             self._note_refusal(error)
             return
+
         with self._lock:
             self._connecting -= 1
             self._open.append(conn)
@@ -126,6 +135,7 @@ class Pool:
             self._serve()
 
     def _note_refusal(self, error: Exception) -> None:
+        """Go on with the open connections. If there is none, fail the waiting requests with `error`."""
         with self._lock:
             self._connecting -= 1
             self._grow_at = time.monotonic() + GROW_AGAIN_SECONDS
@@ -133,6 +143,7 @@ class Pool:
                 reason = " ".join(str(error).split())
                 log.warning("handlers go on with %d connection(s): %s", len(self._open), reason)
                 return
+
             requests = self._requests
             self._requests = []
             for request in requests:

@@ -106,12 +106,14 @@ class PsycopgTransaction(HandlerTransaction):
         if not self.asynchronous:
             run_blocking(self.borrow())
             return self.pooled()
+
         if self._request is not None:  # a statement waits for any connection, or has waited
             if self._request.done():
                 self._take_result(self._request)
                 return self.pooled()
             self._pool.give_back(self._request)
             self._request = None
+
         self._pooled = self.template()
         return self._pooled
 
@@ -128,7 +130,11 @@ class PsycopgTransaction(HandlerTransaction):
             request = self._request = self._request or self._pool.request(self._pooled)
             if not request.done():
                 with self.stopwatch.paused():
-                    await wait_until_done(request) if self.asynchronous else request.exception()
+                    if self.asynchronous:
+                        await wait_until_done(request)
+                    else:
+                        request.exception()  # blocks until the request is done
+            # During the wait, `pooled` may have withdrawn the request, or the attempt may have ended.
             if request is self._request:
                 self._take_result(request)
             elif not self._running:
@@ -142,11 +148,13 @@ class PsycopgTransaction(HandlerTransaction):
             raise self.ended_by_handler()
         if self._guarded:
             return
+
         statements = [] if self._begun else [self._begin_statement(level)]
         # The guard takes a snapshot, after which SET TRANSACTION would fail.
         self._guarded = not self._next_is_setting or bool(self._settings.opening)
         if self._guarded:
             statements += [*self._settings.opening, OPEN_GUARD]
+
         self._begun = True
         self._next_is_setting = False
         if statements:
@@ -169,6 +177,7 @@ class PsycopgTransaction(HandlerTransaction):
             raise used_afterwards("connection")
 
     def _take_result(self, request: Future[psycopg.Connection[Any]]) -> None:
+        """Take the connection of a request that is done, or fail the attempt with its error."""
         if self._borrowed:
             return
         try:
@@ -190,6 +199,7 @@ class PsycopgTransaction(HandlerTransaction):
         if self._pool.empty:  # so that no handler is called during an outage, and a task has one to choose
             await self.borrow()
             self._give_back()
+
         conn = self._handler_conn = (AsyncHandlerConnection if self.asynchronous else HandlerConnection)(self)
         self._running = True
         try:
@@ -221,10 +231,12 @@ class PsycopgTransaction(HandlerTransaction):
         """Fail the attempt if the handler has left a statement unfinished, and end one that is running."""
         await _sleep(0)  # a task that was just created gets to its first statement
         self._running = False
+
         states = [inspect.getcoroutinestate(coroutine) for coroutine in self.coroutines]
         for coroutine, state in zip(self.coroutines, states, strict=True):
             if state == inspect.CORO_CREATED:
                 coroutine.close()
+
         in_use = conn.users > 0 or (self._begun and not self._is_at_rest())
         if in_use or any(state != inspect.CORO_CLOSED for state in states):
             self.refusal = UsageError(
@@ -232,14 +244,15 @@ class PsycopgTransaction(HandlerTransaction):
                 remedy="write `await conn.execute(...)`, wait for every task that uses the connection, "
                 "and give a synchronous handler no async decorator",
             )
+
         if in_use and self._begun:
             await self._close_under_task(conn)
 
     def _is_at_rest(self) -> bool:
         pgconn = self.pooled().pgconn
-        return pgconn.transaction_status != Status.ACTIVE and (
-            self.pooled().closed or pgconn.pipeline_status == pq.PipelineStatus.OFF
-        )
+        if pgconn.transaction_status == Status.ACTIVE:
+            return False
+        return self.pooled().closed or pgconn.pipeline_status == pq.PipelineStatus.OFF
 
     async def _close_under_task(self, conn: HandlerConnection | AsyncHandlerConnection) -> None:
         """Cancel a task's statement, or the server would keep its locks, and then close the connection.
@@ -250,11 +263,13 @@ class PsycopgTransaction(HandlerTransaction):
         """
         now = asyncio.get_running_loop().time
         pooled = self.pooled()
+
         deadline = now() + CANCEL_SECONDS
         while conn.users and self._status() == Status.ACTIVE and now() < deadline:
             with suppress(psycopg.Error, OSError, asyncio.CancelledError):
                 await AsyncOwnConnection(self.pooled).cancel_safe(timeout=CANCEL_SECONDS)
             await _sleep(_LOOK_SECONDS)
+
         with suppress(psycopg.Error):
             shut_down(pooled.fileno())
         deadline = now() + _LEAVE_SECONDS
@@ -306,7 +321,10 @@ class PsycopgTransaction(HandlerTransaction):
                 self._handler_conn.pooled = None
 
     async def _roll_back(self) -> None:
-        """psycopg's `rollback` also forgets the prepared statements: a stale one may be the cause."""
+        """Roll back, and close the connection if that fails.
+
+        psycopg's `rollback` also forgets the prepared statements: a stale one may be the cause.
+        """
         try:
             if self._status() in (Status.INTRANS, Status.INERROR):
                 await _complete(self._own_connection().rollback())

@@ -97,10 +97,9 @@ def is_transient(error: BaseException, *, connected: bool = False) -> bool:
 def is_database_error(error: BaseException) -> bool:
     """Return whether a driver raised the error, or an ORM in its place."""
     packages = {base.__module__.partition(".")[0] for base in type(error).__mro__}
-    wrapped = type(error).__module__ in _WRAPPING_MODULES or (
-        "sqlalchemy" in packages and hasattr(error, "orig")
-    )
-    return wrapped or not packages.isdisjoint(("psycopg", "psycopg2", "asyncpg"))
+    if type(error).__module__ in _WRAPPING_MODULES or ("sqlalchemy" in packages and hasattr(error, "orig")):
+        return True
+    return not packages.isdisjoint(("psycopg", "psycopg2", "asyncpg"))
 
 
 def _is_stale_plan(error: BaseException) -> bool:

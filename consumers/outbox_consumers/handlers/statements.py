@@ -75,9 +75,9 @@ def local_settings(database: Database) -> tuple[str, ...]:
 def is_guard_error(error: BaseException) -> bool:
     """Return whether the guard has prevented a commit, or was gone when it was to be closed."""
     state = sqlstate_of(error)
-    return (state == "42704" and _NO_SETTING in str(error)) or (
-        state == "34000" and "outbox_guard" in str(error)
-    )
+    if state == "42704":  # undefined_object
+        return _NO_SETTING in str(error)
+    return state == "34000" and "outbox_guard" in str(error)  # invalid_cursor_name
 
 
 class StatementKind(Enum):

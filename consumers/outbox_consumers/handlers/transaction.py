@@ -60,7 +60,10 @@ class Stopwatch:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Several tasks of a handler may wait for the same thing. The first that goes on ends the pause."""
+        """Stop the clock during the block.
+
+        Several tasks of a handler may wait for the same thing. The first that goes on ends the pause.
+        """
         self.paused_at = self.paused_at or time.monotonic()
         try:
             yield
@@ -105,6 +108,7 @@ class HandlerTransaction(ABC):
             raise self.refusal
         if not self.begun:
             return
+
         status = self._status()
         if status == Status.INERROR:
             raise self._swallowed()
@@ -145,6 +149,7 @@ class HandlerTransaction(ABC):
             return None
         if self.refusal is not None:  # the driver's error only follows from it
             return self.refusal
+
         # After a commit that the server refused, a pool may have closed a connection that was in order.
         if self._status() == Status.UNKNOWN and (sqlstate_of(error) is None or is_transient(error)):
             self._note_activity()
@@ -152,6 +157,7 @@ class HandlerTransaction(ABC):
                 text = "the handler kept its transaction idle for longer than Timeouts(idle=...)"
                 return psycopg.errors.IdleInTransactionSessionTimeout(text)
             return no_connection(error)
+
         if sqlstate_of(error) == psycopg.errors.InFailedSqlTransaction.sqlstate:
             return self._swallowed()
         return self.ended_by_handler() if is_guard_error(error) else None
@@ -182,6 +188,7 @@ class HandlerTransaction(ABC):
         """Roll back unless committed, and give the connection back. It may be called twice."""
 
     async def _invoke(self, route: Route, argument: object, events: Sequence[Event]) -> None:
+        """Call the handler's function, and wait for any future or awaitable that it returns."""
         with unwrapping_groups():
             result = route.function(argument, list(events) if route.batch_of else events[0])
             while result is not None:

@@ -138,7 +138,10 @@ class RunningAttempt:
                 self.task.get_loop().call_soon_threadsafe(self.task.cancel)
 
     def _cancel_statement(self, database: Database) -> None:
-        """libpq's older function for this, PQcancel, is never used: it has no time-out and keeps the GIL."""
+        """Cancel the statement that the handler waits for.
+
+        libpq's older function for this, PQcancel, is never used: it has no time-out and keeps the GIL.
+        """
         conn = self._connection()
         if isinstance(conn, psycopg.Connection) and psycopg.capabilities.has_cancel_safe():
             conn.cancel_safe(timeout=CANCEL_SECONDS)
@@ -146,7 +149,10 @@ class RunningAttempt:
             self._execute_on_server(database, "cancel_statement")
 
     def _disconnect(self, database: Database) -> None:
-        """Ending the session frees its locks. Ending the socket wakes a handler on a silent connection."""
+        """End the handler's session and its socket.
+
+        Ending the session frees its locks. Ending the socket wakes a handler on a silent connection.
+        """
         self._execute_on_server(database, "end_session")
         if hasattr(conn := self._connection(), "fileno"):  # asyncpg does not show its socket
             shut_down(conn.fileno())

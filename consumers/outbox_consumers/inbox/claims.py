@@ -196,13 +196,19 @@ def claim_steps(
     record: RecordLayout | str | None = None,
     scope: str = "",
 ) -> Steps[set[Any] | list[Event]]:
-    """Do the work of `claim` without I/O, so that all drivers share it."""
+    """Yield the statements of `claim`, and return its result.
+
+    `run` or `run_async` executes each statement and sends its rows back, so all drivers share this code.
+    """
     if stale not in get_args(OnStale):
         raise UsageError(f"stale={stale!r} is not a valid policy", remedy="use stop, process or skip")
     if isinstance(given, Mapping):
         raise TypeError("claim() was given a mapping: pass the id itself, or a list of ids")
+
     many = isinstance(given, Iterable) and not isinstance(given, str | bytes | bytearray | memoryview)
     items = given if many else [given]
+
+    # By packed id, the id or event as it was first given.
     wanted: dict[bytes, Any] = {}
     for item in items:
         if record is None:
@@ -213,12 +219,14 @@ def claim_steps(
             if layout is None or not layout.holds_no_event(message.value()):
                 event = read_event(message, IdentityRules(scope=scope or {}), layout)
                 wanted.setdefault(event._packed_id, event)
+
     try:
         fresh = yield from _insert_ids(consumer, wanted, table, stale)
     except Exception as error:
         if sqlstate_of(error) in _MISSING:
             raise inbox_missing(table) from None
         raise
+
     new = [item for packed, item in wanted.items() if packed in fresh]
     return set(new) if record is None else new
 
@@ -226,15 +234,20 @@ def claim_steps(
 def _insert_ids(
     consumer: str, wanted: Mapping[bytes, object], table: str, stale: OnStale
 ) -> Steps[set[bytes]]:
+    """Insert the packed ids, apply the policy `stale`, and return the ids that count as new."""
     if not wanted:
         return set()
+
     rows = yield _statement("claim", consumer, table, list(wanted))
     claimed = {row[0] for row in rows}
     if stale == "process":
         return claimed
+
     old = _possibly_stale(claimed)
     if not old:
         return claimed
+
+    # An id that the inbox has forgotten looks new, although its event may have been handled.
     rows = yield sql.of(table)["read_window"], {"consumer": consumer}
     if not rows:
         return claimed
@@ -242,6 +255,8 @@ def _insert_ids(
     stale_ids = [packed_id for packed_id in old if _may_be_forgotten(packed_id, wanted[packed_id], window)]
     if not stale_ids:
         return claimed
+
+    # The claims are undone here, because the caller may catch the error and commit.
     if stale == "stop":
         yield _statement("give_back", consumer, table, list(claimed))
         raise stale_event(f"event {UUID(bytes=stale_ids[0])}")
@@ -279,11 +294,14 @@ def _may_be_forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
 
 
 def _pack_id(value: object, scope: str) -> bytes:
+    """Return the 16 bytes under which the inbox stores an id."""
     if isinstance(value, UUID) and value.int:
         return value.bytes
     if not isinstance(value, UUID | str | bytes):
         raise TypeError(f"claim() takes ids as UUID, str or bytes, not {type(value).__name__}")
+
     text = value if isinstance(value, bytes) else str(value).encode("utf-8", "backslashreplace")
+    # Taken for text, the 16 bytes of a UUID would get another id than the UUID itself.
     if (
         isinstance(value, bytes)
         and len(text) == 16
@@ -295,7 +313,10 @@ def _pack_id(value: object, scope: str) -> bytes:
             f"claim() was given the id {text.decode()!r}, a placeholder that identifies nothing",
             remedy="pass an id that is different for every event",
         )
-    return (packed_uuid(text) or scoped_id(scope, text)) if scope else unscoped_id(text)
+
+    if not scope:
+        return unscoped_id(text)
+    return packed_uuid(text) or scoped_id(scope, text)
 
 
 class Statements(Protocol):
@@ -355,8 +376,12 @@ class Inbox:
         """Return those of some new events that the inbox may have forgotten."""
         if not _possibly_stale([event._packed_id for event in events]):
             return []
+
         windows = statements.execute(self._sql["read_window"], {"consumer": self._consumer}, prepare=True)
-        window = (windows[0][0] if windows else None) or b""
+        if not windows:
+            return []
+
+        window = windows[0][0] or b""
         return [event for event in events if _may_be_forgotten(event._packed_id, event, window)]
 
     def claim(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
@@ -365,7 +390,9 @@ class Inbox:
 
     def claim_steps(self, events: Sequence[Event]) -> Steps[Sequence[Event]]:
         rows = yield self._sql["claim"], self._values(events)
-        return events if len(rows) == len(events) else first_occurrences(events, {row[0] for row in rows})
+        if len(rows) == len(events):
+            return events
+        return first_occurrences(events, {row[0] for row in rows})
 
     def claim_one_statement(self, event: Event) -> str:
         """Return a statement without parameters that claims an event, and fails if it is a duplicate."""

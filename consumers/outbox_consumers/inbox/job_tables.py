@@ -24,13 +24,13 @@ def channel(inbox: str, consumer: str) -> str:
 
 def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, ...]:
     """Return the idempotent steps that a durable inbox needs after `schema.steps`: the table of workers."""
-    grants = (
-        (role, sql.compose("durable_grant", table, role=sql.role(role))) for role in roles
-    )  # the identity columns need no grant of their own (PostgreSQL docs, CREATE TABLE)
-    return (
-        Step("table", f"{table}_worker", sql.compose("durable_create_worker", table).decode()),
-        *(Step("rights", f"of {role} on {table}_worker", grant.decode()) for role, grant in grants),
-    )
+    planned = [Step("table", f"{table}_worker", sql.compose("durable_create_worker", table).decode())]
+
+    # The identity columns need no grant of their own (PostgreSQL docs, CREATE TABLE).
+    for role in roles:
+        grant = sql.compose("durable_grant", table, role=sql.role(role))
+        planned.append(Step("rights", f"of {role} on {table}_worker", grant.decode()))
+    return tuple(planned)
 
 
 def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[str, ...]:

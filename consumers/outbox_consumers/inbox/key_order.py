@@ -82,6 +82,7 @@ def place_jobs(
         head = heads.get(queue)
         if head is not None and head not in locked:
             continue
+
         if queue in seen or (head is not None and head < position):
             placed.behind.append(position)
         elif head is None:
@@ -140,13 +141,16 @@ class KeyQueues:
         """Lock the heads of the new jobs' queues, and return the statements that place the jobs."""
         if not new:
             return []
+
         cursor = cursor_of(conn)
         queues = list(dict.fromkeys(queue for _, queue in new))
         head_rows = self._run(cursor, "durable_find_heads", queues=queues).fetchall()
         heads = {queue: head for queue, (head,) in zip(queues, head_rows, strict=True) if head is not None}
+
         locked: dict[int, bool] = {}
         if heads:
             locked = dict(self._run(cursor, "durable_lock_heads", positions=list(heads.values())).fetchall())
+
         decided = place_jobs(new, heads, locked)
         changes = {
             "durable_touch_heads": [head for head, leased in locked.items() if leased],

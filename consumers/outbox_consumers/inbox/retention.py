@@ -96,6 +96,7 @@ def window_of(retentions: Mapping[str, timedelta | None], requested: timedelta |
                 remedy="set retention.ms on the topic, or leave --retention out",
             )
         return None
+
     needed = max((r for r in retentions.values() if r is not None), default=timedelta(0)) + MARGIN
     if requested is not None and requested < needed:
         longest = max(retentions, key=lambda topic: retentions[topic] or timedelta(0), default="")
@@ -114,28 +115,37 @@ def plan(
     partitions: Sequence[Partition], now: datetime, window: timedelta | None, consumers: Sequence[str]
 ) -> RetentionPlan:
     """Decide which partitions to create, and which have expired for `consumers`. A plain inbox gets none."""
-    there = {p.day for p in partitions}
-    wanted = [now.date() + timedelta(days=n) for n in range(AHEAD.days + 1)] if partitions else []
-    before = now - window if window is not None else datetime.min.replace(tzinfo=UTC)
+    create: tuple[date, ...] = ()
+    if partitions:
+        existing_days = {partition.day for partition in partitions}
+        coming_days = [now.date() + timedelta(days=n) for n in range(AHEAD.days + 1)]
+        create = tuple(day for day in coming_days if day not in existing_days)
+
     # A daily partition expires when its last id is older than the window.
+    before = now - window if window is not None else datetime.min.replace(tzinfo=UTC)
     drop = tuple(p for p in partitions if p.day is not None and p.day + timedelta(days=1) <= before.date())
-    return RetentionPlan(tuple(day for day in wanted if day not in there), drop, before, (*consumers,))
+    return RetentionPlan(create, drop, before, tuple(consumers))
 
 
 def spare_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> RetentionPlan:
     """Change a plan to prune, instead of drop, the days with more than MOST_MOVED rows that must stay."""
-    drop = tuple(
-        p for p in todo.drop if _read_kept(conn, table, p, todo, MOST_MOVED + 1)["count"] <= MOST_MOVED
-    )
-    return replace(todo, drop=drop)
+    drop = []
+    for partition in todo.drop:
+        kept = _read_kept(conn, table, partition, todo, MOST_MOVED + 1)
+        if kept["count"] <= MOST_MOVED:
+            drop.append(partition)
+    return replace(todo, drop=tuple(drop))
 
 
 def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ...]:
     """Read the partitions of an inbox. A plain table has none."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     rows = cursor.execute(sql.get("list_inbox_partitions"), {"inbox": sql.table(table).as_string(None)})
-    there = (r for r in rows if None not in (r["bounds"], r["bytes"]))  # or it was dropped while we read
-    return tuple(Partition(r["name"], _day(r["bounds"]), r["bytes"], r["rows"]) for r in there)
+    return tuple(
+        Partition(row["name"], _day(row["bounds"]), row["bytes"], row["rows"])
+        for row in rows
+        if None not in (row["bounds"], row["bytes"])  # or it was dropped while we read
+    )
 
 
 def window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None = None) -> bytes:
@@ -181,10 +191,12 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
     locked = [sql.table(table)]
     for day in todo.create:
         table_locks.run(conn, locked, partial(conn.execute, create_day_statement(table, day)))
+
     for consumer in todo.consumers:
         table_locks.run(conn, locked, partial(renew_claims, conn, table, consumer))
     for partition in todo.drop:
         table_locks.run(conn, locked, partial(drop_day, conn, table, partition, todo))
+
     total = 0
     for consumer in todo.consumers:
         while deleted := table_locks.run(conn, locked, partial(prune, conn, table, consumer, todo.before)):
@@ -222,10 +234,12 @@ def drop_day(conn: psycopg.Connection[Any], table: str, partition: Partition, to
             conn.execute(sql.compose("lock_inbox_day", table, partition=_identifier(table, partition)))
     except psycopg.errors.UndefinedTable:
         return
+
     kept = _read_kept(conn, table, partition, todo, None)
     conn.execute(sql.of(table)["lock_inbox"])
     conn.execute(sql.compose("drop_inbox_day", table, partition=_identifier(table, partition)))
     conn.execute(sql.of(table)["restore_claims"], kept)
+
     for consumer in todo.consumers:
         _record_dropped(conn, table, consumer, _ids_of(partition.day)[1], partition.name)
 
@@ -250,6 +264,7 @@ def prune(conn: psycopg.Connection[Any], table: str, consumer: str, before: date
     first = _ids_of(before.date())[0]
     behind = _ids_of(datetime.now(UTC).date())[1]
     values = {"consumer": consumer, "before": before, "first": first, "behind": behind}
+
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     ((deleted, newest),) = cursor.execute(sql.of(table)["prune_inbox"], values, prepare=False)
     if newest is not None:
@@ -282,6 +297,7 @@ def forget(
         "first": first_id(since) if since else UUID(int=0),
         "behind": first_id(until) if until else UUID(int=2**128 - 1),
     }
+
     forgotten = conn.execute(sql.of(table)["forget_ids"], values, prepare=False).rowcount
     what = f"{len(ids)} ids" if ids else f"from {since or 'the beginning'} to {until or 'now'}"
     detail = f"{forgotten} events of {consumer} ({what}): {reason}"

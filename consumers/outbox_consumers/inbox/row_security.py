@@ -33,12 +33,14 @@ def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: b
     """
     if not consumers:
         return ()
+
     planned: list[Step] = []
     for suffix in _SUFFIXES + (("_worker",) if jobs else ()):
         name = table + suffix
         ends = ("", sql.PARKED_SUFFIX) if suffix == "_job" else ("",)
         names = SQL(", ").join(Literal(consumer + end) for consumer in consumers for end in ends)
         create = "create_journal_policy" if suffix == "_journal" else "create_consumer_policy"
+
         statements = [*_replace_policy("create_open_policy", name, "outbox_all_roles")]
         for role in roles:
             statements += _replace_policy(

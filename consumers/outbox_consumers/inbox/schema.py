@@ -125,8 +125,8 @@ def _journal_rights(table: str, role: str) -> str:
 def missing_tables(conn: psycopg.Connection[Any], tables: Iterable[str]) -> tuple[str, ...]:
     """Return the names in `tables` that do not exist in the database."""
     names = {sql.table(name).as_string(None): name for name in tables}
-    there = {name for (name,) in cursor_of(conn).execute(sql.get("find_tables"), {"tables": list(names)})}
-    return tuple(name for quoted, name in names.items() if quoted not in there)
+    present = {name for (name,) in cursor_of(conn).execute(sql.get("find_tables"), {"tables": list(names)})}
+    return tuple(name for quoted, name in names.items() if quoted not in present)
 
 
 def relation(table: str, step: Step) -> Identifier:
@@ -152,12 +152,17 @@ def build_indexes(
     """
     if missing_tables(conn, [f"{table}_job"]):
         return
+
     cursor = cursor_of(conn)
-    for step in (step for step in todo if step.kind == "index"):
+    for step in todo:
+        if step.kind != "index":
+            continue
+
         index = Identifier(*table.split(".", 1)[:-1], step.name)
         valid = cursor.execute(sql.get("read_index_validity"), {"index": index.as_string(None)}).fetchone()
         if valid == (True,):
             continue
+
         if valid:
             conn.execute(sql.compose("drop_invalid_index", table, index=index))
         on_progress(f"index {step.name}: building it, which may wait for open transactions")

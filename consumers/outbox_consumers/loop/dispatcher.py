@@ -7,7 +7,7 @@
 
 Each event has its own attempt. Only a batch handler has one for several; if that fails, each is tried alone.
 A call is what the executor runs: one attempt, or those of consecutive events of a queue. All methods but
-`_make_attempts`, `_claim` and `excuse_stalled` run on the loop's thread.
+`_make_attempts`, `_claim`, `has_unstarted_calls` and `excuse_stalled` run on the loop's thread.
 """
 
 from __future__ import annotations
@@ -104,6 +104,7 @@ class Outage:
             return
         if self.waiting():
             return
+
         self._counters.transient += 1
         self._attempts += 1
         delay = TRANSIENT.delay(self._attempts, random.random())
@@ -144,6 +145,7 @@ class Dispatcher:
         self.commits = tables.commits
         self.schedule = Schedule(by_key=self.concurrency > 1)
         self.outage = Outage(tables.counters)
+
         self._tables = tables
         self._bookkeeping = tables.bookkeeping
         self._executor = executor
@@ -153,6 +155,7 @@ class Dispatcher:
         self._retry = retry
         self._batch_size = batch_size
         self._stopping: Callable[[], bool]  # set by `open`
+
         self._work: dict[Call, _Work] = {}
         self._unparking: dict[Call, TakenEvent] = {}
         self._ended: list[Call] = []  # collected, and not yet concluded
@@ -217,6 +220,7 @@ class Dispatcher:
         taken = next((taken for taken in self._unparker.taken.copy() if taken.event is event), None)
         if taken is None and not self._crashes.is_counting(event):
             return
+
         route: Route = event._route if taken is None else taken.route
         policy = FailurePolicy.of_event(route.on_failure, self._retry)
         if policy.max_attempts is not None and route.on_failure != "stop":
@@ -237,6 +241,7 @@ class Dispatcher:
         """Submit as many calls as there is room for."""
         if self.outage.waiting() or self._stopping() or self._isolated_call_runs():
             return
+
         try:
             if self.commits.check_for_loss():
                 return
@@ -274,10 +279,12 @@ class Dispatcher:
         now = time.monotonic()
         if self.schedule.ready and int(now) % 2 == 1:
             return False
+
         max_unparking = max(1, self.concurrency // 2)
         while now >= self._next_unpark and len(self._unparking) < max_unparking:
             if len(self._executor.calls) >= self.concurrency:  # once taken, it must not wait for its turn
                 return True
+
             taken = self._unparker.take()
             self.outage.end()
             if taken is None:
@@ -293,6 +300,7 @@ class Dispatcher:
             queue = self._take_queue()
             if queue is None:
                 return
+
             queue.events[0]._attempt = queue.history.attempts + 1
             if not self._crashes.suspects:
                 self._submit(self._gather_work(queue))
@@ -324,6 +332,7 @@ class Dispatcher:
         valid_from = max(self._lookups_valid_from, time.monotonic() - LOOKUP_SECONDS)
         if queue.lookup is not None and queue.lookup.at > valid_from:
             return queue.lookup
+
         queues = [queue]
         events = list(queue.events)
         for other in self.schedule.ready_queues():
@@ -332,6 +341,7 @@ class Dispatcher:
             if other.lookup is None or other.lookup.at <= valid_from:
                 queues.append(other)
                 events += other.events
+
         lookup = self._tables.look_up(events)
         for looked_up in queues:
             looked_up.lookup = lookup
@@ -360,6 +370,7 @@ class Dispatcher:
         if not route.batch_of:
             events = list(takewhile(partial(_can_follow, route), queue.events[:MAX_CALL_EVENTS]))
             return _Work({queue: events}, attempts=[[event] for event in events])
+
         if _needs_isolation(queue):
             self.counters.isolated_events += 1
             return _Work({queue: [first]}, attempts=[[first]])
@@ -375,11 +386,13 @@ class Dispatcher:
             if _needs_isolation(queue) or queue.events[0]._route is not route:
                 self.schedule.put_back(queue)
                 break
+
             events = list(takewhile(lambda event: event._route is route, queue.events[: limit - len(batch)]))
             events_by_queue[queue] = events
             batch += events
             if len(batch) >= limit:
                 break
+
             try:
                 queue = self._take_queue()
             except BaseException:
@@ -401,12 +414,14 @@ class Dispatcher:
             ran_at_a_crash = self._crashes.was_counted(conn, event)
             if ran_at_a_crash and self._executor.calls:
                 return False
+
             crashes = self._crashes.count_attempt(conn, event) - 1
             if problem := crashed_too_often(crashes):
                 self._tables.add_dead_letter(event, FailureHistory(crashes, 0, queue.history.since), problem)
                 self._crashes.clear_attempts(conn, [event])
                 self.schedule.finish(queue, [event])
                 return True
+
             self.counters.isolated_events += 1
             submitted = True
             call = self._submit(_Work({queue: [event]}, attempts=[[event]], has_crash_count=True))
@@ -434,6 +449,7 @@ class Dispatcher:
                 return
 
     async def _claim(self, events: Sequence[Event], transaction: HandlerTransaction) -> None:
+        """Insert the events' ids into the inbox. A duplicate fails the transaction. Runs in the executor."""
         if len(events) == 1:
             transaction.send_with_commit(self._tables.inbox.claim_one_statement(events[0]))
         else:
@@ -447,6 +463,7 @@ class Dispatcher:
             self._ended += self._executor.collect(0.0 if self._ended else timeout)
         elif self.outage.waiting():
             time.sleep(min(CHECK_SECONDS, self.outage.seconds_until_retry()))
+
         while self._ended:
             self._conclude(self._ended.pop(0))
 
@@ -458,11 +475,13 @@ class Dispatcher:
         calls = {*self._work, *self._unparking} if partitions is None else self._calls_of(partitions)
         for call in calls:
             call.withdrawn = True
+
         if running := self._wait_for(calls, seconds):
             log.warning("cancelling %d handler(s) that did not finish in time", running)
             for call in calls:
                 call.cancel()
             self._wait_for(calls, CANCEL_SECONDS)
+
         for call in calls.intersection(self._ended):
             self._ended.remove(call)
             if call in self._work:
@@ -497,6 +516,7 @@ class Dispatcher:
                 self._back_off_or_raise(problem)
         else:
             self._conclude_work(self._work.pop(call), error if isinstance(error, Exception) else None)
+
         if error is not None and not isinstance(error, Exception | HandlerCancelled):
             raise error
 
@@ -508,8 +528,10 @@ class Dispatcher:
         for queue, events in work.events_by_queue.items():
             self.schedule.finish(queue, events[:committed])
             committed = max(0, committed - len(events))
+
         with suppress(psycopg.Error):
             self._clear_crash_count(work)
+
         due = AT_ONCE
         try:
             if error is not None and any(queue in self.schedule for queue in work.events_by_queue):
@@ -530,6 +552,7 @@ class Dispatcher:
         """Act on a failed attempt, and return the time at which its queues may go on."""
         events = work.attempts[work.committed_attempts]
         self._lookups_valid_from = time.monotonic()
+
         if failure.kind is FailureKind.OUTAGE:
             self.outage.note_failure(failure.error)
         else:
@@ -540,6 +563,8 @@ class Dispatcher:
             except Exception as error:
                 self._back_off_or_raise(error)
                 return AT_ONCE
+
+        # Nothing shows which event of a batch is at fault, so the failure counts for none of them.
         if len(events) > 1:
             for queue, its_events in work.events_by_queue.items():
                 queue.to_isolate = len(its_events)
@@ -547,6 +572,7 @@ class Dispatcher:
             return AT_ONCE
         if failure.kind is FailureKind.OUTAGE:  # not the event's fault; all events wait for the database
             return AT_ONCE
+
         (queue,) = work.events_by_queue
         retry = self._apply_policy(events[0], failure, queue.history)
         if retry is None:
@@ -569,11 +595,13 @@ class Dispatcher:
         history = decision.history
         delay = decision.delay
         self._tables.count_failure(failure)
+
         if decision.disposition is Disposition.STOP:
             raise Stopped(
                 f"{event!r} failed {history.attempts} times: {_describe(error, event)}",
                 remedy="fix the cause and start again: the consumer continues with this event",
             ) from error
+
         try:
             if decision.disposition is Disposition.PARKED:
                 self._tables.park(event, history, error, delay)
@@ -586,6 +614,7 @@ class Dispatcher:
             self._tables.count_failure(failure)
             error = problem
             delay = min(delay, TRANSIENT.max_wait)
+
         attempt = history.attempts + history.transient_failures
         blocked = "later events with its key wait" if self.concurrency > 1 else "its partition is blocked"
         log.error(

@@ -105,6 +105,7 @@ class Embedded:
                 _start_thread(partial(self._keep_trying, part, started))
                 for part, started in zip(self._parts, self._started, strict=True)
             ]
+
             try:
                 while not self._stopping() and not any(thread.done() for thread in threads):
                     await asyncio.wait(threads, timeout=STOP_CHECK_SECONDS)
@@ -118,8 +119,10 @@ class Embedded:
                     log.error(
                         "%s: a handler or a server does not answer; leaving its thread behind", self._name
                     )
-        if errors := [error for thread in threads if thread.done() and (error := thread.result())]:
-            raise errors[0]
+
+        for thread in threads:
+            if thread.done() and (error := thread.result()):
+                raise error
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -177,6 +180,7 @@ class Embedded:
                     if not may_pass(error):
                         raise
                     waiting(error)
+
                 retry_at = time.monotonic() + RETRY_SECONDS * random.uniform(0.5, 1.5)
                 while time.monotonic() < retry_at and not self._stopping():
                     time.sleep(STOP_CHECK_SECONDS)
@@ -192,6 +196,8 @@ class Embedded:
         return self._ending or self._stop.is_set() or self._loop.is_closed()
 
     async def _wait_for_start(self, run: asyncio.Task[None]) -> None:
+        """Wait until each part has started or reported a delay, `run` ends, or START_SECONDS are over."""
+
         async def wait_for_all() -> None:
             for started in self._started:
                 await started.wait()

@@ -104,6 +104,7 @@ class EventReader:
         events: list[Event] = []
         batch = RecordBatch(messages, events, [])
         self._decoder_error = None
+
         next_headers = map(Message.headers, messages).__next__  # see `ask_headers`; this costs less
         for index, message in enumerate(messages):
             try:
@@ -129,6 +130,7 @@ class EventReader:
                     batch.unhandled.append((index, raw_type))
                     continue
             self._read_slow_path(batch, index)
+
         if not self._typed:
             self._require_types(batch)
         return batch
@@ -174,8 +176,10 @@ class EventReader:
         return self._typed and unless_blank(raw_type) is not None and self._routes.find(raw_type) is None
 
     def _read_slow_path(self, batch: RecordBatch, index: int) -> None:
+        """Read a record of any format, and add it to the batch as an event, as unhandled or as untyped."""
         if self._layout is not None and self._layout.holds_no_event(batch.records[index].value()):
             return
+
         event = self._identify(batch.records[index])
         route: Route | None
         if getattr(event, "error", None) is not None:
@@ -191,6 +195,7 @@ class EventReader:
             self._note_untyped(event.message, event.record_headers)
             if (route := self._routes.untyped) is None:
                 batch.untyped.append(index)
+
         if route is not None:
             event._index = index
             event._route = route
@@ -207,6 +212,7 @@ class EventReader:
         """
         if self._layout is None:
             return Event._from_message(message, self._id_rules)
+
         event = MappedEvent(message, self._layout)
         if self._decoder_error is None:
             event.identify(self._id_rules)
@@ -232,11 +238,13 @@ class EventReader:
         return len(self._layout.locations["type"]) == 1 or raw_type != event.position[0].encode()
 
     def _require_types(self, batch: RecordBatch) -> None:
+        """Raise UntypedRecords if no record so far has had a type, and the policy is to stop then."""
         self._typed = any(event.raw_type is not None for event in batch.events)
         records = (batch.records[index] for index in batch.untyped)
         untyped = next((record for record in records if not _is_internal(record)), None)
         if untyped is None or self._typed or not self._routes.stops_untyped:
             return
+
         names = [name for name, _ in read_headers(untyped) or []]
         likely = [name for name in dict.fromkeys(names) if _may_be_type(name)]
         location = repr(f"header:{likely[0]}") if len(likely) == 1 else "..."
@@ -267,16 +275,20 @@ class EventReader:
         self._counters.without_id += 1
 
     def _note_number(self, event: Event, text: bytes) -> None:
+        """Count a numeric id that is lower than an earlier one of its partition, and warn once."""
         if not text.isdigit() or len(text) > _LONGEST_NUMBER:
             return
+
         topic, partition, offset = event.position
         number = int(text)
         last_offset, highest = self._highest.get((topic, partition), (-1, -1))
         if offset <= last_offset:
             return  # delivered again
+
         self._highest[topic, partition] = (offset, max(number, highest))
         if number >= highest:
             return
+
         self._counters.falling_ids += 1
         if (topic, partition) not in self._falling:
             self._falling.add((topic, partition))

@@ -150,6 +150,7 @@ class GroupMember:
                 where=self._where,
                 remedy="create it (outboxctl apply), or correct topics=[...]",
             )
+
         self._first_topics = [topic for topic in known if includes_topic(self._topics, topic)]
         self._join(self._first_topics)
 
@@ -163,6 +164,7 @@ class GroupMember:
             client = self._client = Consumer(self._settings)
         except (KafkaException, ValueError, TypeError, SystemError) as error:
             raise refused_client(error, self._where) from None
+
         try:
             if topics is not None:
                 self._offsets.open(client, self._listing, self._settings["group.id"], topics)
@@ -197,8 +199,10 @@ class GroupMember:
             raise self._fatal
         if time.monotonic() >= self._rejoin_at:
             self._rejoin()
+
         client = self._require_client()
         self._pause_while_commits_stall(client)
+
         self._fetching = True
         first = client.poll(timeout)
         self._resume_assigned()
@@ -207,30 +211,40 @@ class GroupMember:
         # consume() leaves out records of revoked partitions; the record of poll() has to be checked here.
         if first is not None and partition_of(first) not in self._changed[changes_before:]:
             messages.insert(0, first)
+
         if any(error is not None for error in map(Message.error, messages)):
             messages = self._handle_errors(messages)
+
         partitions: Any = zip(map(Message.topic, messages), map(Message.partition, messages), strict=True)
         last_records = dict(zip(partitions, messages, strict=True))
         self._unstored |= last_records
         self._fetching = False
+
         if time.monotonic() >= self._next_check or any(topic in self._deleted for topic, _ in last_records):
             self._check_topics_and_offsets(client)
+
+        # Leave out the records of partitions that this member has given up.
         if last_records.keys() <= self._stored.keys():
             return messages
         return [message for message in messages if partition_of(message) in self._stored]
 
     def _check_topics_and_offsets(self, client: Consumer) -> None:
+        """Look for recreated topics and for offsets that Kafka no longer has, and rejoin for those."""
         self._next_check = time.monotonic() + CHECK_SECONDS
         try:
             self._store_positions(client)
+
             assigned = {topic for topic, _ in self._stored}
             topics = self._listing.describe(assigned or self._first_topics[:1], CHECK_SECONDS * 2)
             self._failed_checks = 0
+
+            # A topic with another id was deleted and created again, so its offsets mean nothing now.
             self._deleted = assigned - topics.keys()
             recreated = {
                 name for name in assigned & topics.keys() if topics[name][0] != self._offsets.topic_ids[name]
             }
             self._rejoin_for([p for p in self._stored if p[0] in recreated])
+
             to_check = [p for p in self._maybe_out_of_range if p[0] in topics and p not in self._unstored]
             for partition in to_check:
                 refused = self._maybe_out_of_range[partition]
@@ -287,11 +301,13 @@ class GroupMember:
             offset = message.offset() or 0
             if (last := self._unstored.get(partition)) is not None and last.offset() == offset:
                 del self._unstored[partition]
+
             owned = partition in self._stored
             if not owned or not self._store(partition, offset + 1, message.leader_epoch()):
                 self._counters.fenced += 1
 
     def _store(self, partition: Partition, offset: int, epoch: int | None) -> bool:
+        """Store an offset for the next commit. Returns False if the partition is no longer assigned."""
         try:
             self._require_client().store_offsets(offsets=[self._offsets.marked(*partition, offset, epoch)])
         except KafkaException as error:
@@ -307,10 +323,12 @@ class GroupMember:
         client = self._require_client()
         to_pause = [p for p in wanted if p not in self._paused]
         to_resume = [p for p in self._paused if p not in wanted]
+
         if to_pause:
             client.pause([TopicPartition(*p) for p in to_pause])
         if to_resume:
             self._resume(to_resume)
+
         self._paused = set(wanted)
         self._paused_before |= self._paused
 
@@ -346,6 +364,7 @@ class GroupMember:
         if not self._fetching:
             with suppress(KafkaException):
                 self._store_positions(self._client)
+
         client = self._client
         self._client = None
         leaving = Thread(target=client.close, name="leave the group", daemon=True)
@@ -405,6 +424,7 @@ class GroupMember:
         self._to_resume.update(name for name in names if name in self._paused_before)
         if not names or client is not self._client:
             return
+
         try:
             self._set_start_offsets(client, partitions)
         except Exception as error:
@@ -419,6 +439,7 @@ class GroupMember:
         starts = self._offsets.decide_starts(client, self._listing, partitions)
         assignment = {(p.topic, p.partition): p for p in (*partitions, *starts)}
         self._stored |= {name: max(-1, assigned.offset) for name, assigned in assignment.items()}
+
         if starts:
             if self._incremental:
                 client.incremental_assign(list(assignment.values()))
@@ -433,9 +454,11 @@ class GroupMember:
         names = [(p.topic, p.partition) for p in partitions]
         if self._client not in (None, client):
             return  # a replaced client that took long to close
+
         if self.before_revoking is not None and client is self._client:
             with suppress(KafkaException):
                 self.before_revoking(names)
+
         self._forget(names)
         self._counters.revoked += len(names)
         self._commit_watch.committed()  # revoking commits the stored offsets, or their partition is lost
@@ -448,6 +471,7 @@ class GroupMember:
             self._request_commit(client)
         if stalled == self._paused_by_stall:
             return
+
         self._paused_by_stall = stalled
         if stalled:
             self._counters.stalls += 1

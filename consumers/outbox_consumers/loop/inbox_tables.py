@@ -55,12 +55,14 @@ class InboxTables:
         statements = OwnStatements(self.bookkeeping.connection())
         duplicates = self.inbox.find_handled(statements, events)
         self.inbox.renew(statements, duplicates)
+
         new = events
         if duplicates:
             new = [event for event in events if event._packed_id not in duplicates]
         for event in self.inbox.find_stale(statements, new):
             if not self.accepts_stale(event):
                 duplicates.add(event._packed_id)
+
         waiting = {event._packed_id for event in self.parked.find_waiting(statements, new)}
         return Lookup(now, duplicates, waiting - duplicates)
 
@@ -74,6 +76,7 @@ class InboxTables:
             claimed = self.inbox.claim(transaction, events)
             for event in claimed:
                 self.parked.park(transaction, event)
+
         if claimed:
             self.commits.note(claimed)
         self.counters.parked += len(claimed)
@@ -85,6 +88,7 @@ class InboxTables:
             if not self.inbox.claim(transaction, [event]):
                 return
             self.parked.park(transaction, event, history, error, delay)
+
         self.commits.note([event])
         self.counters.parked += 1
         text = "parked %r, trying again in %.1f s; later events with its key wait: %s"

@@ -106,6 +106,7 @@ def checked(
             where=f"Consumer({name!r})",
             remedy=refusal.remedy.replace(": ", "="),
         )
+
     base = defaults(batch_size) | {"group.id": name}
     if patterns:
         base["topic.metadata.refresh.interval.ms"] = PATTERN_REFRESH_MS
@@ -113,6 +114,7 @@ def checked(
         del base["metadata.max.age.ms"]  # librdkafka then takes three refresh intervals
     if given.get("group.protocol") == "consumer":
         del base["partition.assignment.strategy"]
+
     fixed = {key: value for key, (value, _) in _FIXED.items()}
     wrapped = {key: logging_errors(key, given[key]) for key in _CALLBACKS if given.get(key)}
     no_reset = {"auto.offset.reset": "error"}  # the module `offsets` decides where to read instead

@@ -96,10 +96,12 @@ class Loop:
         heads = self._schedule.heads()
         progress = self._schedule.finished + self._dispatcher.counters.unparked
         unstarted = self._dispatcher.has_unstarted_calls
+
         failing = [(history.since, event) for event, history in heads if history.since is not None]
         if failing:
             since, event = min(failing, key=lambda failure: failure[0])
             return Backlog(progress, True, event, (datetime.now(UTC) - since).total_seconds(), unstarted)
+
         oldest = min((event for event, _ in heads), key=lambda event: event._arrival, default=None)
         waiting = oldest is not None or self._state.held > 0 or unstarted
         return Backlog(progress, waiting, oldest, unstarted=unstarted)
@@ -160,13 +162,16 @@ class Loop:
         now = time.monotonic()
         self._state.polled_at = now
         self._state.kafka = self._member.reachable
+
         if changed := self._member.changed_partitions():
             self._undecoded.drop(changed)
             self._dispatcher.drop(changed)
+
         self._read(messages)
         for held in self._undecoded.take_due(now):
             self._read(held.messages[:1], held.history)  # the failures are those of the first record
             self._read(held.messages[1:])
+
         if now >= self._next_lag_update:
             self._next_lag_update = now + LAG_SECONDS
             self._unfetched = self._member.lag()
@@ -181,6 +186,7 @@ class Loop:
                 batch = batch.before(event._index)
                 retry = self._dispatcher.note_undecoded(event, error, history)
                 self._undecoded.hold(event.message, retry.due, retry.history)
+
             self._reader.count_skipped(batch)
             self._add_to_schedule(batch)
             messages = messages[len(batch.records) + 1 :]  # those after the undecoded record, if any
@@ -190,6 +196,7 @@ class Loop:
         records = batch.records
         indexes = [event._index for event in batch.events]
         partitions: Any = zip(map(Message.topic, records), map(Message.partition, records), strict=True)
+
         start = 0
         for partition, run in groupby(partitions):
             end = start + len(list(run))
@@ -204,6 +211,7 @@ class Loop:
         undecoded = self._undecoded.sizes()
         for partition, size in undecoded.items():
             unfinished[partition] = unfinished.get(partition, 0) + size
+
         full = set()
         for partition, size in unfinished.items():
             limit = self._resume_at_size if partition in self._paused else self._pause_above_size
@@ -211,6 +219,7 @@ class Loop:
                 full.add(partition)
         self._paused = full
         self._member.pause(full)
+
         self._state.lag = self._unfetched | {
             partition: size + self._unfetched.get(partition, 0) for partition, size in unfinished.items()
         }

@@ -99,13 +99,13 @@ class InboxMaintenance:
     def _repeat(self, database: Database, stopped: threading.Event) -> None:
         if self.id_retention == "forever" or not (self.topics or self.id_retention):
             return
+
         pause = FIRST_RUN_SECONDS
         while not stopped.wait(pause):
             # Not the shared generator: this thread would disturb whoever has seeded it.
             pause = PAUSE_SECONDS * random.SystemRandom().uniform(0.75, 1.25)
             try:
-                settings = database.connection_settings("outbox maintenance")
-                with psycopg.connect("", autocommit=True, prepare_threshold=None, **settings) as conn:
+                with database.connect_briefly("outbox maintenance") as conn:
                     self._maintain(_Steps(conn, database.table, stopped))
             except Exception as error:
                 if not stopped.is_set():
@@ -120,14 +120,17 @@ class InboxMaintenance:
         )
         now = datetime.fromtimestamp(seconds, UTC)
         partitions = retention.partitions(conn, table) if owner else ()
+
         # The shortest possible window shows, without asking Kafka, whether there can be anything to do.
         at_most = retention.plan(partitions, now, MARGIN, [self.consumer])
         days = days_to_create(at_most, partitions, now.date())
         if not (has_old_rows or days or at_most.drop):
             return
+
         window = self._verify_window(conn, table, now)
         if window is None:  # daily partitions would only pile up
             return
+
         with suppress(*_BUSY):
             for day in days:
                 steps.run(partial(conn.execute, retention.create_day_statement(table, day)))
@@ -137,10 +140,12 @@ class InboxMaintenance:
         conn = steps.conn
         table = steps.table
         steps.run(partial(retention.renew_claims, conn, table, self.consumer))
+
         with suppress(*_BUSY, errors.UndefinedTable):  # the latter: another process has dropped the day
             for partition in retention.spare_others(conn, table, todo).drop:
                 steps.run(partial(retention.drop_day, conn, table, partition, todo))
                 log.info("%s: dropped the expired partition %s", self.consumer, partition.name)
+
         total = 0
         while deleted := steps.run(partial(retention.prune, conn, table, self.consumer, todo.before)):
             total += deleted
@@ -159,11 +164,13 @@ class InboxMaintenance:
             if known:
                 raise Failed("another application of this name reads from Kafka", remedy=remedy)
             return self._window_of({}, None)
+
         listing = TopicListing(self.kafka, RETENTION_SECONDS)
         names = self._find_topics(listing, [*self.topics, *(topic for _, topic in known)])
         for cluster, _ in known:
             if cluster != listing.cluster_id:
                 raise Failed(f"this consumer has also read from the Kafka cluster {cluster}", remedy=remedy)
+
         window = self._window_of(read_retentions(listing, names), None)
         if window is not None:
             self._refuse_older_records(listing, names, now - window + MARGIN / 2)
@@ -175,15 +182,16 @@ class InboxMaintenance:
         Kafka deletes a segment by its newest timestamp, and none behind one that stays. So a single record
         with a time in the future keeps records far beyond retention.ms.
         """
-        described = listing.describe(names, RETENTION_SECONDS)
-        partitions = [
-            (name, partition) for name, (_, count) in described.items() for partition in range(count)
-        ]
+        partitions: list[tuple[str, int]] = []
+        for name, (_, count) in listing.describe(names, RETENTION_SECONDS).items():
+            partitions += [(name, partition) for partition in range(count)]
+
         # This client joins no group. The same request of AdminClient can crash the process.
         settings = connection_settings(self.kafka) | {"group.id": self.kafka["group.id"], "log_level": 0}
         with closing(confluent_kafka.Consumer(settings)) as client:
             oldest = read_offsets_at(client, partitions, 0)
             recent = read_offsets_at(client, partitions, int(moment.timestamp() * 1000))
+
         for (topic, partition), offset in oldest.items():
             if offset >= 0 and offset != recent[topic, partition]:
                 raise Failed(
@@ -201,6 +209,7 @@ class InboxMaintenance:
     def _window_of(
         self, kept: Mapping[str, timedelta | None], requested: timedelta | None
     ) -> timedelta | None:
+        """Combine the topics' retentions in `kept` with `requested` or `id_retention`. None is forever."""
         if requested is not None:
             return retention.window_of(kept, requested)
         needed = retention.window_of(kept, None)

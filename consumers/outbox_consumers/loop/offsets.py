@@ -57,14 +57,20 @@ class Offsets:
     _starts: dict[str, Any] = field(default_factory=dict)  # topic: [its id, the offset in each partition]
 
     def open(self, client: Consumer, listing: TopicListing, group: str, topics: Iterable[str]) -> None:
+        """Read where the group began, and store that for the topics that are new to it."""
         self._key = {"consumer": self.database.consumer, "cluster": listing.cluster_id, "group": group}
         known = self._query("read_group")
         self._starts = known or {}
+
         new = listing.describe([topic for topic in topics if topic not in self._starts], REQUEST_SECONDS)
+        # "latest" applies only to a new group: one that neither our table nor Kafka knows.
         latest = known is None and self.rules.start == "latest"
         if latest and new:
-            partitions = [TopicPartition(name, n) for name, (_, count) in new.items() for n in range(count)]
+            partitions: list[TopicPartition] = []
+            for name, (_, count) in new.items():
+                partitions += [TopicPartition(name, partition) for partition in range(count)]
             latest = all(current.offset < 0 for current in committed(client, partitions))
+
         if new or known is None:
             self._store_starts(client, new, latest=latest)
 
@@ -76,19 +82,23 @@ class Offsets:
         self.topic_ids.update({name: topic_id for name, (topic_id, _) in topics.items()})
         if new := {name: topic for name, topic in topics.items() if name not in self._starts}:
             self._store_starts(client, new, latest=False)
+
         starts = []
         recreated = set()
         for current in committed(client, assigned):
             if current.topic not in topics:
                 raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
+
             topic_id = topics[current.topic][0]
             began = self._starts[current.topic]
             if is_committed_in(current, topic_id):
                 continue
+
             if current.offset >= 0 or topic_id != began[0]:
                 recreated.add(current.topic)
             start = first_offset(began, topic_id, current.partition)
             starts.append(self.marked(current.topic, current.partition, start))
+
         for topic in recreated:
             log.warning(
                 "topic %s was recreated: reading it from its beginning; unread old records are lost", topic
@@ -110,6 +120,7 @@ class Offsets:
         lost = low - current.offset if current.offset >= 0 else 0
         if lost <= 0 and not refused:
             return False
+
         problem = (
             f"Kafka has deleted offsets {current.offset} to {low - 1} of {name}, "
             "which this group has not committed"
@@ -120,9 +131,11 @@ class Offsets:
                 remedy='set the policy expired="continue" to go on without these records, '
                 "then publish their events again with outboxctl replay",
             )
+
         first = [self.marked(current.topic, current.partition, low)]
         client.store_offsets(offsets=first)
         commit(client, first)
+
         if lost > 0:
             self.counters.expired += lost
             log.error("%s; going on without these records", problem)
@@ -142,13 +155,14 @@ class Offsets:
 
     def _store_starts(self, client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> None:
         """Store where the group begins in these topics: at their ends if `latest`, else at their starts."""
-        starts = {
-            name: [
-                topic_id,
-                [fetch_watermarks(client, name, n, REQUEST_SECONDS)[latest] for n in range(count)],
-            ]
-            for name, (topic_id, count) in topics.items()
-        }
+        starts = {}
+        for name, (topic_id, count) in topics.items():
+            offsets = []
+            for partition in range(count):
+                low, high = fetch_watermarks(client, name, partition, REQUEST_SECONDS)
+                offsets.append(high if latest else low)
+            starts[name] = [topic_id, offsets]
+
         self._starts = self._query("add_group_starts", starts=Jsonb(starts))
 
     def _query(self, name: str, **values: object) -> Any:

@@ -131,9 +131,11 @@ class RecentCommits:
             self.loss = _explain(rewind_to, self._reference())
 
     def _look(self, conn: psycopg.Connection[Any]) -> None:
+        """Look the remembered ids up in the inbox, and read whether another process has stored a loss."""
         now = time.monotonic()
         while self._noted:
             self._spans.append(self._noted.popleft())
+
         statements = OwnStatements(conn)
         server = self._identify_server(statements)
         if (conn, server) != (self._conn, self._server):
@@ -158,7 +160,9 @@ class RecentCommits:
 
     def _find_missing(self, statements: OwnStatements, spans: Sequence[CommitSpan]) -> set[bytes]:
         ids = {span.event_id for span in spans if span.event_id is not None}
-        return ids - self._inbox.find_known(statements, list(ids)) if ids else set()
+        if not ids:
+            return set()
+        return ids - self._inbox.find_known(statements, list(ids))
 
 
 def reference_to(application: object) -> str | None:

@@ -73,12 +73,13 @@ class Schedule:
 
     def heads(self) -> list[tuple[Event, FailureHistory]]:
         """Return the first event of each queue, with its failures. Any thread may call this."""
-        return [
-            (event, queue.history)
-            for progress in self._partitions.copy().values()
-            for queue in progress.queues.copy().values()
-            for event in queue.events[:1]
-        ]
+        # The loop's thread may change the dictionaries or empty a queue, hence the copies and the slice.
+        heads = []
+        for progress in self._partitions.copy().values():
+            for queue in progress.queues.copy().values():
+                if first := queue.events[:1]:
+                    heads.append((first[0], queue.history))
+        return heads
 
     def held(self) -> int:
         """Return the number of events that wait for a retry, their own or that of an earlier one."""
@@ -101,9 +102,11 @@ class Schedule:
                 event._previous = records[index - 1] if index else progress.last
                 event._arrival = self._arrived + index
                 new_events.append(event)
+
         self._arrived += len(records)
         progress.last = records[-1]
         progress.size += len(new_events)
+
         if self._by_key:
             for event in new_events:
                 self._append(partition, event.raw_key or event._arrival, [event])  # without a key, alone
@@ -125,6 +128,7 @@ class Schedule:
         while self._later and self._next_due() <= now:
             _, arrival, queue = heapq.heappop(self._later)
             heapq.heappush(self._ready, (arrival, queue))
+
         if not self._ready:
             return None
         _, queue = heapq.heappop(self._ready)
@@ -138,6 +142,7 @@ class Schedule:
         """Remove some events from a queue that was taken."""
         if not events or queue not in self:
             return
+
         if queue.events[0] is events[0]:
             queue.history = NO_FAILURES
         if queue.events[len(events) - 1] is events[-1]:  # they are the first ones, as usual
@@ -145,6 +150,7 @@ class Schedule:
         else:
             finished = set(events)
             queue.events = [event for event in queue.events if event not in finished]
+
         self.finished += len(events)
         queue.to_isolate = max(0, queue.to_isolate - len(events))
         self._ids.difference_update([event._packed_id for event in events])
@@ -179,6 +185,7 @@ class Schedule:
                 record = oldest_unfinished._previous
             else:
                 record = progress.last
+
             if record is not None and record is not progress.stored:
                 progress.stored = record
                 moved.append(record)

@@ -76,12 +76,13 @@ class TopicListing:
         """Return the id and the number of partitions of each topic that exists. Raises KafkaException."""
         if not names:
             return {}
+
         self.admin.poll(0)  # or the client's errors would pile up
         self._reasons.clear()
+
+        answers = self.admin.describe_topics(TopicCollection([*names]), request_timeout=seconds)
         by_name = {}
-        for name, answer in self.admin.describe_topics(
-            TopicCollection([*names]), request_timeout=seconds
-        ).items():
+        for name, answer in answers.items():
             try:
                 by_name[name] = str(answer.result().topic_id), len(answer.result().partitions)
             except KafkaException as error:
@@ -111,6 +112,7 @@ class TopicListing:
                 return set(metadata.topics)
             except KafkaException as error:
                 failure = error.args[0]
+
             self.admin.poll(0)  # runs the error callback
             for reason in self._reasons:
                 if reason.code() in _REJECTED:

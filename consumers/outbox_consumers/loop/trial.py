@@ -83,6 +83,7 @@ class Trial:
         session = session() if callable(session) else session
         if self.orm is None or not hasattr(session, "run_sync"):
             raise UsageError("test_async() needs the test's AsyncSession", remedy="otherwise call test()")
+
         orm = self.orm
         call = Call(asynchronous=True)
         call.task = asyncio.current_task()
@@ -102,6 +103,7 @@ class Trial:
         parked = set[bytes | None]()
         trace_handlers(self.routes, self.consumer)
         schemas = await _read_table_schemas(new_transaction(call.asynchronous))
+
         with closing(Executor()) as executor:
             attempts = Attempts(new_transaction, executor, schemas=schemas)
             for event in map(_delivered, events):
@@ -112,14 +114,16 @@ class Trial:
                     result.parked += 1
                 elif await self._is_duplicate(new_transaction(call.asynchronous), event):
                     result.duplicates += 1
-                elif error := await self._attempt(attempts, call, route, event):
+                elif error := await self._make_attempt(attempts, call, route, event):
                     result.errors.append(error)
                     disposition = _disposition(route, error)
                     if disposition is Disposition.DEAD_LETTER:
                         result.dead += 1
-                        await self._attempt(attempts, call, _DO_NOTHING, event)
+                        # Claim it, as a consumer claims a dead letter.
+                        await self._make_attempt(attempts, call, _DO_NOTHING, event)
                     elif disposition is Disposition.PARKED:
-                        parked |= {queue_of(event)} - {None}
+                        if (queue := queue_of(event)) is not None:
+                            parked.add(queue)
                         result.parked += 1
                     else:
                         result.failed += 1
@@ -138,7 +142,9 @@ class Trial:
         finally:
             await transaction.close()
 
-    async def _attempt(self, attempts: Attempts, call: Call, route: Route, event: Event) -> Exception | None:
+    async def _make_attempt(
+        self, attempts: Attempts, call: Call, route: Route, event: Event
+    ) -> Exception | None:
         """Return the error of the attempt, if any. Raises if the test's transaction is lost."""
 
         async def claim(transaction: HandlerTransaction) -> None:

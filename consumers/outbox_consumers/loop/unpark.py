@@ -66,6 +66,7 @@ class Unparker:
                 parked = self._parked.take(transaction.cursor.connection)
             if parked is None:
                 return None
+
             try:
                 if taken := self._prepare_or_remove(parked):
                     self.taken.append(taken)
@@ -80,9 +81,11 @@ class Unparker:
             attempts = parked.history.attempts + parked.crashes
             self._add_dead_letter(parked, replace(parked.history, attempts=attempts), problem)
             return None
+
         taken = self._with_route(parked)
         if not taken.has_new_id or not self._tables.is_any_claimed([taken.event]):
             return taken
+
         with self._bookkeeping.transaction() as transaction:  # decoded again, it is a duplicate
             run(transaction, self._parked.remove_steps(parked))
         self._tables.counters.unparked += 1
@@ -107,6 +110,7 @@ class Unparker:
         self.taken = [other for other in self.taken if other is not taken]
         if error is None:
             return
+
         self._to_give_back.append(taken.parked)
         try:
             if isinstance(error, Exception) and not isinstance(error, Superseded):
@@ -116,6 +120,7 @@ class Unparker:
             self._give_back()
 
     def _with_route(self, parked: ParkedEvent) -> TakenEvent:
+        """Find the event's handler. If that fails, it gets one that raises the error in its attempt."""
         try:
             event = self._parked.identified(parked.event)
             if event.raw_type is None:
@@ -131,12 +136,14 @@ class Unparker:
         failure = classify_attempt(error)
         if failure.kind is FailureKind.OUTAGE:
             raise error
+
         policy = FailurePolicy.of_parked_event(taken.route.on_failure, self._retry)
         decision = decide(failure.kind, parked.history, policy, datetime.now(UTC), random.random())
         attempts = decision.history.attempts
         if decision.disposition is Disposition.DEAD_LETTER:
             self._add_dead_letter(parked, decision.history, error)
             return
+
         with self._bookkeeping.transaction() as transaction:
             self._parked.postpone(transaction, parked, attempts, stored_error(error), decision.delay)
         self._tables.count_failure(failure)

@@ -55,6 +55,7 @@ def orm_of(sessions: object) -> Orm | None:
     require_supported("psycopg", psycopg.__version__)
     if sessions is None:
         return None
+
     for base in type(sessions).__mro__:
         if package := _ORMS.get(f"{base.__module__.partition('.')[0]}.{base.__name__}"):
             require_supported(package, sys.modules[package.lower()].__version__)
@@ -79,6 +80,7 @@ def pool_size_of(pool_size: int | None, concurrency: int, orm: Orm | None) -> in
     size = DEFAULT_POOL_SIZE if pool_size is None else pool_size
     if concurrency < 1 or size < 1:
         raise UsageError(f"concurrency={concurrency}, pool_size={size}: both must be at least 1")
+
     if orm is None or not orm.connection_per_thread:
         return min(size, concurrency)
     if pool_size is not None and pool_size < concurrency:
@@ -109,6 +111,7 @@ def handler_transactions(
     if orm is None:
         yield psycopg_transactions(own.database, pool)
         return
+
     with orm.prepare_run(executor):
         closing = closing_in_role(_check(orm, own, executor))
         limit = ConnectionLimit(pool.size)
@@ -151,6 +154,7 @@ def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> str:
                 f"the sessions have no database connection: {error.problem}",
                 remedy="check the ORM's connection settings",
             ) from error
+
     ((elsewhere, name, isolation, role),) = rows
     if elsewhere:
         raise UsageError(

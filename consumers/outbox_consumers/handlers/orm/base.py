@@ -94,9 +94,10 @@ class OrmTransaction(HandlerTransaction):
         return await self._run_io(work)
 
     async def _commit(self, first: Sequence[str]) -> None:
-        """The ORM does not tell what the server answers to COMMIT, but `first` fails if that would.
+        """Execute the statements `first`, and commit through the ORM.
 
-        COMMIT is sent with `first` if the application cannot tell. The ORM's commit then sends nothing.
+        The ORM hides the server's answer to COMMIT, but `first` fails in a transaction that has failed. If no
+        code of the application runs in the ORM's commit, COMMIT is sent with `first` to save a round trip.
         """
 
         def work() -> None:
@@ -133,17 +134,19 @@ class OrmTransaction(HandlerTransaction):
         if not isinstance(raw, psycopg.BaseConnection) or raw.isolation_level or raw.read_only:
             self._run_script_by_cursor(statements)
             return
+
         # psycopg would send BEGIN apart, and its cursor takes longer for these statements than the server.
         begin = ["BEGIN"] if self._status() == Status.IDLE else []
         self._complete(send(raw.pgconn, ";".join([*begin, *statements]), asynchronous=self.asynchronous))
 
     def _inspect(self, statement: str) -> None:
-        """Precede a statement of the handler."""
+        """Refuse a handler's statement that would end the transaction. Before any other, begin it."""
         if kind_of(statement) is StatementKind.REFUSED:
             raise self.ended_by_handler()
         self._begin()
 
     def _status(self) -> Status:
+        # psycopg 3 has `pgconn`, and psycopg2 has `info`. What remains is asyncpg.
         if (libpq := getattr(self._raw, "pgconn", None) or getattr(self._raw, "info", None)) is not None:
             return Status.UNKNOWN if self._raw.closed else Status(libpq.transaction_status)
         if self._raw.is_closed():

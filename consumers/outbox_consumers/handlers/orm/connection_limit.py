@@ -56,12 +56,14 @@ class ConnectionLimit:
         with self._lock:
             if request not in self._granted:
                 return False
+
             one_was_returned = self._granted.pop(request) < self._returned
             if not self._granted and not one_was_returned:
                 self._grow_at = 0.0
                 while self._waiting:
                     self._waiting.popleft().set_exception(error)
                 return False
+
             now = time.monotonic()
             if now >= self._grow_at:
                 log.warning("handlers go on with fewer connections: %s", " ".join(str(error).split()))

@@ -155,6 +155,7 @@ class DjangoTransaction(OrmTransaction):
         self._enter()
         connection = self.django_connection
         self._threads.add(connection)
+
         try:
             with connection.execute_wrapper(self._wrap):
                 await self._invoke(route, connection, events)
@@ -190,6 +191,7 @@ class DjangoTransaction(OrmTransaction):
                 "an attempt begins inside atomic(), where it cannot commit",
                 remedy="remove the atomic() around a middleware's `yield`",
             )
+
         block = transaction.atomic(self.django_connection.alias)
         try:
             with self.stopwatch.paused():  # it may connect, or wait for Django's pool
@@ -203,6 +205,7 @@ class DjangoTransaction(OrmTransaction):
             if self._threads.is_any_open():
                 raise ThreadHasNoConnection(refusal.problem) from error
             raise refusal from error
+
         self._block = block
         if not self._in_test:  # as the first callback, it tells the errors of the others from a failed commit
             transaction.on_commit(self._note_commit, block.using)
@@ -239,6 +242,7 @@ class DjangoTransaction(OrmTransaction):
             if not self._committed:
                 raise
             log_failed_callback()
+
         if not (self._committed or self._in_test):
             raise self._swallowed()
 

@@ -70,9 +70,8 @@ class SqlAlchemy:
         return engine
 
     def dsn(self) -> str:
-        settings = {
-            _LIBPQ_NAMES.get(name, name): value for name, value in _probe_connect_args(self.engine).items()
-        }
+        connect_args = _probe_connect_args(self.engine)
+        settings = {_LIBPQ_NAMES.get(name, name): value for name, value in connect_args.items()}
         if isinstance(tls := settings.get("sslmode", ""), bool):
             settings["sslmode"] = "verify-full" if tls else "disable"
         elif not isinstance(tls, str | None) or callable(settings.get("password")):
@@ -279,9 +278,6 @@ def _show_connect_args(dialect: object, record: object, arguments: object, optio
 
 
 def _wrong_test(asynchronous: bool) -> UsageError:
-    return UsageError(
-        f"the consumer's sessions are {'' if asynchronous else 'not '}asynchronous",
-        remedy="write `await app.test_async(events, async_session)`"
-        if asynchronous
-        else "write app.test(events, session)",
-    )
+    call = "`await app.test_async(events, async_session)`" if asynchronous else "app.test(events, session)"
+    kind = "asynchronous" if asynchronous else "not asynchronous"
+    return UsageError(f"the consumer's sessions are {kind}", remedy=f"write {call}")

@@ -103,6 +103,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 "two tasks use a handler's session at once, which SQLAlchemy does not support",
                 remedy="await one statement after the other",
             )
+
         if not self._is_ours(bind):
             return bind
         if not self._joined:
@@ -154,6 +155,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return bind is self._source or bind is self._connection
 
     def _join(self) -> None:
+        """Begin the transaction for the session, with a savepoint if its rollback must not undo all."""
         self._beginning = True
         try:
             self._begin()
@@ -209,6 +211,7 @@ class SqlalchemyTransaction(OrmTransaction):
             if skipped and (not session.is_active or self._is_aborted()):
                 session.rollback()
                 return False
+
             refuse_commit_without_await(session)  # also if the handler has begun no transaction
             if session.awaits_after_commit() and not self._has_changes():
                 return False  # it has only read since, and before_commit would overwrite what it noted then
@@ -231,7 +234,7 @@ class SqlalchemyTransaction(OrmTransaction):
 
     def _overrides(self, method: str) -> bool:
         classes: tuple[type, ...] = (type(self._session), type(self._given))
-        return any(overrides(one, method) for one in classes)
+        return any(overrides(session_class, method) for session_class in classes)
 
     async def _call_method(self, method: str) -> None:
         """Call a method of the session as a request does at its end."""
@@ -244,9 +247,8 @@ class SqlalchemyTransaction(OrmTransaction):
             raise self.refusal
         for coroutine in self.coroutines:
             state = inspect.getcoroutinestate(coroutine)
-            forgotten = (
-                state == inspect.CORO_CREATED and getattr(coroutine, "__name__", "") in MUST_BE_AWAITED
-            )
+            name = getattr(coroutine, "__name__", "")
+            forgotten = state == inspect.CORO_CREATED and name in MUST_BE_AWAITED
             if forgotten or state == inspect.CORO_SUSPENDED:
                 raise UsageError(
                     "an asynchronous handler returned without awaiting one of its statements",
@@ -254,7 +256,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 )
 
     def _is_aborted(self) -> bool:
-        """asyncpg does not tell whether an error has aborted the transaction, so it is tried."""
+        """Return whether an error has aborted the transaction. It sends a query, as asyncpg cannot tell."""
         try:
             if self.begun:
                 self._run_script(["SELECT"])
@@ -291,6 +293,7 @@ class SqlalchemyTransaction(OrmTransaction):
                     "the engine has the isolation level AUTOCOMMIT, so a handler has no transaction",
                     remedy='give the consumer engine.execution_options(isolation_level="READ COMMITTED")',
                 )
+
         connection = self._connection
         if self._in_test:
             self._outermost = connection.begin_nested()
@@ -332,6 +335,7 @@ class SqlalchemyTransaction(OrmTransaction):
         if self._connection.dialect.driver != "asyncpg":
             _execute(pooled, ";".join(statements))
             return
+
         if not self._raw.is_in_transaction():  # SQLAlchemy's cursor begins it, but takes only one statement
             _execute(pooled, statements[0])
             statements = statements[1:]
@@ -352,6 +356,7 @@ class SqlalchemyTransaction(OrmTransaction):
             # asyncpg makes a savepoint of a transaction inside another.
             if not self._in_test and self._status() != Status.IDLE:
                 raise CommitNotConfirmed("the connection is still in a transaction after its commit")
+
         self._outermost = None
         try:
             self._session.call_after_commit(flushed=self._flushed)
@@ -376,6 +381,7 @@ class SqlalchemyTransaction(OrmTransaction):
     def _close(self) -> None:
         with suppress(Exception):  # it fails if a task of the handler still uses the session
             self._session.close_for_good()
+
         connection = self._connection
         self._connection = None
         if connection is None:
@@ -384,6 +390,7 @@ class SqlalchemyTransaction(OrmTransaction):
             event.remove(connection, "before_cursor_execute", self._before_statement)
             self._roll_back_savepoint(connection)
             return
+
         try:
             if not self._abandoned:
                 connection.rollback()
