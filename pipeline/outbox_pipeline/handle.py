@@ -93,11 +93,13 @@ class Pipeline:
         """
         conn, name = self.conn, self.definition.pipeline
         key = {"key": lock_key(name)}
+
         deadline, announced = clock() + timeout_seconds, False
         while not next(iter(conn.execute(statements.get("try_pipeline_lock"), key)))[0]:
             holder = "another session"
             for pid, user, program, address in conn.execute(statements.get("read_pipeline_lock_holder"), key):
                 holder = f"{user} ({program}, pid {pid}, {address or 'local'})"
+
             if clock() >= deadline:
                 raise error(
                     f"{holder} has been changing pipeline {name} for more than {timeout_seconds:.0f} s",
@@ -107,6 +109,7 @@ class Pipeline:
                 self.on_progress(f"waiting: {holder} is changing pipeline {name}")
                 announced = True
             sleep(POLL_SECONDS)
+
         try:
             yield
         finally:

@@ -114,6 +114,7 @@ def _shows_event_fields(function: _F) -> _F:
     """Expand `**fields` in a function's signature, so that `help()` and completion list the event fields."""
     own = inspect.signature(function)
     fields = inspect.signature(OutboxEvent).parameters
+
     shown = {name: fields[name] for name in EventFields.__annotations__}
     shown["aggregate_id"] = shown["aggregate_id"].replace(annotation="str | int | UUID")
     shown["event_type"] = shown["event_type"].replace(default="")
@@ -123,6 +124,8 @@ def _shows_event_fields(function: _F) -> _F:
         for name, parameter in own.parameters.items()
         if parameter.kind is not parameter.VAR_KEYWORD
     }
+
+    # A signature must list its parameters by kind. Within a kind, the required ones come first.
     order = sorted(
         shown.values(), key=lambda parameter: (parameter.kind, parameter.default is not parameter.empty)
     )
@@ -149,17 +152,20 @@ def event(
         if not is_payload_class(type(payload)):
             raise InvalidField("event_type is missing", remedy="pass it, or a payload whose class names it")
         given["event_type"] = type(payload).__name__
-    key = given.get("aggregate_id", "")
-    if key is None:
+
+    aggregate_id = given.get("aggregate_id", "")
+    if aggregate_id is None:
         raise InvalidField("aggregate_id is None", remedy="if the database assigns it, flush or save first")
-    if isinstance(key, int | UUID) and not isinstance(key, bool):
-        given["aggregate_id"] = str(key)
+    if isinstance(aggregate_id, int | UUID) and not isinstance(aggregate_id, bool):
+        given["aggregate_id"] = str(aggregate_id)
+
     for name, value in (("payload", payload), ("headers", given.get("headers"))):
         if is_encoded(value):
             raise InvalidJson(
                 f"{name} is a string that holds JSON, which would be encoded twice",
                 remedy="pass the value itself, or wrap the string in JsonText",
             )
+
     return OutboxEvent(
         id=event_id or new_id(), occurred_at=occurred_at or datetime.now(UTC), payload=payload, **given
     )
@@ -370,16 +376,19 @@ def statement(
     if "id" in values:
         values["id"] = str(event.id)
     if paramstyle not in ("pyformat", "format"):
-        text = text.replace("%%", "%")
+        text = text.replace("%%", "%")  # only those two styles escape a percent sign
+
     names: list[str] = _PLACEHOLDER.findall(text)
     if paramstyle == "pyformat":
         return _PLACEHOLDER.sub(r"%(\1)s", text), values
+
     numbers = iter(range(1, len(names) + 1))
     forms = {"format": "%s", "named": ":{name}", "qmark": "?", "numeric": ":{n}", "numeric_dollar": "${n}"}
     if paramstyle not in forms:
         raise UsageError(
             f"{paramstyle!r} is not a parameter style", remedy=f"use pyformat, {', '.join(forms)}"
         )
+
     form = forms[paramstyle]
     text = _PLACEHOLDER.sub(lambda match: form.format(name=match[1], n=next(numbers)), text)
     if paramstyle == "named":
@@ -404,6 +413,7 @@ def _in_context(event: OutboxEvent, table: Table) -> OutboxEvent:
     if cause := current_cause():
         inherited["correlation_id"] = cause.correlation_id
         inherited["causation_id"] = cause.causation_id
+
     for name in tuple(inherited):
         has_column = not isinstance(table, OutboxTable) or name in table.columns
         if getattr(event, name) is not None or not has_column:
@@ -422,27 +432,35 @@ def _with_known_schema(table: Table) -> Table:
 
 
 def _build_insert(event: OutboxEvent, table: Table, once: bool = False) -> _Statement:
-    """Validate an event, and return its INSERT with the parameters."""
+    """Validate an event, and return its INSERT with the parameters.
+
+    With `once`, the statement needs the further parameter `key_hash`, and skips a dedup key that is known.
+    """
     if isinstance(table, OutboxTable):
         values = parameters(event, table)
         return insertion(table, once, tuple(event.header_columns)), values
+
     encoded = encode(event)
     values = dict(zip(_COLUMNS, _fields(event), strict=True))
     values["headers"] = encoded.headers
     for name, text in encoded.header_columns.items():
         values[inserts.header_parameter(name)] = text
+
     if encoded.payload is None:
         payload = None
         del values["payload"]
     else:
         payload = Payload.JSONB if isinstance(encoded.payload, str) else Payload.BYTEA
         values["payload"] = encoded.payload
+
     return _compose(inserts.add_event(payload, once, tuple(encoded.header_columns)), table), values
 
 
 def _build_removal(ids: list[UUID], table: Table) -> _Statement:
+    """Return the DELETE for `keep=False`. It spares the rows of an outbox that the relay reads."""
     if isinstance(table, OutboxTable):
         raise UsageError(f"keep=False is not supported for table {table.name}", remedy="leave it out")
+
     *schema, name = name_parts(table)
     settings = sql.Identifier(*schema, relay_settings_name(name)).as_string(None)
     return _compose(statements.get("remove_events"), table), {"ids": ids, "relay_settings": settings}
@@ -451,9 +469,14 @@ def _build_removal(ids: list[UUID], table: Table) -> _Statement:
 def _steps_for_one(
     conn: object, event: OutboxEvent, dedup_key: object, keep: bool, table: Table
 ) -> Steps[UUID | None]:
-    """Validate an event at once, and return the steps that write it."""
+    """Validate an event at once, and return the steps that write it.
+
+    Steps are a generator that yields statements and is sent their rows, so that `run` and `run_async` can
+    share them. The generator is an inner function, because otherwise the validation would wait for its start.
+    """
     table = _with_known_schema(table)
     event = _in_context(event, table)
+
     text, values = _build_insert(event, table, once=dedup_key is not None)
     if dedup_key is not None:
         values["key_hash"] = _key_hash(event, dedup_key)
@@ -462,7 +485,7 @@ def _steps_for_one(
     def steps() -> Steps[UUID | None]:
         rows = yield from _execute_insert((text, values))
         if dedup_key is not None and not rows:
-            return None
+            return None  # the key is known, so nothing was inserted
         if removal:
             yield removal
         return event.id
@@ -480,6 +503,7 @@ def _key_hash(event: OutboxEvent, key: object) -> bytes:
             f"dedup_key is {what}",
             remedy="pass a string or UUID that only the retries of this request share, or None",
         )
+
     scoped = f"{event.aggregate_type}\0{event.event_type}\0{key}"
     return hashlib.sha256(scoped.encode(errors="surrogatepass")).digest()
 
@@ -491,6 +515,7 @@ def _steps_for_many(
     table = _with_known_schema(table)
     events = [_in_context(event, table) for event in events]
     ids = [event.id for event in events]
+
     insertions: Iterable[_Statement]
     if isinstance(table, OutboxTable):
         insertions = [_build_insert(event, table) for event in events]
@@ -511,6 +536,7 @@ def _steps_for_many(
 
 
 def _build_bulk_inserts(events: list[OutboxEvent], table: str | TableName) -> Iterator[_Statement]:
+    """Validate all events at once, and return one INSERT for each chunk of them."""
     checked = [(event, encode(event)) for event in events]
     has_text = any(isinstance(encoded.payload, str) for _, encoded in checked)
     has_bytes = any(isinstance(encoded.payload, bytes) for _, encoded in checked)
@@ -519,37 +545,41 @@ def _build_bulk_inserts(events: list[OutboxEvent], table: str | TableName) -> It
             "some payloads are JSON and some are bytes, but a table holds one kind",
             remedy="write them with one call for each table",
         )
+
     payload = None  # only tombstones
     if has_text:
         payload = Payload.JSONB
     elif has_bytes:
         payload = Payload.BYTEA
+
     header_columns = tuple(sorted({name for _, encoded in checked for name in encoded.header_columns}))
     query = _compose(inserts.add_events(payload, header_columns), table)
-    return ((query, _columns(part, header_columns)) for part in _chunks(checked))
+    return ((query, _columns(chunk, header_columns)) for chunk in _chunks(checked))
 
 
 def _chunks(checked: list[tuple[OutboxEvent, Encoded]]) -> Iterator[list[tuple[OutboxEvent, Encoded]]]:
-    part: list[tuple[OutboxEvent, Encoded]] = []
+    chunk: list[tuple[OutboxEvent, Encoded]] = []
     size = 0
     for event, encoded in checked:
-        part.append((event, encoded))
+        chunk.append((event, encoded))
         size += len(encoded.payload or "") + len(encoded.headers or "")
-        if len(part) == CHUNK_ROWS or size > CHUNK_BYTES:
-            yield part
-            part = []
+        if len(chunk) == CHUNK_ROWS or size > CHUNK_BYTES:
+            yield chunk
+            chunk = []
             size = 0
-    if part:
-        yield part
+
+    if chunk:
+        yield chunk
 
 
-def _columns(part: list[tuple[OutboxEvent, Encoded]], header_columns: Iterable[str]) -> dict[str, Any]:
-    rows = (_fields(event) for event, _ in part)
+def _columns(chunk: list[tuple[OutboxEvent, Encoded]], header_columns: Iterable[str]) -> dict[str, Any]:
+    """Return the parameters of a bulk INSERT: for each column, the list of its values."""
+    rows = (_fields(event) for event, _ in chunk)
     columns = dict(zip(_COLUMNS, map(list, zip(*rows, strict=True)), strict=True))
-    columns["payload"] = [encoded.payload for _, encoded in part]
-    columns["headers"] = [encoded.headers for _, encoded in part]
+    columns["payload"] = [encoded.payload for _, encoded in chunk]
+    columns["headers"] = [encoded.headers for _, encoded in chunk]
     for name in header_columns:
-        columns[inserts.header_parameter(name)] = [encoded.header_columns.get(name) for _, encoded in part]
+        columns[inserts.header_parameter(name)] = [encoded.header_columns.get(name) for _, encoded in chunk]
     return columns
 
 
@@ -572,15 +602,18 @@ def _execute_insert(insert: _Statement) -> Steps[Rows]:
         # Not an EventError, because that would tell the caller that the transaction is still usable.
         state = sqlstate_of(error)
         message = str(error).partition("\n")[0]
+
         if state == errors.UndefinedTable.sqlstate and "_dedup" in message:
             raise UsageError(
                 "the table of dedup keys does not exist", remedy="run outboxctl apply, or your migrations"
             ) from error
+
         if state == errors.UndefinedColumn.sqlstate and _has_header_columns(insert):
             remedy = (
                 "roll back; declare it in outbox.header_columns, and run outboxctl apply or your migrations"
             )
             raise UsageError(f"a header column is missing: {message}", remedy=remedy) from error
+
         # The server's message names the column's type first, then the value's type.
         types = tuple(re.findall(r"\b(?:bytea|jsonb)\b", message))
         if state != errors.DatatypeMismatch.sqlstate or types not in _MISMATCHES:

@@ -86,6 +86,7 @@ def encode(event: OutboxEvent, payload: Payload | None = None) -> Encoded:
         value = getattr(event, name)
         if value is not None:
             _check_text(name, value, record.MAX_TRACE_TEXT, empty=True)
+
     headers = None
     if event.headers is not None:
         headers = json_text("headers", event.headers, record.MAX_HEADERS_BYTES)
@@ -96,12 +97,14 @@ def header_texts(header_columns: object) -> dict[str, str]:
     """Validate the `header_columns` of an event and return each value as text. Raises EventError."""
     if not isinstance(header_columns, Mapping):
         raise InvalidField(f"header_columns must be a mapping, not {type(header_columns).__name__}")
+
     texts = {}
     for name, value in header_columns.items():
         if not isinstance(name, str) or not record.is_header_column(name):
             raise InvalidField(
                 f"{name!r} cannot be the name of a header column", remedy="use one of outbox.header_columns"
             )
+
         if value is None:
             texts[name] = ""
         elif isinstance(value, str):
@@ -119,12 +122,14 @@ def header_texts(header_columns: object) -> dict[str, str]:
 def _payload(value: object, kind: Payload | None) -> str | bytes | None:
     if value is None:
         return None
+
     if isinstance(value, (bytes, bytearray, memoryview)):
         if kind is Payload.JSONB:
             raise InvalidField("payload is bytes, but the outbox holds jsonb", remedy="pass a JSON value")
         raw = bytes(value)
         _check_size("payload", len(raw), record.MAX_PAYLOAD_BYTES)
         return raw
+
     if kind is Payload.BYTEA:
         raise InvalidField(
             f"payload is {type(value).__name__}, but the outbox holds bytea", remedy="pass bytes or None"
@@ -209,9 +214,12 @@ def json_text(name: str, value: object, limit: int) -> str:
         else:
             text = printed = to_json(value)
             check_round_trip(value, text)
+
         size = len(_utf8(name, printed))
         if "\\u0000" in text and any("\0" in part for part in _strings(json.loads(text))):
             raise InvalidJson(f"{name} contains a NUL character, which PostgreSQL's jsonb cannot hold")
+
+        # The exact size takes another parse, so it is computed only if an upper bound exceeds the limit.
         if size + _GROWTH * len(_EXPONENT.findall(text)) > limit:
             _check_size(name, len(jsonb_text(text).encode()), limit)
     except EventError:
@@ -273,14 +281,14 @@ def _printed(tree: _Tree) -> Iterator[str]:
     if isinstance(tree, dict):
         members = sorted(tree, key=_key_order)
         yield "{"
-        for at, key in enumerate(members):
-            yield f"{', ' if at else ''}{_quoted(key)}: "
+        for index, key in enumerate(members):
+            yield f"{', ' if index else ''}{_quoted(key)}: "
             yield from _printed(tree[key])
         yield "}"
     elif isinstance(tree, list):
         yield "["
-        for at, member in enumerate(tree):
-            if at:
+        for index, member in enumerate(tree):
+            if index:
                 yield ", "
             yield from _printed(member)
         yield "]"

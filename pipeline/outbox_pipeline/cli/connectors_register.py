@@ -203,6 +203,7 @@ def register(
 
 
 def _by_name(files: Sequence[ConnectorFile]) -> dict[str, dict[str, str]]:
+    """Return the configurations by connector. Raises UsageError if two files disagree about one."""
     first_of: dict[str, ConnectorFile] = {}
     for file in files:
         first = first_of.setdefault(file.name, file)
@@ -272,9 +273,8 @@ def _watch(deployments: Sequence[_Deployment], seconds: float) -> None:
 
     if starting and seconds:
         output.progress(f"watching the tasks of {', '.join(starting)}")
-        for name, status in registration.watch_start(
-            deployments[0].target.client, [*starting], seconds
-        ).items():
+        statuses = registration.watch_start(deployments[0].target.client, [*starting], seconds)
+        for name, status in statuses.items():
             starting[name].status = status
 
 

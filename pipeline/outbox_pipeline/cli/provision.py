@@ -76,9 +76,12 @@ def plan(invocation: Invocation, as_sql: bool, add_partitions: bool) -> CommandR
     invocation.refuse_for_several({"--sql": as_sql})
     if invocation.several:
         return _plan_of_several(invocation, add_partitions)
-    found = _plan(invocation.definition(), add_partitions)
+
+    comparison = _plan(invocation.definition(), add_partitions)
     return CommandResult(
-        found.document(), _sql_lines(found) if as_sql else _plan_lines(found), found.exit_code
+        comparison.document(),
+        _sql_lines(comparison) if as_sql else _plan_lines(comparison),
+        comparison.exit_code,
     )
 
 
@@ -91,17 +94,27 @@ def _plan(definition: Definition, add_partitions: bool) -> Plan:
 
 
 def _plan_of_several(invocation: Invocation, add_partitions: bool) -> CommandResult:
-    plans, errors = several_pipelines.run_each(invocation, lambda one, _: _plan(one, add_partitions))
+    plans, errors = several_pipelines.run_each(
+        invocation, lambda definition, _: _plan(definition, add_partitions)
+    )
     document = {
-        "pipelines": [{"pipeline": one.pipeline, **found.document()} for one, found in plans],
-        "differences": sum(found.differences for _, found in plans),
+        "pipelines": [
+            {"pipeline": definition.pipeline, **comparison.document()} for definition, comparison in plans
+        ],
+        "differences": sum(comparison.differences for _, comparison in plans),
         "errors": error_documents(errors),
     }
+
     lines: list[str | Line] = []
-    for definition, found in plans:
-        shown = Plan(tuple(one for one in found.objects if one.state is not State.PRESENT or one.warnings))
-        lines += [f"== {definition.pipeline} ({definition.source})", *_plan_lines(shown)]
-    code = several_pipelines.exit_code((found.exit_code for _, found in plans), errors)
+    for definition, comparison in plans:
+        notable = tuple(
+            planned
+            for planned in comparison.objects
+            if planned.state is not State.PRESENT or planned.warnings
+        )
+        lines += [f"== {definition.pipeline} ({definition.source})", *_plan_lines(Plan(notable))]
+
+    code = several_pipelines.exit_code((comparison.exit_code for _, comparison in plans), errors)
     return CommandResult(document, lines, code, several_pipelines.error_lines(errors))
 
 
@@ -128,26 +141,31 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     definition = invocation.definition()
     with open_for_provisioning(definition) as pipeline:
         identity.refuse_copy(pipeline)
+
         if not definition.has_kafka:
-            found = set_up_relay(pipeline, dry_run=dry_run)
-            return (
-                CommandResult(found.document(), _plan_lines(found), found.exit_code)
-                if dry_run
-                else _applied(found)
-            )
+            comparison = set_up_relay(pipeline, dry_run=dry_run)
+            if dry_run:
+                return CommandResult(comparison.document(), _plan_lines(comparison), comparison.exit_code)
+            return _applied(comparison)
+
         if dry_run:
-            found = provision.plan(pipeline, add_partitions=add_partitions)
-            invocation.show(CommandResult(None, _plan_lines(found)))
+            comparison = provision.plan(pipeline, add_partitions=add_partitions)
+            invocation.show(CommandResult(None, _plan_lines(comparison)))
             provision.check(pipeline, add_partitions=add_partitions)
-            return CommandResult(found.document(), (), found.exit_code)
+            return CommandResult(comparison.document(), (), comparison.exit_code)
+
         done = provision.apply(pipeline, add_partitions=add_partitions)
         if not definition.connect.has_api and _needs_configuration(definition, done):
             return _hand_over(pipeline, done)
         if awaits_operator(definition, done):
             title = "applied, except for the connector, which a Kubernetes operator manages:"
-            left = _plan_lines(Plan(done.objects[-definition.postgres.shards :]))
-            return CommandResult(_applied(done).document, [title, *left], ExitCode.DIFFERENT)
-        return _applied(done, None if no_wait else delivery_check.check_after_apply(pipeline, done))
+            connectors = Plan(done.objects[-definition.postgres.shards :])  # they are the last steps
+            return CommandResult(
+                _applied(done).document, [title, *_plan_lines(connectors)], ExitCode.DIFFERENT
+            )
+
+        delivery = None if no_wait else delivery_check.check_after_apply(pipeline, done)
+        return _applied(done, delivery)
 
 
 def _needs_configuration(definition: Definition, done: Plan) -> bool:
@@ -164,6 +182,7 @@ def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
     config = _printable(pipeline.definition, ASSUMED, major, show_secrets=False)
     connector = {"name": pipeline.connector, "config": config}
     unread = [] if external_connector.is_reading(pipeline) else [pipeline.slot]
+
     lines: list[str | Line] = [
         "applied, except for the connector, which somebody else runs. It needs this configuration:",
         *json_text(connector, indent=2).split("\n"),
@@ -172,6 +191,7 @@ def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
         kept = "it keeps all WAL until the connector runs, or outboxctl destroy"
         lines.append(output.warning_line(f"nothing reads slot {pipeline.slot}: {kept}"))
     lines.append("next: give the connector this configuration; when it runs, run outboxctl apply again")
+
     document = {**done.document(), "proof": None, "connectors": [connector], "unread_slots": unread}
     return CommandResult(document, lines, ExitCode.DIFFERENT)
 
@@ -188,13 +208,15 @@ def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
 
 
 def _applied(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> CommandResult:
-    created = sum(found.state is State.MISSING for found in done.objects)
-    changed = sum(found.state is State.DIFFERENT for found in done.objects)
+    """Return the result of `apply`: what it has changed, and what the check of delivery has shown."""
+    created = sum(planned.state is State.MISSING for planned in done.objects)
+    changed = sum(planned.state is State.DIFFERENT for planned in done.objects)
     counts = (
         f"applied: {created} created, {changed} changed, {len(done.objects) - created - changed} unchanged"
     )
     if delivery is None:
         return CommandResult({**done.document(), "proof": None}, [counts])
+
     steady, canary = delivery.steady_seconds, delivery.canary_seconds
     proof = {"steady_seconds": steady and round(steady, 3), "canary_seconds": canary and round(canary, 3)}
     line = "the task runs, but delivery was not tested: run outboxctl audit"
@@ -413,9 +435,9 @@ def _explained(definition: Definition, version: Version, major: int) -> CommandR
     return CommandResult(_one_or_all(documents), lines)
 
 
-def _plan_lines(found: Plan) -> Lines:
-    width = max((len(planned.kind) for planned in found.objects), default=0)
-    for planned in found.objects:
+def _plan_lines(comparison: Plan) -> Lines:
+    width = max((len(planned.kind) for planned in comparison.objects), default=0)
+    for planned in comparison.objects:
         yield Line(
             f"  {planned.kind.ljust(width)}  {planned.name}", planned.state.ljust(9), _COLOURS[planned.state]
         )
@@ -425,13 +447,14 @@ def _plan_lines(found: Plan) -> Lines:
             yield f"{'':13}why: {planned.why}"
         if planned.remedy:
             yield f"{'':13}do:  {planned.remedy}"
-    yield from (output.warning_line(text) for planned in found.objects for text in planned.warnings)
-    noun = "object differs" if found.differences == 1 else "objects differ"
-    yield f"{found.differences} {noun}" if found.differences else "nothing differs"
+
+    yield from (output.warning_line(text) for planned in comparison.objects for text in planned.warnings)
+    noun = "object differs" if comparison.differences == 1 else "objects differ"
+    yield f"{comparison.differences} {noun}" if comparison.differences else "nothing differs"
 
 
-def _sql_lines(found: Plan) -> Lines:
-    for planned in found.objects:
+def _sql_lines(comparison: Plan) -> Lines:
+    for planned in comparison.objects:
         if planned.state is State.BLOCKED:
             yield f"-- {planned.kind} {planned.name} is blocked: {planned.why}; {planned.remedy}"
         elif planned.sql:

@@ -205,9 +205,8 @@ def objections(
     for finding in _only_in(live, wanted):
         if finding.code in _FAILS_EVERY_ROW and finding.severity is Severity.CRITICAL:
             mended.update(finding.assumes)
-    if keys := [
-        key for key in changes.format_changes(live.config, wanted.config, tables) if key not in mended
-    ]:
+    format_keys = changes.format_changes(live.config, wanted.config, tables)
+    if keys := [key for key in format_keys if key not in mended]:
         reasons.append(f"change the format of its records ({', '.join(keys)})")
 
     return (*reasons, *added)
@@ -251,9 +250,10 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
     Plain-text secrets are included so that the configuration can be restored. Raises Failed if the file
     cannot be written.
     """
-    plain = re.sub(r"[^A-Za-z0-9._-]", "_", name)
-    path = folder / f"{plain}.{now:%Y%m%dT%H%M%S.%fZ}.json"
+    safe_name = re.sub(r"[^A-Za-z0-9._-]", "_", name)
+    path = folder / f"{safe_name}.{now:%Y%m%dT%H%M%S.%fZ}.json"
     document = {"name": name, "config": {key: value for key, value in config.items() if key != "name"}}
+
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
@@ -293,7 +293,8 @@ def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> Non
     Reaching the limit is not an error.
     """
     for _ in backoff.attempts(max(seconds, RESTART_SECONDS), 0.2):
-        if not ((status := client.status(name)) and status.failed):
+        status = client.status(name)
+        if status is None or not status.failed:
             return
 
 
@@ -336,12 +337,11 @@ def explain(status: ConnectorStatus) -> str:
             "no task: either the connector is still starting, or Debezium is waiting up to 30 minutes for "
             "a slot that is lost; to check the slot, run outboxctl connectors offsets show"
         )
-    waiting = [task for task in status.tasks if task.state != "RUNNING"]
-    return (
-        f"task {waiting[0].id} is {waiting[0].state}: the workers are rebalancing, or no worker is free"
-        if waiting
-        else ""
-    )
+
+    for task in status.tasks:
+        if task.state != "RUNNING":
+            return f"task {task.id} is {task.state}: the workers are rebalancing, or no worker is free"
+    return ""
 
 
 def expected_config(shard: Definition, client: ConnectClient) -> dict[str, str] | None:
@@ -373,11 +373,12 @@ def refuse_other_form(definition: Definition, client: ConnectClient | None) -> N
 
 def refuse_form(config: Mapping[str, str], definition: Definition, where: str) -> None:
     """Raise Refused if `config` produces a different record format than the definition specifies. Pure."""
-    found = deviations(config, definition)
-    if found:
-        others = f" (also {', '.join(one.key for one in found[1:])})" if found[1:] else ""
-        raise Refused(
-            f"the connector's records cannot be reproduced: {found[0]}{others}",
-            where=where,
-            remedy=ONLY_THE_CONNECTOR,
-        )
+    deviating = deviations(config, definition)
+    if not deviating:
+        return
+
+    first, *others = deviating
+    problem = f"the connector's records cannot be reproduced: {first}"
+    if others:
+        problem += f" (also {', '.join(deviation.key for deviation in others)})"
+    raise Refused(problem, where=where, remedy=ONLY_THE_CONNECTOR)

@@ -124,15 +124,19 @@ def protect_offset(
     except NotOffered:
         _protect_unknown_offset(client.config(name) or {}, f"{action} of connector {name}", database)
         return
+
     debezium = running_version(client, name)
     if offset is None or offset.message_type not in risky_types(debezium):
         return
+
+    # PostgreSQL is asked only if the offset alone is no reason to wait.
     reason = reason_to_wait(offset, debezium, ())
     if not reason:
         config = client.config(name) or {}
         with database(config.get("database.dbname", "")) as conn:
             transactions = open_transactions(conn, publication_of(config))
         reason = reason_to_wait(offset, debezium, transactions)
+
     if reason:
         status = client.status(name)
         stopped = status is not None and status.stopped
@@ -151,6 +155,7 @@ def _protect_unknown_offset(
             f"{refused}, and with provide.transaction.metadata it may be the BEGIN of a transaction",
             remedy="--force skips this check",
         )
+
     with database(config.get("database.dbname", "")) as conn:
         transactions = open_transactions(conn, publication_of(config))
     if transactions:
@@ -177,6 +182,7 @@ def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
     position = step_back(offset)
     if position is None:
         return "--force skips this check"
+
     set_offset = shell.command("outboxctl connectors offsets set {} {} --yes", lsn.text(position), name)
     back = f"{set_offset} && {shell.command('outboxctl connectors resume {}', name)}"
     if stopped:

@@ -309,7 +309,7 @@ def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
         return
     row_format.read(conn, definition)
     outbox_shape.read_planned(conn, definition.outbox).require("outboxctl recover", "position")
-    preflight.before_cutover(
+    preflight.check_before_cutover(
         pipeline,
         rights,
         new_tables=("replay", "dead_letter", "publisher"),

@@ -180,7 +180,7 @@ def _preflight(pipeline: Pipeline, *, changes_slots: bool = True) -> None:
         names.history: ("SELECT", "INSERT"),
         names.settings: ("SELECT", "UPDATE"),
     }
-    preflight.before_cutover(pipeline, wanted, changes_slots=changes_slots)
+    preflight.check_before_cutover(pipeline, wanted, changes_slots=changes_slots)
 
 
 def check_relay(pipeline: Pipeline) -> None:

@@ -30,11 +30,13 @@ def read_wanted_config(target: Target, warn: OnProgress) -> dict[str, str]:
     definition = target.definition
     if definition is None or target.name != definition.shards[0].connect.connector:
         return target.config()
+
     version = registration.require_debezium(target.client)
     target.client.refuse_below(PROVISIONING)
     with target.open_database(definition.postgres.database) as conn:
         major = postgres.server_major(conn)
         shard_layout.refuse_other(conn, definition)
+
     for finding in profile.protected_overrides(definition, debezium=version, postgres_major=major):
         warn(f"{finding.cause}; {finding.next_step}")
     rendered = profile.render(definition, debezium=version, postgres_major=major)

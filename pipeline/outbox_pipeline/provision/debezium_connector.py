@@ -74,17 +74,20 @@ def plan(
     statement = json.dumps({key: shown(key, value) for key, value in wanted.items()}, indent=2)
     if live is None:
         return ObjectPlan(KIND, name, State.MISSING, statement=statement)
+
     changes = tuple(_changes(live, wanted))
-    moved = [change for change in changes if change.field in _IDENTITY]
-    if moved:
+    source_changes = [change for change in changes if change.field in _IDENTITY]
+    if source_changes:
+        first = source_changes[0]
         return blocked(
             KIND,
             name,
-            f"reads another source: {moved[0].field} is {moved[0].have}, expected {moved[0].want}",
+            f"reads another source: {first.field} is {first.have}, expected {first.want}",
             "choose another connect.connector: the existing connector of that name may belong to another "
             "pipeline",
             changes=changes,
         )
+
     if status is not None and status.state in HALTED:
         return blocked(
             KIND,
@@ -93,6 +96,7 @@ def plan(
             shell.command("outboxctl connectors resume {}", name),
             changes=(*changes, FieldChange("state", status.state, "RUNNING")),
         )
+
     if status is not None and status.failed:
         changes = (*changes, FieldChange("state", f"FAILED: {status.trace_line}", "RUNNING"))
     if not changes:
@@ -102,7 +106,9 @@ def plan(
 
 def halted(planned: ObjectPlan) -> bool:
     """Return whether `planned` describes a connector that somebody has paused or stopped."""
-    return planned.kind == KIND and any(c.field == "state" and c.have in HALTED for c in planned.changes)
+    return planned.kind == KIND and any(
+        change.field == "state" and change.have in HALTED for change in planned.changes
+    )
 
 
 def differs_in_database(planned: ObjectPlan) -> bool:
@@ -120,6 +126,7 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
     client, definition = pipeline.client, pipeline.definition
     if not definition.connect.has_api:
         return external_connector.compare(pipeline)
+
     name = definition.connect.connector
     version = client.debezium_version()
     if version is None:
@@ -129,15 +136,18 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
             f"{client.where} has no Debezium PostgreSQL connector installed",
             "unpack debezium-connector-postgres into a folder of the worker's plugin.path and restart it",
         )
+
     wanted = render(definition, debezium=version, postgres_major=postgres.server_major(pipeline.conn))
     live = client.config(name)
     status = None if live is None else client.status(name)
     planned = plan(live, status, wanted, name)
+
     if wanted.get(_EXACTLY_ONCE, "").lower() == "required":
         if complaint := _why_not_exactly_once(client, wanted):
             return blocked(KIND, name, complaint, _ENABLE_EXACTLY_ONCE)
         if planned.state is not State.PRESENT or status is None or not is_working(status):
             planned = replace(planned, warnings=_check_acls(definition))
+
     if is_left_to_operator(definition) and planned.state is not State.PRESENT:
         return replace(planned, remedy=COMMIT_RESOURCE)
     if planned.state is State.DIFFERENT and live is not None and status is not None and is_working(status):
@@ -179,6 +189,7 @@ def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
     """
     if not keys:
         return planned
+
     others = f" and {len(keys) - 1} more properties" if len(keys) > 1 else ""
     return replace(
         planned,
@@ -202,12 +213,15 @@ def check(pipeline: Pipeline, *, logs_in: bool) -> None:
     client, definition = pipeline.client, pipeline.definition
     if is_left_to_operator(definition):
         return
+
     name, wanted = pipeline.connector, wanted_config(pipeline)
     live = client.config(name)
     status = client.status(name) if live is not None else None
-    due = live is None or any(_changes(live, wanted)) or (status is not None and status.failed)
-    if due and logs_in:
+
+    will_register = live is None or any(_changes(live, wanted)) or (status is not None and status.failed)
+    if will_register and logs_in:
         _refuse_invalid(client, client.to_store(name, wanted))
+
     if live is not None and status is not None and status.state == "RUNNING" and any(_changes(live, wanted)):
         restart_guard.protect_offset(client, name, "apply", partial(_connect_as_admin, definition))
 
@@ -224,6 +238,7 @@ def check_start(pipeline: Pipeline) -> None:
         external_connector.check_start(pipeline)
     if is_left_to_operator(definition) or compare(pipeline).state is not State.DIFFERENT:
         return
+
     restart_guard.protect_slot(client, name, "apply")
     positions = pipeline.positions(client.config(name) or {})
     if not never_started(offsets.state_of(positions)):
@@ -241,6 +256,7 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
     client, definition = pipeline.client, pipeline.definition
     name, wanted = pipeline.connector, wanted_config(pipeline)
     _refuse_invalid(client, client.to_store(name, wanted))
+
     live = client.config(name)
     if live is None and not start:
         client.create(name, client.to_store(name, wanted), "STOPPED")
@@ -248,9 +264,12 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
     if live is None:
         client.put_config(name, client.to_store(name, wanted))
         return
+
+    # Connect restarts the task whenever its configuration changes.
     restart_guard.protect(client, name, "apply", partial(_connect_as_admin, definition))
     if any(_changes(live, wanted)):
         client.put_config(name, client.to_store(name, wanted))
+
     status = client.status(name)
     if status is not None and status.failed:
         client.restart(name, only_failed=True)
@@ -278,9 +297,11 @@ def refuse_undone(pipeline: Pipeline, wanted: Mapping[str, str]) -> dict[str, st
     live = pipeline.client.config(name)
     if live is None:
         raise Failed(DELETED_BY_ANOTHER, where=f"connector {name}", remedy=OWNED_BY_ANOTHER)
+
     changes = _changes(live, wanted)
     if changes:
-        first, more = changes[0], f" (and {len(changes) - 1} more)" if len(changes) > 1 else ""
+        first = changes[0]
+        more = f" (and {len(changes) - 1} more)" if len(changes) > 1 else ""
         raise Failed(
             "its configuration was replaced by another client after apply: "
             f"{first.field} is {first.have}, expected {first.want}{more}",
@@ -295,12 +316,12 @@ def _connect_as_admin(definition: Definition, database: str) -> Connection:
 
 
 def _changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> tuple[FieldChange, ...]:
-    return tuple(
-        FieldChange(
-            one.field, ABSENT if one.have is None else one.have, ABSENT if one.want is None else one.want
-        )
-        for one in differences(live, wanted)
-    )
+    changes = []
+    for difference in differences(live, wanted):
+        have = ABSENT if difference.have is None else difference.have
+        want = ABSENT if difference.want is None else difference.want
+        changes.append(FieldChange(difference.field, have, want))
+    return tuple(changes)
 
 
 def _refuse_invalid(client: ConnectClient, wanted: Mapping[str, str]) -> None:
@@ -318,17 +339,20 @@ def _refuse_invalid(client: ConnectClient, wanted: Mapping[str, str]) -> None:
 def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> str | None:
     """Return why the worker cannot deliver exactly once; "" if it can. Does not log in to the database."""
     errors = client.validate({key: config[key] for key in ("connector.class", _EXACTLY_ONCE)})
-    return next(
-        (f"needs exactly-once: {one.message.rstrip('.')}" for one in errors if one.field == _EXACTLY_ONCE), ""
-    )
+    for error in errors:
+        if error.field == _EXACTLY_ONCE:
+            return f"needs exactly-once: {error.message.rstrip('.')}"
+    return ""
 
 
 def _check_acls(definition: Definition) -> tuple[str, ...]:
+    """Return a warning if Kafka's ACLs do not cover the task's transactional id, or cannot be read."""
     anything: Any = None  # as documented; the library's annotation allows only text
     allowed = AclBindingFilter(
         *(ResourceType.TRANSACTIONAL_ID, anything, ResourcePatternType.ANY, anything, anything),
         *(AclOperation.ANY, AclPermissionType.ALLOW),
     )
+
     admin = open_administrator(definition.kafka)
     try:
         # Without this right, librdkafka 2.16 reports an empty list instead of an error.
@@ -337,15 +361,16 @@ def _check_acls(definition: Definition) -> tuple[str, ...]:
             admin.wait(cluster, time_limits.KAFKA_ADMIN).authorized_operations or ()
         ):
             raise missing_acl("DESCRIBE", "the cluster", admin.servers)
-        found = admin.wait(admin.client.describe_acls(allowed), time_limits.KAFKA_ADMIN)
+        acls = admin.wait(admin.client.describe_acls(allowed), time_limits.KAFKA_ADMIN)
     except (OutboxError, KafkaException) as error:
         if isinstance(error, KafkaException) and error.args[0].code() == KafkaError.SECURITY_DISABLED:
             return ()
         return (f"the ACL for the connector's transactional id was not checked: {error}",)
+
     writable = [
-        one.name + ("*" if one.resource_pattern_type is ResourcePatternType.PREFIXED else "")
-        for one in found
-        if AclOperation(one.operation) in (AclOperation.WRITE, AclOperation.ALL)
+        acl.name + ("*" if acl.resource_pattern_type is ResourcePatternType.PREFIXED else "")
+        for acl in acls
+        if AclOperation(acl.operation) in (AclOperation.WRITE, AclOperation.ALL)
     ]
     name = forbidden_id(writable, definition.connect.connector)
     return (f"no ACL allows WRITE on transactional id {name}: the task fails at its start",) if name else ()
@@ -366,5 +391,8 @@ def forbidden_id(writable: Collection[str], connector: str) -> str:
         return ""
     if "" in groups:  # `connect-cluster-*`: any other prefix may be the group
         return "" if len(prefixes) > 1 else f"GROUP-{connector}-0"
+
     ids = sorted(f"{group}-{connector}-0" for group in groups)
-    return "" if not ids or any(one.startswith(prefixes) for one in ids) else ids[0]
+    if not ids or any(task_id.startswith(prefixes) for task_id in ids):
+        return ""
+    return ids[0]

@@ -42,12 +42,13 @@ def check_after_apply(pipeline: Pipeline, done: Plan) -> DeliveryCheck:
     """Check delivery after `done` was applied. If that changed nothing, the task has run all the time."""
     if not pipeline.definition.connect.has_api:
         return check_delivery(pipeline)
-    touched = any(found.state is not State.PRESENT for found in done.objects)
-    steady = STEADY_SECONDS if touched else 0.0
-    pipeline.on_progress(
-        f"waiting until the task runs{f' {steady:.0f} s without a break' if touched else ''}"
-    )
-    return check_delivery(pipeline, steady_seconds=steady)
+
+    if all(planned.state is State.PRESENT for planned in done.objects):
+        pipeline.on_progress("waiting until the task runs")
+        return check_delivery(pipeline, steady_seconds=0.0)
+
+    pipeline.on_progress(f"waiting until the task runs {STEADY_SECONDS:.0f} s without a break")
+    return check_delivery(pipeline, steady_seconds=STEADY_SECONDS)
 
 
 def check_delivery(
@@ -67,8 +68,9 @@ def check_delivery(
     """
     if not pipeline.definition.connect.has_api:
         return _check_canary_alone(pipeline)
+
     started = time.monotonic()
-    shards = [(one, debezium_connector.wanted_config(one)) for one in pipeline.shards]
+    shards = [(shard, debezium_connector.wanted_config(shard)) for shard in pipeline.shards]
     since: dict[tuple[str, int], float] = {}  # when each session of a slot was first seen
     for _ in time_limits.waiting(
         timeout_seconds, POLL_SECONDS, "the task to hold its slot", pipeline.on_progress
@@ -80,6 +82,8 @@ def check_delivery(
             debezium_connector.refuse_undone(shard, wanted)
             status = shard.client.status(shard.connector)
             _refuse_failed(status, shard)
+
+            # A task that reconnects can stay RUNNING, but its slot then has another pid.
             slot = catalog.read_slot(shard.conn, shard.slot)
             if slot is not None and slot.active_pid is not None and status and is_working(status):
                 session = (shard.slot, slot.active_pid)
@@ -87,14 +91,17 @@ def check_delivery(
                 if session in before and time.monotonic() - since[session] >= steady_seconds:
                     continue
             failure = failure or _not_steady(status, slot, shard, timeout_seconds)
+
         if failure is None:
             break
+
     if failure is not None:
         raise failure
+
     seconds = time.monotonic() - started
     if not has_heartbeat_table(pipeline.definition):
         return DeliveryCheck(seconds, None)
-    return DeliveryCheck(seconds, max(_send_timed_canary(*shard) for shard in shards))
+    return DeliveryCheck(seconds, max(_send_timed_canary(shard, wanted) for shard, wanted in shards))
 
 
 def _check_canary_alone(pipeline: Pipeline) -> DeliveryCheck:
@@ -135,9 +142,19 @@ def _refuse_failed(status: ConnectorStatus | None, shard: Pipeline) -> None:
 def _not_steady(
     status: ConnectorStatus | None, slot: catalog.Slot | None, shard: Pipeline, seconds: float
 ) -> Failed:
-    tasks = ", ".join(task.state for task in status.tasks) if status is not None else ""
-    state = "not registered" if status is None else f"{status.state}, task {tasks or 'not started'}"
-    use = "missing" if slot is None else "in use" if slot.active else "not in use"
+    if status is None:
+        state = "not registered"
+    else:
+        tasks = ", ".join(task.state for task in status.tasks)
+        state = f"{status.state}, task {tasks or 'not started'}"
+
+    if slot is None:
+        use = "missing"
+    elif slot.active:
+        use = "in use"
+    else:
+        use = "not in use"
+
     return Failed(
         f"was not running steadily after {seconds:.0f} s: {state}, slot {shard.slot} {use}",
         where=f"connector {shard.connector}",

@@ -82,36 +82,46 @@ def _sql_step(
 
 def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     """Yield a provisioning step for each PostgreSQL object, in creation order."""
-    definition, step = pipeline.definition, partial(_sql_step, pipeline)
+    definition = pipeline.definition
+    step = partial(_sql_step, pipeline)
     user = definition.postgres.connector.user
+
     yield step(server.KIND, "PostgreSQL", _plan_server)
     if definition.postgres.shards > 1:
         yield step(shard_layout.KIND, definition.pipeline, server.plan_shards)
+
     yield step(roles.KIND, user, roles.read_and_plan_role)
-    table, *others = table_steps(pipeline)
-    yield table
+    outbox_step, *other_table_steps = table_steps(pipeline)
+    yield outbox_step
     yield step(roles.GRANTS, user, roles.plan_connector_grants)
-    yield from others
+    yield from other_table_steps
     yield from monitoring_steps(pipeline)
     if definition.postgres.restrict_messages:
         yield step(message_rights.KIND, message_rights.NAME, message_rights.plan)
+
     for shard in pipeline.shards:
         yield _sql_step(shard, publications.KIND, shard.definition.postgres.publication, _plan_publication)
     if has_heartbeat_table(definition):
         yield step(auxiliary.HEARTBEAT, definition.heartbeat_table, auxiliary.plan_heartbeat)
+
+    # The slots come last: a slot cannot decode changes from before its publication existed.
     for shard in pipeline.shards:
         yield ProvisioningStep(slots.KIND, shard.slot, partial(_plan_slot, shard), partial(_make_slot, shard))
 
 
 def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     """Yield the steps that connector and relay both need: the outbox, writers' grants, further tables."""
-    definition, step = pipeline.definition, partial(_sql_step, pipeline)
+    definition = pipeline.definition
+    step = partial(_sql_step, pipeline)
+
     yield step(tables.KIND, definition.outbox.table, _plan_table)
     for writer in definition.outbox.writers:
         yield step(roles.GRANTS, writer, partial(roles.plan_writer_grants, writer))
+
     # An adopted pipeline gets dedup keys once it names its writers.
     if definition.outbox.writers or (definition.ownership.our_table and definition.ownership.our_connector):
         yield step(auxiliary.DEDUP, f"{definition.outbox.table}_dedup", auxiliary.plan_dedup)
+
     if definition.ownership.our_connector:  # its plan lists only what loses events
         for index in indexes.outbox_indexes(definition.outbox):
             yield index_step(pipeline, index)
@@ -136,16 +146,20 @@ def monitoring_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
-    """Yield a provisioning step for each topic."""
+    """Yield a provisioning step for each topic.
+
+    The first plan describes all topics at once. Each description is used only once, so a topic that is
+    planned again after a change is read again.
+    """
     wanted = {spec.name: spec for spec in event_topics.specs(definition)}
     described: dict[str, TopicState | None] = {}
-    fresh = True
+    is_first_request = True
 
     def plan_topic(name: str) -> ObjectPlan:
-        nonlocal fresh
+        nonlocal is_first_request
         if name not in described:
-            described.update(topics.inspect(definition.kafka, wanted if fresh else [name]))
-            fresh = False
+            described.update(topics.inspect(definition.kafka, wanted if is_first_request else [name]))
+            is_first_request = False
         return event_topics.plan(described.pop(name), wanted[name], add_partitions=add_partitions)
 
     for name, spec in wanted.items():
@@ -154,38 +168,53 @@ def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[Provi
 
 
 def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
-    """Return what `compare` does, with the warnings that concern the whole pipeline.
+    """Compare the pipeline with its definition, and add the warnings that concern the whole pipeline.
 
-    The first slot has those about missing events and heartbeats, the first connector that about its version.
+    Warnings about missing events and heartbeats are attached to the first slot, and those about versions to
+    the first connector.
+
     Raises Unsupported if `apply` would.
     """
     if difference := origin.read(pipeline.conn, pipeline.definition).difference:
         error = identity.refusal(pipeline.conn, pipeline.definition, difference)
         return Plan((blocked("database", pipeline.definition.postgres.database, difference, error.remedy),))
+
     objects = compare(pipeline, add_partitions=add_partitions).objects
     if connector := _seen_connector(objects):
         debezium_connector.refuse_old_versions(pipeline)
         losses = debezium_connector.version_findings(pipeline.client, pipeline.definition)
-        warned = (*connector.warnings, *(f"{loss.cause}; {loss.next_step}" for loss in losses))
-        objects = tuple(replace(one, warnings=warned) if one is connector else one for one in objects)
-    first = next((one for one in objects if one.kind == slots.KIND), None)
-    if first is None:
+        version_warnings = [f"{loss.cause}; {loss.next_step}" for loss in losses]
+        objects = _with_warnings(objects, connector, version_warnings)
+
+    first_slot = next((planned for planned in objects if planned.kind == slots.KIND), None)
+    if first_slot is None:
         return Plan(objects)
-    warnings = [*first.warnings, *auxiliary.loss_warnings(pipeline)]
-    if pipeline.definition.watch.heartbeat_interval is not None and not slots.has_heartbeat_sender(
-        pipeline.conn
-    ):
+
+    warnings = list(auxiliary.loss_warnings(pipeline))
+    needs_sender = pipeline.definition.watch.heartbeat_interval is not None
+    if needs_sender and not slots.has_heartbeat_sender(pipeline.conn):
         warnings.append(
             "no process sends the heartbeat, so an idle slot does not advance: run outboxctl watch as a "
             "service. If apply did not create the connector, see docs/explanation/slots.md first: by "
             "default, the watch only observes such a connector"
         )
-    return Plan(tuple(replace(one, warnings=tuple(warnings)) if one is first else one for one in objects))
+    return Plan(_with_warnings(objects, first_slot, warnings))
+
+
+def _with_warnings(
+    objects: Iterable[ObjectPlan], chosen: ObjectPlan, warnings: Iterable[str]
+) -> tuple[ObjectPlan, ...]:
+    """Return `objects`, with `warnings` added to those of the `chosen` one."""
+    warned = replace(chosen, warnings=(*chosen.warnings, *warnings))
+    return tuple(warned if planned is chosen else planned for planned in objects)
 
 
 def _seen_connector(objects: Iterable[ObjectPlan]) -> ObjectPlan | None:
     """Return the plan of the first connector, if Kafka Connect has answered."""
-    return next((one for one in objects if one.kind == debezium_connector.KIND and not one.unreachable), None)
+    for planned in objects:
+        if planned.kind == debezium_connector.KIND and not planned.unreachable:
+            return planned
+    return None
 
 
 def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
@@ -197,17 +226,19 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     If the shards that exist in PostgreSQL differ from those in the definition, no change is safe. The plan
     then reports only this mismatch.
     """
-    if other := server.other_layout(pipeline.conn, pipeline.definition):
-        return Plan((other,))
-    steps_to_apply = tuple(steps(pipeline, add_partitions=add_partitions))
-    remote = [
-        background_thread.start(
-            partial(_plan_remote_objects, [step for step in steps_to_apply if step.kind == kind])
-        )
-        for kind in _OUTSIDE_POSTGRES
-    ]
-    found = [step.plan() for step in steps_to_apply if step.kind not in _OUTSIDE_POSTGRES]
-    return Plan((*found, *(planned for looked in remote for planned in looked.result())))
+    if layout_mismatch := server.other_layout(pipeline.conn, pipeline.definition):
+        return Plan((layout_mismatch,))
+
+    all_steps = tuple(steps(pipeline, add_partitions=add_partitions))
+    remote_plans = []
+    for kind in _OUTSIDE_POSTGRES:
+        remote_steps = [step for step in all_steps if step.kind == kind]
+        remote_plans.append(background_thread.start(partial(_plan_remote_objects, remote_steps)))
+
+    objects = [step.plan() for step in all_steps if step.kind not in _OUTSIDE_POSTGRES]
+    for future in remote_plans:
+        objects.extend(future.result())
+    return Plan(tuple(objects))
 
 
 def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[ObjectPlan, ...]:
@@ -216,18 +247,20 @@ def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[Ob
     After the first Unreachable error, no more requests are sent. That object and all remaining ones are
     reported as not readable.
     """
-    found: list[ObjectPlan] = []
-    silent: Unreachable | None = None
+    objects: list[ObjectPlan] = []
+    outage: Unreachable | None = None
     for step in steps_to_apply:
-        if silent is None:
+        if outage is None:
             try:
-                found.append(step.plan())
+                objects.append(step.plan())
                 continue
             except Unreachable as error:
-                silent = error
-        why = f"could not be read: {silent.where + ': ' if silent.where else ''}{silent.problem}"
-        found.append(blocked(step.kind, step.name, why, silent.remedy, unreachable=True))
-    return tuple(found)
+                outage = error
+
+        place = f"{outage.where}: " if outage.where else ""
+        why = f"could not be read: {place}{outage.problem}"
+        objects.append(blocked(step.kind, step.name, why, outage.remedy, unreachable=True))
+    return tuple(objects)
 
 
 def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
@@ -247,11 +280,15 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         check(pipeline, add_partitions=add_partitions)
         for shard in pipeline.shards:
             debezium_connector.check_start(shard)
-        steps_to_apply = steps(pipeline, add_partitions=add_partitions)
-        left = partial(debezium_connector.is_left_to_operator, definition)
-        done = Plan(
-            tuple(step.plan() if left(step.kind) else _apply_step(step, pipeline) for step in steps_to_apply)
-        )
+
+        objects = []
+        for step in steps(pipeline, add_partitions=add_partitions):
+            if debezium_connector.is_left_to_operator(definition, step.kind):
+                objects.append(step.plan())
+            else:
+                objects.append(_apply_step(step, pipeline))
+        done = Plan(tuple(objects))
+
         # Until the operator has corrected it, an adopted connector might capture the gap table too. An
         # external one is adopted only if it does not.
         if not (definition.connect.has_api and awaits_operator(definition, done)):
@@ -260,15 +297,20 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
             auxiliary.add_gaps(pipeline)
             for text in auxiliary.loss_warnings(pipeline):
                 pipeline.on_progress(f"warning: {text}")
+
+        # The monitoring roles also need grants on the tables that were just added.
         for step in monitoring_steps(pipeline):
-            _apply_step(step, replace(pipeline, on_progress=silent))  # the grants on these tables
+            _apply_step(step, replace(pipeline, on_progress=silent))
         return done
 
 
 def awaits_operator(definition: Definition, done: Plan) -> bool:
     """Return whether an operator or an external service has yet to run the connector as it is defined."""
-    left = (one for one in done.objects if debezium_connector.is_left_to_operator(definition, one.kind))
-    return any(one.state is not State.PRESENT for one in left)
+    return any(
+        debezium_connector.is_left_to_operator(definition, planned.kind)
+        and planned.state is not State.PRESENT
+        for planned in done.objects
+    )
 
 
 def apply_while_stopped(pipeline: Pipeline) -> None:
@@ -329,18 +371,25 @@ def check(
     - Unreachable is raised if a server does not answer.
     """
     definition = pipeline.definition
-    found = compare(pipeline, add_partitions=add_partitions)
-    if _seen_connector(found.objects):
+    objects = compare(pipeline, add_partitions=add_partitions).objects
+    if _seen_connector(objects):
         debezium_connector.refuse_old_versions(pipeline)
-    left = (one for one in found.objects if not debezium_connector.halted(one) and not repaired_before(one))
-    refuse_blocked(left, error)
+
+    to_apply = (
+        planned
+        for planned in objects
+        if not debezium_connector.halted(planned) and not repaired_before(planned)
+    )
+    refuse_blocked(to_apply, error)
     wide_publications.refuse_new_tables(pipeline.conn, definition.outbox.table, "gap")
-    if any(planned.kind == tables.KIND and planned.state is State.MISSING for planned in found.objects):
+
+    # Connect can validate the configuration only once the table and the connector's role are ready.
+    if any(planned.kind == tables.KIND and planned.state is State.MISSING for planned in objects):
         return
     user = definition.postgres.connector.user
     logs_in = all(
         planned.state is State.PRESENT
-        for planned in found.objects
+        for planned in objects
         if planned.kind in (roles.KIND, roles.GRANTS) and planned.name == user
     )
     for shard in pipeline.shards:
@@ -349,12 +398,21 @@ def check(
 
 def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Failed) -> None:
     """Raise a single error that lists all blocked objects, or do nothing if none is blocked."""
-    found = [planned for planned in objects if planned.state is State.BLOCKED]
-    if found:
-        first, others = found[0], [f"{planned.kind} {planned.name}: {planned.why}" for planned in found[1:]]
-        also = f" (also {'; '.join(others)})" if others else ""
-        kind = Unreachable if first.unreachable else Refused if first.guarded else error
-        raise kind(first.why + also, where=f"{first.kind} {first.name}", remedy=first.remedy)
+    blocked_objects = [planned for planned in objects if planned.state is State.BLOCKED]
+    if not blocked_objects:
+        return
+
+    first, *others = blocked_objects
+    problem = first.why
+    if others:
+        reasons = "; ".join(f"{planned.kind} {planned.name}: {planned.why}" for planned in others)
+        problem += f" (also {reasons})"
+
+    if first.unreachable:
+        error = Unreachable
+    elif first.guarded:
+        error = Refused
+    raise error(problem, where=f"{first.kind} {first.name}", remedy=first.remedy)
 
 
 def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:
@@ -366,22 +424,26 @@ def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:
     title = f"{planned.kind} {planned.name}"
     for warning in planned.warnings:
         pipeline.on_progress(f"warning: {warning}")
+
     if planned.state is State.PRESENT:
         if not pipeline.recovering:
             pipeline.on_progress(f"{title}: present")
         return planned
     if planned.state is State.BLOCKED:
         raise Failed(planned.why, where=title, remedy=planned.remedy)
+
     try:
         step.apply(planned)
     except psycopg.Error as error:
         if step.plan().state is not State.PRESENT:  # another client may have created it at the same moment
             raise _failed(error, title) from error
+
     after = plan_after_change(step, _SPREAD_SECONDS if step.kind in _OUTSIDE_POSTGRES else 0.0)
     if after.state is not State.PRESENT:
         fields = ", ".join(f"{change.field} is {change.have}" for change in after.changes) or after.why
         problem = f"is still {after.state} after the change"
         raise Failed(f"{problem}: {fields}" if fields else problem, where=title)
+
     pipeline.on_progress(f"{title}: {'created' if planned.state is State.MISSING else 'changed'}")
     return planned
 
@@ -434,6 +496,7 @@ def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
         pipeline.on_progress(
             f"index {planned.name}: building it concurrently, which waits for open transactions"
         )
+
     for statement in planned.sql:
         if indexes.is_concurrent(statement):
             with _limit_wait_for_transactions(pipeline.conn, planned):
@@ -466,13 +529,14 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
     if planned.state is State.DIFFERENT:
         slots.set_failover(pipeline.definition)
         return
+
     slots.record_publication_first(conn, pipeline.definition)
-    open_ones = catalog.read_writers(conn)
-    if open_ones:
+    writers = catalog.read_writers(conn)
+    if writers:
         pipeline.on_progress(
-            f"slot {planned.name}: waiting for {len(open_ones)} open transactions, "
-            f"the oldest is {open_ones[0]}"
+            f"slot {planned.name}: waiting for {len(writers)} open transactions, the oldest is {writers[0]}"
         )
+
     with _limit_wait_for_transactions(conn, planned):
         conn.execute(planned.sql[0])
 
@@ -484,16 +548,18 @@ def _plan_server(conn: Connection, definition: Definition) -> ObjectPlan:
 
 
 def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
-    if found := trust.find_untrusted_of_outbox(
-        conn, definition.outbox.table, trust.TrustPolicy(definition.outbox.owner)
-    ):
-        return tables.block_untrusted(definition.outbox, found[0])
-    live, today = tables.read(conn, definition.outbox.table), datetime.now(UTC).date()
+    policy = trust.TrustPolicy(definition.outbox.owner)
+    if untrusted := trust.find_untrusted_of_outbox(conn, definition.outbox.table, policy):
+        return tables.block_untrusted(definition.outbox, untrusted[0])
+
+    live = tables.read(conn, definition.outbox.table)
+    today = datetime.now(UTC).date()
     if live is None and (renamed := tables.block_renamed(conn, definition)):
         return renamed
-    taken = tables.days_in_default(conn, live, definition.outbox, today)
+
+    days_in_default = tables.days_in_default(conn, live, definition.outbox, today)
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
-    planned = tables.plan(live, definition.outbox, rights, today, taken)
+    planned = tables.plan(live, definition.outbox, rights, today, days_in_default)
     return dotted_types.with_check(conn, definition, live, planned)
 
 
@@ -513,6 +579,6 @@ def _plan_slot(shard: Pipeline) -> ObjectPlan:
     conn, definition = shard.conn, shard.definition
     live = catalog.read_slot(conn, shard.slot)
     published = catalog.read_publication(conn, definition.postgres.publication) is not None
-    obstacle = slots.undecodable(conn, live, definition) if published else ""
+    obstacle = slots.probe_decoding(conn, live, definition) if published else ""
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     return slots.plan(live, definition, rights, obstacle=obstacle)

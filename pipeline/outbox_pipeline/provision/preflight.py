@@ -34,7 +34,7 @@ ID_BYTES: Final = 16
 SMALLEST_ROW_BYTES: Final = 100  # of an outbox table: tuple header, id, key, type, times
 
 
-def before_cutover(
+def check_before_cutover(
     pipeline: Pipeline,
     rights: Mapping[str, Sequence[str]],
     *,
@@ -44,7 +44,8 @@ def before_cutover(
 ) -> None:
     """Check what a recovery or a switch needs, and raise the first error with the others in its message.
 
-    `rights` is as for `table_rights`. `new_tables` are the suffixes of tables that the command may create.
+    `rights` is as for `check_table_rights`. `new_tables` are the suffixes of tables that the command may
+    create.
     """
     conn, definition, outbox = pipeline.conn, pipeline.definition, pipeline.definition.outbox
 

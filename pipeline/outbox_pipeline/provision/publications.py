@@ -45,6 +45,7 @@ def plan(
             planned,
             warnings=tuple(_missed_rows_warnings(planned, definition, rights.server_major, slot, now)),
         )
+
     filtered = _filter_on_outbox(live, definition)
     if filtered is not None:
         shard = definition.shard
@@ -57,9 +58,11 @@ def plan(
             f"ALTER PUBLICATION {quoted(name)} ADD TABLE {member(definition).as_string(None)}; COMMIT",
             changes=[filtered],
         )
+
     planned = plan_changes(KIND, name, live, rights, list(_safe_changes(live, definition)))
     if planned.state is State.BLOCKED:
         return planned
+
     warnings = tuple(surplus(live, definition)) if definition.ownership.our_connector else ()
     if planned.sql:
         warnings += tuple(_missed_rows_warnings(planned, definition, rights.server_major, slot, now))
@@ -107,9 +110,10 @@ def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> O
             f"only the owner of {definition.outbox.table} may publish it, and {rights.role} does not own it",
             f"ALTER TABLE {_table(definition)} OWNER TO {quoted(rights.role)}",
         )
+
     text = "create_publication_via_root" if needs_root(definition) else "create_publication"
-    found = (statements.compose(text, publication=sql.Identifier(name), table=member(definition)),)
-    return ObjectPlan(KIND, name, State.MISSING, statement=text_of(found), sql=found)
+    to_execute = (statements.compose(text, publication=sql.Identifier(name), table=member(definition)),)
+    return ObjectPlan(KIND, name, State.MISSING, statement=text_of(to_execute), sql=to_execute)
 
 
 def _missed_rows_warnings(
@@ -122,11 +126,13 @@ def _missed_rows_warnings(
     database = definition.postgres.database
     if slot is None or slot.lost or (slot.plugin, slot.database) != (PLUGIN, database):
         return  # the slot does not decode this publication; its own plan says what is wrong with it
+
     rows = f"rows of {definition.outbox.table} that were written while the table was not published"
     period = (
         f"The table was unpublished from when publication {planned.name} was dropped or changed until "
         f"{now:%Y-%m-%d %H:%M:%S} UTC"
     )
+
     if planned.state is State.MISSING and major <= 17:
         yield (
             f"PostgreSQL {major} cannot decode {rows}. {period}. Slot {definition.postgres.slot} is older "
@@ -144,14 +150,18 @@ def _missed_rows_warnings(
 
 def _entry(live: Publication, definition: Definition) -> Mapping[str, Any] | None:
     table = definition.outbox.table
-    found = (entry for entry in live.tables if (entry["schema"], entry["name"]) == (table.schema, table.name))
-    return next(found, None)
+    for entry in live.tables:
+        if (entry["schema"], entry["name"]) == (table.schema, table.name):
+            return entry
+    return None
 
 
 def _filter_on_outbox(live: Publication, definition: Definition) -> FieldChange | None:
+    """Return how the outbox's row filter or column list differs from the expected one, if it does."""
     entry = _entry(live, definition)
     if not contains(live, definition):
         return None
+
     shard, key = definition.shard, shard_layout.key_of(definition)
     # PostgreSQL ignores a table's row filter if the publication also contains the table's schema.
     ignored = shard is not None and definition.outbox.table.schema in live.schemas
@@ -159,6 +169,7 @@ def _filter_on_outbox(live: Publication, definition: Definition) -> FieldChange 
     if not shard_layout.filter_matches(have, shard, key):
         want = shard_layout.condition(shard, key).as_string(None) if shard else "none"
         return FieldChange("row filter", have or "none", want)
+
     if entry is not None and entry["columns"] is not None:
         return FieldChange("column list", f"only the columns at positions {entry['columns']}", "none")
     return None

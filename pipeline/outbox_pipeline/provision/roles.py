@@ -92,16 +92,14 @@ def read_verifier(conn: Connection, name: str) -> str | None:
 def read_grants(conn: Connection, role: str, definition: Definition) -> LiveGrants | None:
     """Read the privileges of a role on the outbox; None if the role does not exist. One query."""
     table = definition.outbox.table
-    found = read_rows(conn, LiveGrants, "read_grants", role=role, schema=table.schema, table=table.name)
-    return found[0] if found else None
+    rows = read_rows(conn, LiveGrants, "read_grants", role=role, schema=table.schema, table=table.name)
+    return rows[0] if rows else None
 
 
 def read_and_plan_role(conn: Connection, definition: Definition) -> ObjectPlan:
     """Read the connector's role, and plan it."""
-    rights, user = (
-        catalog.read_rights(conn, definition.outbox.table.schema),
-        definition.postgres.connector.user,
-    )
+    rights = catalog.read_rights(conn, definition.outbox.table.schema)
+    user = definition.postgres.connector.user
     stored = read_verifier(conn, user) if rights.superuser else None
     return plan_role(read_role(conn, user), stored, definition, rights)
 
@@ -118,21 +116,25 @@ def plan_role(
     role = sql.Identifier(login.user)
     if live is None:
         return _plan_missing_role(definition, rights)
+
     changes: list[FieldChange] = []
-    found: list[sql.Composed] = []
+    to_execute: list[sql.Composed] = []
     if not live.login or not (live.replication or live.rds_replication or live.superuser):
         have = [name for name, on in (("LOGIN", live.login), ("REPLICATION", live.replication)) if on]
         changes.append(FieldChange("attributes", " ".join(have) or "none", "LOGIN REPLICATION"))
         text = "grant_rds_replication" if rights.on_rds and live.login else "alter_role_login"
-        found.append(statements.compose(text, role=role))
-    shown = text_of(found)
+        to_execute.append(statements.compose(text, role=role))
+
+    # The plan's text is made first, so that it does not contain the password's verifier.
+    shown = text_of(to_execute)
     if stored is not None and login.role_password and scram_matches(login.role_password, stored) is not True:
         changes.append(FieldChange("password", "another" if stored else "none", "role_password"))
         statement, note = new_password(role, login.role_password)
-        found.append(statement)
+        to_execute.append(statement)
         shown += note
+
     warnings = tuple(_warnings(live, login.user))
-    if not found:
+    if not to_execute:
         return ObjectPlan(KIND, login.user, State.PRESENT, warnings=warnings)
     if not (rights.superuser or (rights.may_create_replication_role and live.ours)):
         return blocked(
@@ -148,7 +150,7 @@ def plan_role(
         State.DIFFERENT,
         changes=tuple(changes),
         statement=shown.strip(),
-        sql=tuple(found),
+        sql=tuple(to_execute),
         warnings=warnings,
     )
 
@@ -170,23 +172,25 @@ def _plan_missing_role(definition: Definition, rights: Rights) -> ObjectPlan:
             f"set role_password, or CREATE ROLE {quoted(login.user)} LOGIN REPLICATION with a password",
         )
     if not rights.may_create_replication_role:
-        return blocked(
-            KIND,
-            login.user,
-            f"does not exist, and {rights.role} may not create a role with REPLICATION",
+        why = f"does not exist, and {rights.role} may not create a role with REPLICATION"
+        remedy = (
             f"run as a superuser: CREATE ROLE {quoted(login.user)} LOGIN REPLICATION, and give it a password"
-            + (
-                f"; or ALTER ROLE {quoted(rights.role)} CREATEROLE REPLICATION"
-                if rights.server_major >= 16
-                else ""
-            ),
         )
+        if rights.server_major >= 16:
+            remedy += f"; or ALTER ROLE {quoted(rights.role)} CREATEROLE REPLICATION"
+        return blocked(KIND, login.user, why, remedy)
+
     create = "create_role_on_rds" if rights.on_rds else "create_role"
-    public = "create_role_on_rds_without_password" if rights.on_rds else "create_role_without_password"
+    without_password = (
+        "create_role_on_rds_without_password" if rights.on_rds else "create_role_without_password"
+    )
     grants = [statements.compose("grant_rds_replication", role=role)] if rights.on_rds else []
-    shown = text_of([statements.compose(public, role=role), *grants])
-    found = (statements.compose(create, role=role, verifier=scram_verifier(login.role_password)), *grants)
-    return ObjectPlan(KIND, login.user, State.MISSING, statement=shown, sql=found)
+    shown = text_of([statements.compose(without_password, role=role), *grants])
+    to_execute = (
+        statements.compose(create, role=role, verifier=scram_verifier(login.role_password)),
+        *grants,
+    )
+    return ObjectPlan(KIND, login.user, State.MISSING, statement=shown, sql=to_execute)
 
 
 def _warnings(live: LiveRole, user: str) -> Iterator[str]:
@@ -235,6 +239,8 @@ def _plan_grants(
     rights = catalog.read_rights(conn, table.schema)
     names = grant_places(definition, role)
     on_table = {"SELECT": "grant_select", "INSERT": "grant_insert"}[privilege]
+
+    # Each has its description, its field of LiveGrants, its statement, and the field that permits granting.
     wanted = (
         (f"CONNECT on {database}", "connect", "grant_connect", "owns_database"),
         (f"USAGE on schema {table.schema}", "usage", "grant_usage", "owns_schema"),
@@ -247,6 +253,7 @@ def _plan_grants(
     ]
     if not missing:
         return ObjectPlan(GRANTS, role, State.PRESENT)
+
     changes = tuple(FieldChange(field, "missing", "granted") for field, _, _ in missing)
     refused = [
         (field, statement)
@@ -261,8 +268,11 @@ def _plan_grants(
             on_one_line(statement for _, statement in refused),
             changes=changes,
         )
-    found = tuple(statement for _, statement, _ in missing)
-    return ObjectPlan(GRANTS, role, State.MISSING, changes=changes, statement=text_of(found), sql=found)
+
+    to_execute = tuple(statement for _, statement, _ in missing)
+    return ObjectPlan(
+        GRANTS, role, State.MISSING, changes=changes, statement=text_of(to_execute), sql=to_execute
+    )
 
 
 def scram_verifier(password: Secret, *, iterations: int = SCRAM_ITERATIONS, salt: bytes | None = None) -> str:

@@ -141,23 +141,27 @@ def plan(
 
     Daily partitions are created DAYS_AHEAD days in advance. Every midnight, one more partition becomes
     due, and it is missing until maintenance next runs. If only that partition is missing, the table
-    counts as up to date, unless `require_spare` is set.
+    counts as up to date, unless `require_spare` is set. The days in `taken` get no partition; see
+    `days_in_default`.
     """
     if outbox.columns is not None:
         return _plan_adopted(live, outbox, rights)
     if live is None:
         return _plan_missing(outbox, rights, today)
+
     unsafe = [*_shape(live, outbox), *_columns(live, outbox), *_checks(live, outbox)]
     if unsafe:
         changes, remedies = zip(*unsafe, strict=True)
-        listed = some_of([f"{one.field} is {one.have}, expected {one.want}" for one in changes])
+        listed = some_of([f"{change.field} is {change.have}, expected {change.want}" for change in changes])
         why = f"exists with a different structure: {listed}"
         remedy = "; ".join(dict.fromkeys(remedies)) if len(remedies) <= 3 else _OTHER_TABLE
         return blocked(KIND, str(outbox.table), why, remedy, changes=changes)
+
     safe = list(_safe_changes(live, outbox, today, taken))
     spare = expected_partitions(outbox, today)[-1]
     if not require_spare and all(change.subject == spare for change, _ in safe):
         safe = []
+
     warnings = tuple(
         f"rows of {day} are in {outbox.table.name}_default, so no partition can be created for that day: "
         "let the watch do its maintenance, or run outboxctl prune every day"
@@ -172,20 +176,28 @@ def plan_changes(
     """Plan the changes to an existing object, which only its owner may make."""
     if not safe:
         return ObjectPlan(kind, name, State.PRESENT)
+
     changes = tuple(dict.fromkeys(change for change, _ in safe))  # one may take several statements
-    found = tuple(statement for _, statement in safe)
+    to_execute = tuple(statement for _, statement in safe)
     if not live.ours:
         why = f"belongs to {live.owner}, so {rights.role} cannot change it"
         remedy = f"GRANT {quoted(live.owner)} TO {quoted(rights.role)}, or run as {live.owner}"
         return blocked(kind, name, why, remedy, changes=changes)
-    return ObjectPlan(kind, name, State.DIFFERENT, changes, text_of(found), sql=found)
+    return ObjectPlan(kind, name, State.DIFFERENT, changes, text_of(to_execute), sql=to_execute)
 
 
-def block_untrusted(outbox: Outbox, found: Untrusted) -> ObjectPlan:
+def block_untrusted(outbox: Outbox, untrusted: Untrusted) -> ObjectPlan:
     """Return a plan that makes `apply` refuse the outbox table, because using it could run untrusted code."""
-    own = found.object == str(outbox.table)
-    remedy = f"{found.remedy}; if your migrations run as {found.owner}, write that role into outbox.owner"
-    return blocked(KIND, str(outbox.table), found.why if own else f"{found.object}: {found.why}", remedy)
+    is_outbox = untrusted.object == str(outbox.table)
+    remedy = (
+        f"{untrusted.remedy}; if your migrations run as {untrusted.owner}, write that role into outbox.owner"
+    )
+    return blocked(
+        KIND,
+        str(outbox.table),
+        untrusted.why if is_outbox else f"{untrusted.object}: {untrusted.why}",
+        remedy,
+    )
 
 
 def ddl(outbox: Outbox, today: date | None) -> tuple[sql.Composed, ...]:
@@ -199,19 +211,21 @@ def ddl(outbox: Outbox, today: date | None) -> tuple[sql.Composed, ...]:
         triggers += delete_trigger.ddl(outbox.table)
         triggers.append(delete_trigger.statement("delete_trigger_mark_original", outbox.table))
 
-    declared = [
-        statement
-        for column in header_columns.declared(outbox)
-        for statement in header_columns.add(outbox.table, column)
-    ]
+    columns: list[sql.Composed] = []
+    for column in header_columns.declared(outbox):
+        columns.extend(header_columns.add(outbox.table, column))
+
     if outbox.partition is Partitioning.NONE:
-        return created, *declared, *triggers, _autovacuum(outbox.table)
-    partitions = [
-        statement
-        for name in (expected_partitions(outbox, today) if today else [f"{outbox.table.name}_default"])
-        for statement in (_partition(outbox, name), _autovacuum(TableName(outbox.table.schema, name)))
-    ]
-    return created, *declared, *triggers, *partitions, *(() if today else [_coming_days(outbox)])
+        return created, *columns, *triggers, _autovacuum(outbox.table)
+
+    names = expected_partitions(outbox, today) if today else (f"{outbox.table.name}_default",)
+    partitions = []
+    for name in names:
+        partitions.append(_partition(outbox, name))
+        partitions.append(_autovacuum(TableName(outbox.table.schema, name)))
+    if today is None:
+        partitions.append(_coming_days(outbox))
+    return created, *columns, *triggers, *partitions
 
 
 def _coming_days(outbox: Outbox) -> sql.Composed:
@@ -252,10 +266,11 @@ def _plan_missing(outbox: Outbox, rights: Rights, today: date) -> ObjectPlan:
     if rights.schema_exists and not rights.create_in_schema:
         why = f"{rights.role} may not create tables in schema {schema}"
         return blocked(KIND, name, why, f"GRANT CREATE ON SCHEMA {quoted(schema)} TO {role}")
-    found = ddl(outbox, today)
+
+    to_execute = ddl(outbox, today)
     if not rights.schema_exists:
-        found = (statements.compose("create_schema", schema=sql.Identifier(schema)), *found)
-    return ObjectPlan(KIND, name, State.MISSING, statement=text_of(found), sql=found)
+        to_execute = (statements.compose("create_schema", schema=sql.Identifier(schema)), *to_execute)
+    return ObjectPlan(KIND, name, State.MISSING, statement=text_of(to_execute), sql=to_execute)
 
 
 def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> ObjectPlan:
@@ -276,11 +291,13 @@ def _shape(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]
         have, want = kinds.get(live.kind, f"relation of kind {live.kind}"), kinds[want_kind]
         yield FieldChange("kind", have, want), "choose another outbox.table, or set outbox.partition to match"
         return
+
     if outbox.partition is Partitioning.DAILY and live.partition_key != "RANGE (occurred_at)":
         yield (
             FieldChange("partition key", str(live.partition_key), "RANGE (occurred_at)"),
             "choose another outbox.table",
         )
+
     want_key = _primary_key(outbox)
     if list(live.primary_key) != want_key:
         yield (
@@ -290,17 +307,19 @@ def _shape(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]
 
 
 def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:
-    found, table = {column["name"]: column for column in live.columns}, _name(outbox)
+    remaining = {column["name"]: column for column in live.columns}
+    table = _name(outbox)
 
     def differs(name: str, have: str, want: str, remedy: str) -> tuple[FieldChange, str]:
         return FieldChange(f"column {name}", have, want), f"ALTER TABLE {table} ALTER COLUMN {remedy}"
 
     for name, sql_type, nullable, default in _wanted_columns(outbox):
-        column = found.pop(name, None)
+        column = remaining.pop(name, None)
         if column is None:
             if not nullable or name == "payload":
                 yield _missing_column(name, sql_type), f"ALTER TABLE {table} ADD COLUMN {name} …"
             continue
+
         if column["type"] != sql_type:
             yield differs(name, column["type"], sql_type, f"{name} TYPE {sql_type}")
         if nullable and column["not_null"]:
@@ -315,7 +334,9 @@ def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str
         if name == "position" and not column["identity"]:
             identity = "GENERATED ALWAYS AS IDENTITY"
             yield differs(name, "no identity", identity, f"{name} ADD {identity}")
-    for name, column in found.items():
+
+    # The remaining columns are the application's. Our INSERT gives them no value, so none may require one.
+    for name, column in remaining.items():
         if column["not_null"] and column["default"] is None and not column["identity"]:
             remedy = f"{quoted(name)} DROP NOT NULL"
             yield differs(name, "NOT NULL without default", "absent or nullable", remedy)
@@ -328,11 +349,11 @@ def _checks(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]
         column = name.split("_fit")[0]
         if _normalized(definition) in have or column not in columns:
             continue
-        yield (
-            FieldChange(f"check {name}", live.checks.get(name, "missing"), definition),
-            (f"ALTER TABLE {_name(outbox)} DROP CONSTRAINT {name}; " if name in live.checks else "")
-            + f"ALTER TABLE {_name(outbox)} ADD CONSTRAINT {name} {definition} NOT VALID",
-        )
+
+        remedy = f"ALTER TABLE {_name(outbox)} ADD CONSTRAINT {name} {definition} NOT VALID"
+        if name in live.checks:
+            remedy = f"ALTER TABLE {_name(outbox)} DROP CONSTRAINT {name}; {remedy}"
+        yield FieldChange(f"check {name}", live.checks.get(name, "missing"), definition), remedy
 
 
 # -- changes that apply makes ------------------------------------------------------------------------
@@ -345,6 +366,7 @@ def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset
     if outbox.partition is Partitioning.NONE:
         yield from _options(live.options, outbox.table)
         return
+
     for name in expected_partitions(outbox, today):
         table = TableName(outbox.table.schema, name)
         if name not in live.partitions and name.rpartition("_")[2] not in taken:
@@ -352,18 +374,23 @@ def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset
             yield made, _partition(outbox, name)
             field, kind = f"partition {name} parameters", ChangeKind.PARTITION_PARAMETERS
             yield FieldChange(field, "missing", "set", kind, name), _autovacuum(table)
+
     for name, partition in live.partitions.items():
         yield from _options(partition["options"], TableName(outbox.table.schema, name))
 
 
 def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
+    """Yield what `outbox.add_position` and `outbox.add_constraints` add to an adopted table."""
     table = outbox.table
     if outbox.add_position and all(column["name"] != "position" for column in live.columns):
         yield (
             _missing_column("position", "bigint"),
             statements.compose("add_position", table=table),
         )
-    for check, statement, name, limit in _ADDED_CHECKS if outbox.add_constraints else ():
+
+    if not outbox.add_constraints:
+        return
+    for check, statement, name, limit in _ADDED_CHECKS:
         if check not in live.checks:
             binary = name == "payload" and outbox.payload is Payload.BYTEA
             added = statements.compose(
@@ -401,11 +428,13 @@ def _missing_column(name: str, sql_type: str) -> FieldChange:
 def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
     if any(live.row_triggers.values()):
         return
+
     table = outbox.table
     if TRIGGER in live.row_triggers:
         statement = statements.compose("enable_row_trigger", table=table, trigger=sql.Identifier(TRIGGER))
         yield FieldChange(f"trigger {TRIGGER}", "disabled", "enabled"), statement
         return
+
     statement = statements.compose("create_copy_trigger", table=table)
     yield FieldChange(f"trigger {TRIGGER}", "missing", "BEFORE INSERT FOR EACH ROW"), statement
 

@@ -52,7 +52,7 @@ def find_any(conn: Connection, definition: Definition) -> Slot | None:
     return None
 
 
-def undecodable(conn: Connection, live: Slot | None, definition: Definition) -> str:
+def probe_decoding(conn: Connection, live: Slot | None, definition: Definition) -> str:
     """Check whether a replication slot is unreadable because it is older than its publication.
 
     Peeks at the slot's first transaction without consuming it.
@@ -63,6 +63,7 @@ def undecodable(conn: Connection, live: Slot | None, definition: Definition) -> 
     """
     if live is None or live.active or live.lost or live.plugin != PLUGIN:
         return ""
+
     names = {"slot": definition.postgres.slot, "publication": definition.postgres.publication}
     try:
         with conn.transaction():
@@ -85,11 +86,12 @@ def undecodable(conn: Connection, live: Slot | None, definition: Definition) -> 
 def plan(live: Slot | None, definition: Definition, rights: Rights, *, obstacle: str = "") -> ObjectPlan:
     """Compare a slot with the definition and return the plan for it. Pure.
 
-    `obstacle` is the decoding error returned by `undecodable`, if any.
+    `obstacle` is the decoding error returned by `probe_decoding`, if any.
     """
     name = definition.postgres.slot
     if live is None:
         return _plan_missing(definition, rights)
+
     state = _state_under(live, definition)
     worst = judge(state)[0]
     if worst.code == PositionCode.SLOT_FOREIGN:
@@ -98,6 +100,7 @@ def plan(live: Slot | None, definition: Definition, rights: Rights, *, obstacle:
         return _plan_lost(live, worst, name)
     if worst.code == PositionCode.SLOT_TAKEN and live.sender:
         return _plan_active(live.sender, worst, definition)
+
     if obstacle:
         return _plan_too_old(live, definition, obstacle)
     if wants_failover(definition, rights.server_major) and not live.failover:

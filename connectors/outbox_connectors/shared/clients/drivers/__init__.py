@@ -100,6 +100,7 @@ def join_transaction(
     except UsageError as error:
         error.where = caller
         raise
+
     if transaction.autocommit and not allow_autocommit:
         raise _outside_transaction(caller, kind)
     if expect_commit and kind.adapter == "sqlalchemy" and not transaction.autocommit:
@@ -123,6 +124,7 @@ async def join_transaction_async(
     except UsageError as error:
         error.where = caller
         raise
+
     if transaction.autocommit and not allow_autocommit:
         raise _outside_transaction(caller, kind)
     if expect_commit and kind.adapter == "sqlalchemy" and not transaction.autocommit:
@@ -177,6 +179,7 @@ def _adapter(name: str) -> Any:
 
 @lru_cache
 def _known(cls: type) -> _Kind | None:
+    """Return the kind of a class or of its nearest known base class, or None if no adapter takes it."""
     names = (f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__)
     return next((_KINDS[name] for name in names if name in _KINDS), None)
 
@@ -186,6 +189,7 @@ def _kind_of(held: object, caller: str, *, asynchronous: bool) -> _Kind:
     kind = _known(cls)
     if kind is not None and kind.asynchronous == asynchronous:
         return kind
+
     name = f"{cls.__module__}.{cls.__qualname__}".removeprefix("builtins.")
     if kind is None and inspect.isawaitable(held) and not hasattr(held, "acquire"):  # a pool is awaitable
         problem = f"a {name} is not a connection yet"
