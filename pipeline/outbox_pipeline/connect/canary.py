@@ -78,7 +78,7 @@ def send_and_wait(
         found = reader.follow(pattern, from_end=True)
         began = time.monotonic()
         sent = _send(conn, definition)
-        for _ in time_limits.waiting(timeout_seconds, 0.0, f"a canary in topic {topic}", on_progress):
+        for _ in time_limits.poll(timeout_seconds, 0.0, f"a canary in topic {topic}", on_progress):
             if any(sent.is_in(arrived.value) for arrived in reader.read(READ_SECONDS)):
                 return CanaryArrival(time.monotonic() - began, lsn.text(sent.position))
             found = found or reader.follow(pattern)

@@ -206,7 +206,7 @@ def stop_for_failover(shard: Pipeline) -> None:
 
 def _await_release(shard: Pipeline, again: str) -> None:
     awaited = f"slot {shard.slot} to be released"
-    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, shard.on_progress):
+    for _ in time_limits.poll(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, shard.on_progress):
         slot = catalog.read_slot(shard.conn, shard.slot)
         if slot is None or not slot.active:
             return
@@ -219,7 +219,7 @@ def _await_release(shard: Pipeline, again: str) -> None:
 
 
 def _retry(action: Callable[[], None], awaited: str, on_progress: OnProgress) -> None:
-    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, on_progress):
+    for _ in time_limits.poll(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, on_progress):
         with suppress(Failed):
             action()
             return

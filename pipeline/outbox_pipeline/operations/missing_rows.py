@@ -122,7 +122,7 @@ def prevent_overtaking(
 def _pause(pipeline: Pipeline, name: str) -> None:
     pipeline.client.pause(name)
     awaited = f"the task of connector {name} to pause"
-    for _ in time_limits.waiting(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, pipeline.on_progress):
+    for _ in time_limits.poll(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, pipeline.on_progress):
         status = pipeline.client.status(name)
         if status is None or all(task.state != "RUNNING" for task in status.tasks):
             return

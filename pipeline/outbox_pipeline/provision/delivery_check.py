@@ -72,7 +72,7 @@ def check_delivery(
     started = time.monotonic()
     shards = [(shard, debezium_connector.wanted_config(shard)) for shard in pipeline.shards]
     since: dict[tuple[str, int], float] = {}  # when each session of a slot was first seen
-    for _ in time_limits.waiting(
+    for _ in time_limits.poll(
         timeout_seconds, POLL_SECONDS, "the task to hold its slot", pipeline.on_progress
     ):
         before = since

@@ -49,20 +49,20 @@ def check_before_cutover(
     """
     conn, definition, outbox = pipeline.conn, pipeline.definition, pipeline.definition.outbox
 
-    def topics() -> None:
+    def check_topics() -> None:
         types = aggregate_types(conn, outbox_shape.read(conn, outbox), identifier(outbox.table))
         check_event_topics(definition, types, creates=creates_topics)
 
-    def check_slot_rights() -> None:
+    def check_slots() -> None:
         if changes_slots:
             check_slot_rights(conn, definition)
 
     found: list[OutboxError] = []
     for check in (
-        check_slot_rights,
+        check_slots,
         partial(check_table_rights, conn, outbox.table.schema, rights),
         partial(wide_publications.refuse_new_tables, conn, outbox.table, *new_tables),
-        topics,
+        check_topics,
         partial(check_room_for_ids, conn, definition),
     ):
         try:

@@ -64,7 +64,7 @@ FIRST_LINE: Final = 3.0  # a longer wait says what it waits for
 NEXT_LINE: Final = 30.0
 
 
-def waiting(
+def poll(
     seconds: float,
     pause: float,
     awaited: str,

@@ -8,8 +8,6 @@ from outbox_pipeline.servers import time_limits
 def test_a_long_wait_ends_and_is_never_silent_for_long() -> None:
     slept: list[float] = []
     lines: list[str] = []
-    attempts = time_limits.waiting(
-        70, 1, "the slot", lines.append, clock=lambda: sum(slept), sleep=slept.append
-    )
+    attempts = time_limits.poll(70, 1, "the slot", lines.append, clock=lambda: sum(slept), sleep=slept.append)
     assert len(list(attempts)) == 71
     assert lines == [f"waiting for the slot: {seconds} s of at most 70" for seconds in (3, 33, 63)]
