@@ -90,14 +90,19 @@ def status(
     if nagios and invocation.json:
         raise UsageError("--nagios and --json cannot be used together")
     invocation.refuse_for_several({"--nagios": nagios, "--evidence": evidence})
+
     options = _Options(interval, wait, no_history)
     if invocation.several:
         return _status_of_several(invocation, options)
+
     answer = _look(invocation.definition(), options)
     if nagios:
         return _nagios(answer)
-    found = document.status(answer.facts, answer.verdict) | ({"sample": _rows(answer)} if evidence else {})
-    return CommandResult(found, _lines(answer, evidence), _exit_code(answer))
+
+    report = document.status(answer.facts, answer.verdict)
+    if evidence:
+        report = report | {"sample": _raw_sample(answer)}
+    return CommandResult(report, _lines(answer, evidence), _exit_code(answer))
 
 
 def assess(definition: Definition) -> Assessment:
@@ -129,11 +134,15 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
 
 
 def _status_of_several(invocation: Invocation, options: _Options) -> CommandResult:
-    results, errors = several_pipelines.run_each(invocation, lambda one, turns: _look(one, options, turns))
+    results, errors = several_pipelines.run_each(
+        invocation, lambda definition, turns: _look(definition, options, turns)
+    )
     answers = overview.worst_first(answer for _, answer in results)
+
     table = output.table([overview.row(answer) for answer in answers], overview.HEADER)
     steps = _steps(answers) if invocation.observes else ()
     lines = [*table, *steps, overview.summary(answers, len(errors))] if answers else []
+
     code = several_pipelines.exit_code(map(_exit_code, answers), errors)
     return CommandResult(
         overview.statuses(answers, errors), lines, code, several_pipelines.error_lines(errors)
@@ -154,7 +163,7 @@ def _exit_code(answer: Assessment) -> int:
     return ExitCode.UNREACHABLE if answer.nothing_seen else answer.verdict.severity.exit_code
 
 
-def _rows(answer: Assessment) -> dict[str, Any]:
+def _raw_sample(answer: Assessment) -> dict[str, Any]:
     postgres, connect = answer.facts.postgres, answer.facts.connect
     return {
         # Without the figures of each table, of which there may be thousands.
@@ -169,33 +178,37 @@ def _lines(answer: Assessment, evidence: bool) -> Lines:
     first, *rest = wrapped(f"{key}: {excerpt(verdict.cause)}", output.width(), "  ")
     yield Line(first[len(key) :], first[: len(key)], COLOURS[verdict.severity], bold=True)
     yield from rest
+
     if verdict.next_step.advice:
         yield from _wrapped(f"  do: {verdict.next_step.advice}")
     if verdict.next_step.commands:
         yield f"  run: {verdict.next_step.command_line}"  # in one line, so that it can be copied
     if verdict.severity is not Severity.OK:
         yield f"  read: {runbook.command(verdict.key)}"
+
     beside = remarks(verdict)
     if beside.same_cause:
         yield from _wrapped(f"  same cause: {beside.same_cause}")
-    for found in beside.findings:
-        yield from _wrapped(f"  also {found.severity}: {found.code}: {found.cause}")
+    for finding in beside.findings:
+        yield from _wrapped(f"  also {finding.severity}: {finding.code}: {finding.cause}")
     for unreachable in beside.unreachable:
-        yield from _wrapped(
-            f"  not seen: {unreachable.source}: {unreachable.reason}"
-            + (f"; {unreachable.remedy}" if unreachable.remedy else "")
-        )
+        remedy = f"; {unreachable.remedy}" if unreachable.remedy else ""
+        yield from _wrapped(f"  not seen: {unreachable.source}: {unreachable.reason}{remedy}")
     for note in verdict.notes:
         yield from _wrapped(f"  note: {note}")
+
     yield ""
     yield from stages.lines(answer.facts, output.width())
     if answer.shards:
         yield ""
-        rows = [(str(n), one.facts.names.slot, one.verdict.key) for n, one in enumerate(answer.shards, 1)]
+        rows = [
+            (str(number), shard.facts.names.slot, shard.verdict.key)
+            for number, shard in enumerate(answer.shards, 1)
+        ]
         yield from output.table(rows, ("SHARD", "SLOT", "VERDICT"))
     if evidence:
         yield ""
-        yield from _evidence(_rows(answer), "")
+        yield from _evidence(_raw_sample(answer), "")
 
 
 def _wrapped(text: str) -> Lines:
@@ -216,6 +229,7 @@ def _evidence(value: object, path: str) -> Lines:
 def _nagios(answer: Assessment) -> CommandResult:
     verdict, facts = answer.verdict, answer.facts
     code, word = (3, "UNKNOWN") if answer.nothing_seen else NAGIOS[verdict.severity]
+
     left = facts.left.earliest if facts.left else None
     limits = facts.thresholds
     numbers = [
@@ -227,6 +241,7 @@ def _nagios(answer: Assessment) -> CommandResult:
     performance = " ".join(
         f"'{name}'={value:.0f}{tail}" for name, value, tail in numbers if value is not None
     )
+
     cause = verdict.cause.replace("|", "/")
     line = f"OUTBOX {word} - {verdict.key}: {cause}" + (f" | {performance}" if performance else "")
     return CommandResult(None, [line], code)
@@ -252,10 +267,11 @@ def slots(invocation: Invocation, interval: float) -> CommandResult:
     definition = invocation.definition()
     with Sampler.of(definition, only_postgres=True) as sampler:
         first = sampler.take(longest_seconds=FIRST_SECONDS)
-        _seen(first)
+        _require_postgres(first)
         time.sleep(interval)
         sample = sampler.take(longest_seconds=FIRST_SECONDS)
-    postgres = _seen(sample)
+    postgres = _require_postgres(sample)
+
     past = remember(History(), first)
     points = (*past.points, point_of(sample))
     rows = []
@@ -263,18 +279,19 @@ def slots(invocation: Invocation, interval: float) -> CommandResult:
         rows.append((slot, pins.nearest(forecasts(past.buckets, points, sample, slot))))
     ours = {shard.postgres.slot for shard in definition.shards}
     rows.sort(key=lambda row: (row[0].name not in ours, row[0].name))
-    found = [
+
+    documents = [
         document.slot_row(postgres, slot, slot.name in ours, document.left(nearest)) for slot, nearest in rows
     ]
-    cells = [_cells(row, slot, nearest) for row, (slot, nearest) in zip(found, rows, strict=True)]
+    cells = [_cells(row, slot, nearest) for row, (slot, nearest) in zip(documents, rows, strict=True)]
     limit = postgres.server.settings.max_replication_slots
-    lines = [*output.table(cells, HEADER), f"{len(found)} of {limit} slots"]
+    lines = [*output.table(cells, HEADER), f"{len(documents)} of {limit} slots"]
     if note := sample.disk.problem or without_disk_size(sample, rate(points, lambda point: point.wal)):
         lines.append(f"note: {note}")
-    return CommandResult({"slots": found, "max_replication_slots": limit}, lines)
+    return CommandResult({"slots": documents, "max_replication_slots": limit}, lines)
 
 
-def _seen(sample: Sample) -> PostgresSample:
+def _require_postgres(sample: Sample) -> PostgresSample:
     if isinstance(sample.postgres, UnreachableSource):
         raise Unreachable(sample.postgres.reason, remedy=sample.postgres.remedy)
     assert sample.postgres is not None

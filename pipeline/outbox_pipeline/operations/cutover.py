@@ -269,7 +269,7 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
     slot = catalog.read_slot(conn, definition.postgres.slot)
     if slot is None or tables.read(conn, definition.outbox.table) is None:
         return None
-    if slot.plugin != PLUGIN and not delivery.are_rows_kept(definition):
+    if slot.plugin != PLUGIN and not delivery.read_rows_kept(definition):
         return f"rows may have been deleted, and the events in a slot of {slot.plugin} cannot be listed"
 
     try:

@@ -77,7 +77,7 @@ def catch_up(
         previous = status
 
 
-def are_rows_kept(definition: Definition) -> bool:
+def read_rows_kept(definition: Definition) -> bool:
     """Read whether every event that may be undelivered is known to have a row."""
     with Reconciler(definition, store=False) as reconciler:
         return reconciler.status().kept_since is not None

@@ -61,15 +61,16 @@ def find(
         send_heartbeat=None if wait is None else delivery.heartbeat_sender(pipeline.conn, definition),
         lock_holder=pipeline.conn.info.backend_pid,
     ) as comparison:
-        rows = publishable(pipeline, comparison, include_unknown=include_unknown)
+        rows = find_publishable(pipeline, comparison, include_unknown=include_unknown)
     return [row for row in rows if until is None or (row.position or 0) <= until]
 
 
-def publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
+def find_publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
     """Return the rows of a comparison that a recovery publishes, in order."""
     missing = list(chain.from_iterable(comparison.rows(Outcome.MISSING)))
     if not comparison.status.unknown:
         return missing
+
     rows = list(chain.from_iterable(comparison.rows(Outcome.MISSING, Outcome.UNKNOWN)))
     if not include_unknown:
         # After a restart of the sequence a comparison cannot use the checkpoint, whose alarm would never end.
@@ -78,10 +79,12 @@ def publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: 
         rows = [row for row in rows if row.id in alarmed]
         if len(rows) == len(missing):
             return missing
-    held = set(compaction.find_followed_by_others(pipeline.conn, pipeline.definition, rows))
-    if held:
-        held.difference_update(chain.from_iterable(comparison.rows(Outcome.MISSING)))
-    return [row for row in rows if row not in held]
+
+    # An unknown row is held back if its key has a later row, which it would undo in a compacted topic.
+    held_back = set(compaction.find_followed_by_others(pipeline.conn, pipeline.definition, rows))
+    if held_back:
+        held_back.difference_update(chain.from_iterable(comparison.rows(Outcome.MISSING)))
+    return [row for row in rows if row not in held_back]
 
 
 @contextmanager
@@ -97,6 +100,7 @@ def prevent_overtaking(
     if not (rows and compaction.find_compacted_topics(definition, (row.topic for row in rows))):
         yield rows
         return
+
     relayed = publisher.read_current(pipeline.conn, definition) is Publisher.RELAY
     if not (relayed or definition.connect.has_api):
         raise Refused(
@@ -104,6 +108,7 @@ def prevent_overtaking(
             where=f"connector {pipeline.connector}",
             remedy="stop or delete it in the service that runs it, then run outboxctl recover again",
         )
+
     pipeline.on_progress("pausing the publisher: rows of a compacted topic must not follow newer ones")
     with ExitStack() as paused:
         if relayed:
@@ -112,11 +117,11 @@ def prevent_overtaking(
             for shard in definition.shards:
                 paused.callback(pipeline.client.resume, shard.connect.connector)
                 _pause(pipeline, shard.connect.connector)
+
         wanted = {row.id for row in rows}
-        again = find(
-            pipeline, after=min(row.position or 0 for row in rows) - 1, include_unknown=include_unknown
-        )
-        yield [row for row in again if row.id in wanted]
+        first_position = min(row.position or 0 for row in rows)
+        still_missing = find(pipeline, after=first_position - 1, include_unknown=include_unknown)
+        yield [row for row in still_missing if row.id in wanted]
 
 
 def _pause(pipeline: Pipeline, name: str) -> None:
@@ -139,9 +144,11 @@ def publish(
     """
     definition, on_progress = pipeline.definition, pipeline.on_progress
     on_progress(definition.about(f"{len(rows):,} rows are not in any topic"))
-    if rows and (
-        held := {row.id for row in compaction.find_possibly_superseded(pipeline.conn, definition, rows)}
-    ):
+    if not rows:
+        return 0
+
+    held = {row.id for row in compaction.find_possibly_superseded(pipeline.conn, definition, rows)}
+    if held:
         on_progress(
             f"warning: {len(held):,} of them are not published: their compacted topic has a record of the "
             "key that may be newer; decide with outboxctl replay or outboxctl write-off"
@@ -149,6 +156,7 @@ def publish(
         rows = [row for row in rows if row.id not in held]
     if not rows:
         return 0
+
     if definition.ownership.our_connector:
         _create_topics(definition, rows, on_progress)
 
@@ -163,6 +171,7 @@ def publish(
     reason = f"recover: {cause}"
     clock_is_ahead = prune.read_clock(pipeline.conn) > datetime.now(UTC)
     published = replay.replay(pipeline, selection, reason, rate=rate, undeliverable=undeliverable)
+
     if clock_is_ahead:
         # The records may seem older than their rows, and would then be taken for those of earlier rows.
         sent = (row.position for row in rows if row.position and str(row.id) not in (dead or ()))
@@ -174,12 +183,13 @@ def publish(
 def _create_topics(definition: Definition, rows: list[OutboxRow], on_progress: OnProgress) -> None:
     kafka = definition.kafka
     names = topics.TopicNames(open_administrator(kafka))
-    named = {spec.name: spec for spec in kafka.aggregates.values()}
-    possible = [name for name in dict.fromkeys(row.topic for row in rows) if not names.why_impossible(name)]
-    absent = (name for name, state in topics.inspect(kafka, possible).items() if state is None)
-    for name in topics.create(
-        kafka, [named.get(name) or replace(kafka.defaults, name=name) for name in absent]
-    ):
+    declared = {spec.name: spec for spec in kafka.aggregates.values()}
+    needed = dict.fromkeys(row.topic for row in rows)
+    possible = [name for name in needed if not names.why_impossible(name)]
+    absent = [name for name, state in topics.inspect(kafka, possible).items() if state is None]
+
+    specs = [declared.get(name) or replace(kafka.defaults, name=name) for name in absent]
+    for name in topics.create(kafka, specs):
         on_progress(f"topic {name}: created")
 
 
@@ -222,21 +232,24 @@ def write_off(
     conn, definition = pipeline.conn, pipeline.definition
     if not reason.strip():
         raise UsageError("a write-off needs a reason", remedy="give --reason")
+
     shape = outbox_shape.read(conn, definition.outbox)
     wanted = {shape.parse_id(text) for text in ids}
     only_unknown = only_unknown or any(part.kind is LossKind.UNKNOWN for part in scope)
     outcomes = (Outcome.UNKNOWN,) if only_unknown else UNRESOLVED
+
     with pipeline.hold_lock(), Reconciler(definition, store=not dry_run) as reconciler, ExitStack() as opened:
         gaps = [gap for gap in gap_table.open_gaps(conn, definition, of_groups=True) if not gap.needs_repair]
         if scope:
-            found = _in_scope(reconciler, gaps, scope)
+            losses = _in_scope(reconciler, gaps, scope)
         elif wanted:
-            found = WriteOff()
+            losses = WriteOff()
         else:
-            found = WriteOff(
+            losses = WriteOff(
                 gaps=() if only_unknown else tuple(gaps), alarms=tuple(reconciler.losses(*outcomes))
             )
-        found = replace(found, events=reconciler.count_without_row(found.alarms))
+        losses = replace(losses, events=reconciler.count_without_row(losses.alarms))
+
         comparison = None
         has_rows = "id" in shape.columns and tables.read(conn, definition.outbox.table) is not None
         if has_rows and (only_unknown or not scope):
@@ -244,21 +257,23 @@ def write_off(
             opened.callback(comparison.update_checkpoint, reconciler)  # also what a refusal has found out
             numbers = comparison.numbers(*outcomes)
             if scope:
-                numbers &= _numbers_of(found.alarms, comparison, reconciler)
-            found = _with_rows(found, comparison, numbers, wanted, only_unknown=only_unknown)
-            if only_unknown and (found.rows or found.alarms):
+                numbers &= _numbers_of(losses.alarms, comparison, reconciler)
+            losses = _with_rows(losses, comparison, numbers, wanted, only_unknown=only_unknown)
+            if only_unknown and (losses.rows or losses.alarms):
                 _refuse_while_recoverable(comparison, reconciler)
-        if shown is not None and found != shown:
+
+        if shown is not None and losses != shown:
             raise out_of_date()
         if dry_run:
-            return found
-        if comparison and found.rows:
+            return losses
+
+        if comparison and losses.rows:
             _refuse_without_table(pipeline, comparison)
-            comparison.write_off(conn, found.rows, reason)
-        opened.close()
-        reconciler.write_off(reason, found.alarms)
-        gap_table.close(conn, definition, found.gaps, f"written off: {reason}")
-    return found
+            comparison.write_off(conn, losses.rows, reason)
+        opened.close()  # stores the comparison's result in the checkpoint
+        reconciler.write_off(reason, losses.alarms)
+        gap_table.close(conn, definition, losses.gaps, f"written off: {reason}")
+    return losses
 
 
 def out_of_date() -> Refused:
@@ -306,7 +321,7 @@ def _numbers_of(
 
 
 def _with_rows(
-    found: WriteOff,
+    losses: WriteOff,
     comparison: Comparison,
     numbers: PositionSet,
     wanted: Collection[object],
@@ -318,7 +333,7 @@ def _with_rows(
         numbers &= comparison.session().numbers_of(list(wanted))
     listed = delivery.first_ids(comparison.session().listed(numbers), max(MAX_LISTED, len(wanted)))
     _refuse_others(set(map(str, wanted)).difference(listed), only_unknown=only_unknown)
-    return replace(found, events=found.events + len(numbers), ids=tuple(listed), rows=numbers)
+    return replace(losses, events=losses.events + len(numbers), ids=tuple(listed), rows=numbers)
 
 
 def _refuse_while_recoverable(comparison: Comparison, reconciler: Reconciler) -> None:

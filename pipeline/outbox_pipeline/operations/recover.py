@@ -151,13 +151,16 @@ def plan(pipeline: Pipeline, *, moved: bool = False) -> RecoveryPlan:
     conn, definition = pipeline.conn, pipeline.definition
     if switch.is_relayed(pipeline):
         return _with_missing_events(pipeline, _relay_plan(conn, definition))
+
     debezium_connector.refuse_old_versions(pipeline)
     shard_layout.refuse_other(conn, definition)
     switch.refuse_unfinished(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
-    plans = (
-        list(map(diagnose, pipeline.shards)) if definition.connect.has_api else [_diagnose_external(pipeline)]
-    )
+
+    if definition.connect.has_api:
+        plans = [diagnose(shard) for shard in pipeline.shards]
+    else:
+        plans = [_diagnose_external(pipeline)]
     _preflight(pipeline, broken=any(shard.broken for shard in plans), moved=moved)
     return _with_missing_events(pipeline, _combined(plans))
 
@@ -167,7 +170,7 @@ def _combined(plans: Sequence[RecoveryPlan]) -> RecoveryPlan:
     deciding = [shard for shard in plans if shard.broken] or plans
     return replace(
         deciding[0],
-        steps=(*(step for shard in deciding for step in shard.steps), _AUDIT_STEP),
+        steps=(*chain.from_iterable(shard.steps for shard in deciding), _AUDIT_STEP),
         broken_shards=tuple(chain.from_iterable(shard.broken_shards for shard in plans)),
         readable_shards=tuple(chain.from_iterable(shard.readable_shards for shard in plans)),
         lost_shards=tuple(chain.from_iterable(shard.lost_shards for shard in plans)),
@@ -205,6 +208,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
     can_resume = worst.severity is not Severity.CRITICAL
     if not can_resume and worst.code not in RECOVERABLE:
         raise Refused(worst.cause, remedy=str(worst.next_step))
+
     status = client.status(name) if config is not None else None
     gaps = gap_table.open_gaps(pipeline.conn, definition)
     connector_fault = _connector_fault(pipeline, config, status) if can_resume else None
@@ -212,6 +216,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
         worst = connector_fault
     elif can_resume and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
         worst = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause)
+
     cause = definition.about(worst.cause)
     if worst.severity is not Severity.CRITICAL:
         start = f"start connector {name} if necessary and wait for a canary"
@@ -245,6 +250,7 @@ def _connector_fault(
             risk = "the application may delete rows; if it does not, set outbox.rows: kept"
     else:
         return None
+
     if risk := risk or cutover.why_table_is_not_enough(pipeline):
         raise _refusal_to_skip_slot(pipeline.definition, fault.cause, risk)
     return fault
@@ -256,6 +262,7 @@ def _diagnose_external(shard: Pipeline) -> RecoveryPlan:
     cause = diagnosis.cause
     if diagnosis.severity is Severity.OK:
         return RecoveryPlan(diagnosis.code, cause, broken=False, steps=("wait for a canary", _PUBLISH_STEP))
+
     return RecoveryPlan(
         diagnosis.code,
         cause,
@@ -291,6 +298,7 @@ def _needs_new_config(definition: Definition, config: Mapping[str, str] | None) 
 
 
 def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
+    """Check what the recovery needs before anything is changed, apart from what it repairs itself."""
     conn, definition = pipeline.conn, pipeline.definition
     outbox = definition.outbox.table
     rights = {
@@ -307,6 +315,7 @@ def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
     provision.check(pipeline, repaired_before=recovery_repairs, error=Refused)
     if tables.read(conn, outbox) is None:
         return
+
     row_format.read(conn, definition)
     outbox_shape.read_planned(conn, definition.outbox).require("outboxctl recover", "position")
     preflight.check_before_cutover(
@@ -393,6 +402,7 @@ def recover(
         recovery = plan(pipeline, moved=moved)
         if recovery.broken_shards:
             cutover.await_writers(pipeline, new_slot=bool(recovery.lost_shards))
+
         if moved:
             origin.record(conn, definition)
         relayed = switch.is_relayed(pipeline)
@@ -406,6 +416,7 @@ def recover(
             publish = partial(missing.publish, pipeline, recovery.cause)
             recover_external.repair(pipeline, partial(missing.find, pipeline), publish)
             return RecoveryResult(recovery, missing.published, None, missing.dead_letters)
+
         _repair(pipeline, recovery, missing)
         if not relayed:
             _start(pipeline, recovery)
@@ -441,9 +452,8 @@ def _publish_beside_publisher(
     if rows and not missing.relayed:
         _record_unseen_fault(pipeline)
 
-    with missing_rows.prevent_overtaking(
-        pipeline, rows, include_unknown=missing.include_unknown
-    ) as still_missing:
+    guard = missing_rows.prevent_overtaking(pipeline, rows, include_unknown=missing.include_unknown)
+    with guard as still_missing:
         missing.publish(pipeline, cause, still_missing)
 
 
@@ -461,6 +471,7 @@ def preview(
         return []
     if "position" not in outbox_shape.read(pipeline.conn, definition.outbox).columns:
         after = None  # the recovery adds the column
+
     ids: list[EventId] = []
     for shard in definition.shards:
         broken = shard in recovery.broken_shards
@@ -468,7 +479,7 @@ def preview(
         with compare(
             definition, since=since, after=after, shard=shard.shard, final=broken, wait=wait
         ) as comparison:
-            rows = missing_rows.publishable(pipeline, comparison, include_unknown=include_unknown)
+            rows = missing_rows.find_publishable(pipeline, comparison, include_unknown=include_unknown)
         ids += (row.id for row in rows)
     return ids
 
@@ -477,11 +488,13 @@ def _skip_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> list[tuple[Pipeli
     """Stop the broken shards and advance their slots. Return each with the last row that it has passed."""
     shards = [pipeline.of(shard) for shard in recovery.broken_shards]
     before = [_stop(shard) for shard in shards]
+
     skipped: list[tuple[Pipeline, int]] = []
     for shard in shards:
         try:
             skipped.append((shard, _skip_slot(shard, recovery)))
         except TransactionStaysOpen:
+            # Only the shards whose slots have not been advanced can be put back as they were.
             for unchanged, state in list(zip(shards, before, strict=True))[len(skipped) :]:
                 _restore(unchanged, state, drop_slot=unchanged.definition in recovery.lost_shards)
             raise
@@ -494,11 +507,13 @@ def _restore(shard: Pipeline, before: _ConnectorState | None, *, drop_slot: bool
         slots.drop(shard.conn, shard.slot)
     if before is None:
         return
+
     client, name = shard.client, shard.connector
     if before.position is None:
         client.reset_offsets(name)
     else:
         client.set_offset(name, before.position)
+
     if before.state == "PAUSED":
         client.pause(name)
     elif before.state != "STOPPED":
@@ -521,15 +536,18 @@ def _skip_slot(shard: Pipeline, recovery: RecoveryPlan) -> int:
 
 
 def _start(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
+    """Start the connectors, wait for a canary, and record that the pipeline is repaired."""
     if len(recovery.broken_shards) < len(pipeline.definition.shards):
         for shard in pipeline.shards:
             cutover.stop_for_failover(shard)
         # Resuming the connector would not recreate a missing object, such as the heartbeat table.
         provision.apply_postgres(pipeline)
+
     if pipeline.definition.connect.has_api:
         _start_connectors(pipeline)
     else:
         cutover.wait_for_canary(pipeline)
+
     origin.record_if_missing(pipeline.conn, pipeline.definition, pipeline.on_progress)
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.mark_repaired(pipeline.conn, pipeline.definition)
@@ -560,7 +578,7 @@ def _record_unseen_fault(pipeline: Pipeline) -> None:
     It may have skipped events without a row too, and `healthy` would follow once the rows are published.
     """
     definition = pipeline.definition
-    if definition.outbox.rows is RowPolicy.DELETED or delivery.are_rows_kept(definition):
+    if definition.outbox.rows is RowPolicy.DELETED or delivery.read_rows_kept(definition):
         return
     if not gap_table.open_gaps(pipeline.conn, definition):
         _record_gap(
@@ -583,8 +601,10 @@ def _stop(shard: Pipeline) -> _ConnectorState | None:
     if client.config(name) is None:
         _record_gap(shard, _UNFINISHED)
         return None
+
     stored, status = client.offsets(name), client.status(name)
     detach(shard, lambda known: client.set_offset(known, UNFINISHED_OFFSET), again="recover")
+
     position = stored.resume_at if stored else None
     was = "" if position in (None, UNFINISHED_OFFSET) else f"; its offset was {lsn.shown(position)}"
     shard.on_progress(f"connector {name} is stopped{was}")

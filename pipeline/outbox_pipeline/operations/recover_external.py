@@ -48,10 +48,12 @@ def diagnose(shard: Pipeline) -> Finding:
         return Finding(PositionCode.SLOT_MISSING, Severity.CRITICAL, f"slot {name} does not exist")
     if slot.lost:
         return Finding(PositionCode.SLOT_LOST, Severity.CRITICAL, f"slot {name} is lost")
+
     if not slot.active:
         shard.on_progress(f"waiting up to {READER_SECONDS:.0f} s for the connector to read slot {name}")
     if any(external_connector.is_reading(shard) for _ in backoff.attempts(READER_SECONDS, POLL_SECONDS)):
         return Finding(PositionCode.RESUMES, Severity.OK, f"the connector reads slot {name}")
+
     risk = cutover.why_slot_has_more(shard.conn, shard.definition)
     _refuse_to_skip(shard, risk or cutover.why_table_is_not_enough(shard))
     return Finding(NOT_READ, Severity.CRITICAL, f"nothing reads slot {name}")
@@ -81,10 +83,12 @@ def repair(
     until = _skip_slot(shard)
     with slots.hold(conn, definition):
         rows = find_missing(until=until)
+
     try:
         later = slot_events.held_ids(conn, definition)  # they committed after the cutover
     except psycopg.errors.ObjectInUse as error:
         raise slots.in_use(shard.slot) from error
+
     with slots.hold(conn, definition):
         return publish([row for row in rows if row.id not in later])
 
@@ -94,6 +98,7 @@ def _skip_slot(shard: Pipeline) -> int:
     if slots.is_lost(conn, shard.slot):
         slots.drop(conn, shard.slot)
         shard.on_progress(f"slot {shard.slot}: dropped because it was lost")
+
     is_new = catalog.read_slot(conn, shard.slot) is None
     provision.apply_postgres(shard)
 

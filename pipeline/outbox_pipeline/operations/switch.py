@@ -106,7 +106,7 @@ def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> int:
 def _record_events_without_rows(shard: Pipeline) -> None:
     """Record a gap if the slot, which is about to be dropped, may have held events that have no row."""
     conn, definition = shard.conn, shard.definition
-    if delivery.are_rows_kept(definition):
+    if delivery.read_rows_kept(definition):
         return
     if _lost_slots(shard) or cutover.why_slot_has_more(conn, definition):
         cause = f"slot {shard.slot} was given up while it may have held events without a row"

@@ -115,7 +115,7 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
             "no record" if search.complete else "unknown: not among the records that were read in time"
         )
         return Traces(
-            _add_group_offsets(definition, _with_outcomes(definition, found)), no_record, search.complete
+            _look_up_groups(definition, _look_up_outcomes(definition, found)), no_record, search.complete
         )
     except Unreachable as error:
         return Traces(tuple(events), "unknown: Kafka cannot be read", complete=False, unreachable=error)
@@ -258,7 +258,7 @@ def _age(record: Arrival) -> tuple[float, int]:
     return record.written_at.timestamp() if record.written_at else 0.0, record.offset
 
 
-def _with_outcomes(definition: Definition, events: Sequence[Trace]) -> list[Trace]:
+def _look_up_outcomes(definition: Definition, events: Sequence[Trace]) -> list[Trace]:
     with Reconciler(definition, store=False) as reconciler:
         return [
             replace(event, outcome=reconciler.outcome_of(event.row.position))
@@ -268,7 +268,7 @@ def _with_outcomes(definition: Definition, events: Sequence[Trace]) -> list[Trac
         ]
 
 
-def _add_group_offsets(definition: Definition, events: Sequence[Trace]) -> tuple[Trace, ...]:
+def _look_up_groups(definition: Definition, events: Sequence[Trace]) -> tuple[Trace, ...]:
     topics = {record.topic for event in events for record in event.records}
     committed: dict[str, dict[Partition, int]] = {}
     for group in definition.watch.groups if topics else ():

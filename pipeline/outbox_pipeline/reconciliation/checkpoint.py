@@ -181,11 +181,13 @@ class Checkpoint:
             for group in self.groups
             if group.survives_start_over and (group.positions or group.unlisted)
         ]
+
         self.position = self.delivered = self.renamed_after = 0
         self.in_flight = self.holes = PositionSet()
         self.marks = []
         self.late = []
         self.compared_until = self.last_row = None
+
         for topic in self.topics.values():
             topic.partitions = [PartitionProgress(partition.start) for partition in topic.partitions]
         self.started_over = why
@@ -199,11 +201,13 @@ class Checkpoint:
         numbers = by_topic.get(name, PositionSet())
         delivered = self.delivered_among(numbers)
         self.delivered = max(0, self.delivered - len(delivered))
+
         self.topics[name] = TopicProgress(routed=before.routed)
         for mark in self.marks:
             mark.ends.pop(name, None)
         self.set_outcome(Outcome.MISSING, name, ReasonCode.TOPIC_DELETED, delivered, at)
 
+        # Only `doubt.follow_sequence` sets the numbering, and only a step calls it.
         is_comparison = not self.numbering
         if is_comparison or before.former_template:
             return
@@ -253,9 +257,11 @@ class Checkpoint:
         """Settle the marks whose writers have ended. `lsn` must have been read after `writers`."""
         if any(writer.startswith(_PREPARED_BEFORE_RESTART) for writer in writers):
             return
+
         for mark in self.marks:
             if mark.lsn is None and not any(writer in writers for writer in mark.writers):
                 mark.lsn = lsn
+
         settled = [mark for mark in self.marks if mark.lsn is not None]
         for mark in settled[:-1]:  # records are read only up to the newest
             mark.ends = {}
@@ -360,8 +366,10 @@ class Checkpoint:
             return PositionSet()
         if archived:
             return numbers
+
         if shard >= len(target.confirmed):
             return PositionSet()
+
         confirmed = target.confirmed[shard]
         committed_later = PositionSet.of(position for position, lsn in self.late if lsn > confirmed)
         return numbers.up_to(self.passed_position(confirmed)) - committed_later
@@ -393,12 +401,14 @@ class Checkpoint:
         """Give rows an outcome, in place of the one that they had."""
         if not numbers:
             return
+
         self.clear_outcome(numbers)
         for group in self.groups:
             if (group.outcome, group.topic, group.reason, group.detail) == (outcome, topic, reason, detail):
                 group.positions |= numbers
                 group.extended_at = at
                 return
+
         self.groups.append(OutcomeGroup(outcome, topic, reason, at, numbers, detail=detail))
 
     def clear_outcome(self, numbers: PositionSet) -> None:
@@ -410,9 +420,13 @@ class Checkpoint:
 
     def losses(self, *outcomes: Outcome, up_to: int = MAX_BIGINT) -> list[OutcomeGroup]:
         """Return copies of the groups with these outcomes, without the rows above a position."""
-        groups = (group for group in self.groups if group.outcome in outcomes)
-        copies = (replace(group, positions=group.positions.up_to(up_to)) for group in groups)
-        return [group for group in copies if group.positions or group.unlisted]
+        losses = []
+        for group in self.groups:
+            if group.outcome in outcomes:
+                loss = replace(group, positions=group.positions.up_to(up_to))
+                if loss.positions or loss.unlisted:
+                    losses.append(loss)
+        return losses
 
     def scope_of(self, kind: LossKind, losses: Sequence[OutcomeGroup]) -> ScopePart:
         """Return what names exactly these events in a write-off."""
@@ -425,12 +439,15 @@ class Checkpoint:
         """Give up those events of `losses` that still have the same outcome, also those without a row."""
         for loss in losses:
             positions = loss.positions & self.positions(loss.outcome)
+
+            # Events without a row have no position, so their group is recognised by when it began.
             unlisted = 0
             for group in self.groups:
                 if (group.outcome, group.topic, group.since) == (loss.outcome, loss.topic, loss.since):
                     taken = min(group.unlisted, loss.unlisted - unlisted)
                     group.unlisted -= taken
                     unlisted += taken
+
             if positions or unlisted:
                 self.clear_outcome(positions)
                 given_up = replace(
@@ -442,10 +459,12 @@ class Checkpoint:
         """Take over the result of a comparison, which has looked on Kafka itself and `found` these rows."""
         unresolved = self.unresolved
         disagrees = self._disagrees_with(compared, found)
+
         # A row counts as delivered only once a step has read its record, or a truncation would go unnoticed.
         to_read_again = found & unresolved
         self.clear_outcome(to_read_again)
         self.in_flight |= to_read_again.up_to(self.position)
+
         for group in compared.groups:
             if group.outcome is Outcome.MISSING:
                 newly_missing = group.positions - self.positions(Outcome.MISSING)
@@ -457,6 +476,7 @@ class Checkpoint:
                 doubted = self.delivered_among(group.positions)
                 self.delivered = max(0, self.delivered - len(doubted))
                 self.set_outcome(group.outcome, group.topic, group.reason, doubted, at)
+
         if disagrees:
             self.start_over("the checkpoint did not agree with what is on Kafka")
 
@@ -466,6 +486,7 @@ class Checkpoint:
         absent |= compared.positions(Outcome.UNKNOWN, reason=ReasonCode.REMOVED_EARLY)
         if (absent - self.unresolved).up_to(self.position):
             return True
+
         if not compared.marks:
             return False
         return any(
@@ -496,6 +517,7 @@ class Checkpoint:
         counts: Counter[Outcome] = Counter()
         for group in groups:
             counts[group.outcome] += group.count
+
         return ReconciliationStatus(
             delivered=self.delivered,
             in_flight=len(self.in_flight),
@@ -520,6 +542,7 @@ class Checkpoint:
             return CATCHING_UP
         if self.in_flight and not all(self.has_read(name, target) for name in self.topics):
             return CATCHING_UP
+
         if self.marks[-1].lsn is None and (not self.in_flight or self.marks[-2].lsn is None):
             return OPEN_TRANSACTION
         return PUBLISHER if self.in_flight else ""

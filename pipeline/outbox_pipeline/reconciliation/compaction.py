@@ -48,9 +48,9 @@ def find_possibly_superseded(
         ranked = _read_ranks(session, [row for row in rows if row.topic == name])
         keys = {(row.key or "").encode() for row, _ in ranked}
         with kafka_lender(definition)() as kafka:
-            newest = _read_newest_ranks(
-                kafka, Routing.of(definition, session.shape).form, name, keys, session.ranks
-            )
+            form = Routing.of(definition, session.shape).form
+            newest = _read_newest_ranks(kafka, form, name, keys, session.ranks)
+
         for row, rank in ranked:  # in the order in which they would be published
             key = (row.key or "").encode()
             if rank is None or newest.get(key, -inf) > rank:
@@ -71,6 +71,7 @@ def find_followed_by_others(
     keyed = [row for row in rows if row.topic in compacted]
     if not keyed:
         return []
+
     session = _read_rows(conn, definition)
     latest = session.latest_others(keyed)
     ranked = _read_ranks(session, keyed)
@@ -88,8 +89,10 @@ def is_ordered_by_time(conn: Connection, definition: Definition) -> bool:
 
 
 def _read_rows(conn: Connection, definition: Definition) -> Rows:
+    """Return the outbox's rows, ranked by time if their positions do not tell their order."""
     shape = outbox_shape.read(conn, definition.outbox)
     rows = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
+
     count, numbers = 0, PositionSet()
     for group in rows.groups(-MAX_BIGINT, MAX_BIGINT):
         count += group.count
@@ -109,6 +112,7 @@ def _read_newest_ranks(
     state = kafka.describe([name])[name]
     spans = enumerate(map(range, state.starts, state.ends))
     unread = {(name, index): offsets for index, offsets in spans if offsets}
+
     newest: dict[bytes, Rank] = {}
     rowless: dict[Partition, set[bytes]] = {partition: set() for partition in unread}
     reached = dict.fromkeys(unread, 0)
@@ -116,6 +120,7 @@ def _read_newest_ranks(
         for partition, batch in batches.items():
             _update_newest(batch, ranks(batch.ids) if batch.ids else {}, keys, newest, rowless[partition])
             reached[partition] = max(reached[partition], batch.next_offset)
+
     if any(reached[partition] < offsets.stop for partition, offsets in unread.items()):
         raise Failed("could not be read to its end", where=f"topic {name}", remedy="run the command again")
     return newest

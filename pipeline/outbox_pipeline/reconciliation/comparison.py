@@ -83,6 +83,7 @@ class Comparison:
     def write_off(self, conn: Connection, numbers: PositionSet, reason: str) -> None:
         """Give up these rows, in one statement of the session `conn`."""
         self.session(conn).write_off(numbers, reason)
+
         for group in list(self.checkpoint.groups):
             why = f"{reason} ({self._rows.state.role})"
             of_group = group.positions & numbers
@@ -92,9 +93,9 @@ class Comparison:
 
     def update_checkpoint(self, reconciler: Reconciler) -> bool:
         """Bring the stored checkpoint into line with this result. Returns whether that is possible."""
-        return self._rows.state.sequence is not None and reconciler.apply_comparison(
-            self.checkpoint, self.found
-        )
+        if self._rows.state.sequence is None:  # the checkpoint knows rows only by their positions
+            return False
+        return reconciler.apply_comparison(self.checkpoint, self.found)
 
 
 @contextmanager
@@ -129,6 +130,7 @@ def compare(
         if stored and stored.former_topics:  # only a step finds the last rows that were sent there
             reconciler.step()
             stored = reconciler.load_checkpoint()
+
     with postgres.connect_as_admin(whole, APPLICATION) as conn:
         try:
             shape = open_session(conn, whole, 0)
@@ -137,19 +139,23 @@ def compare(
             conn.execute(statements.get("audit_set_snapshot"))
             condition = _condition(shape, since, after, shard)
             rows = Rows(conn, whole, shape, read_state(conn, whole, shape), condition)
+
             routing = Routing.of(whole, shape)
             form = replace(routing.form, dated=on_records is not None)
             if since:
                 form = replace(form, since=time_text(since).encode())
             routing = replace(routing, form=form)
+
             run = ComparisonRun(whole, rows, routing, stored)
             renumbered = rows.if_renumbered(share_positions=run.shares_positions)
             if renumbered is not rows:  # the stored checkpoint knows rows only by their positions
                 run = ComparisonRun(whole, renumbered, routing, None)
+
             if before:
                 run.select_older(before.timestamp())
             if on_records:
                 run.observe(on_records, other_topics, messages=messages)
+
             with kafka_lender(whole)() as kafka:
                 comparison = run.compare(kafka, wait, send_heartbeat, lock_holder, final=final)
         except psycopg.Error as error:
@@ -176,6 +182,7 @@ class ComparisonRun:
         self._routing = routing
         self._stored = stored or Checkpoint()
         self._lsn = rows.log_end()
+
         self._by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         count = 0
         times = []
@@ -187,6 +194,7 @@ class ComparisonRun:
         self._earliest = min(times, default=None)
         self._all = self._wanted = PositionSet.union(self._by_topic.values())
         self.shares_positions = count > len(self._all)  # only `setval` or a writer can cause that
+
         self._checkpoint = Checkpoint(first_look=False, restarted_at=self._stored.restarted_at)
         self._checkpoint.add_rows(self._by_topic, self._all.last if self._all else 0)
         self._on_records: OnRecords | None = None
@@ -236,10 +244,11 @@ class ComparisonRun:
             stored=self._stored,
         )
         checkpoint.relayed = not final and round_.is_relayed()
+
         deadline = inf
         for attempt, _ in enumerate(poll_until(inf, send_heartbeat, lambda: not checkpoint.relayed)):
             rows.refresh()
-            rows.state = replace(rows.state, sequence=sequence)
+            rows.state = replace(rows.state, sequence=sequence)  # the rows must keep their numbers
             shards = self._definition.postgres.shards
             confirmed = [MAX_BIGINT] * shards if final else round_.confirmed(lock_holder)
             mark = Mark(
@@ -247,7 +256,8 @@ class ComparisonRun:
             )
             checkpoint.marks = [mark]
             self._take_round(round_, mark, first=attempt == 0)
-            deadline = min(deadline, time.monotonic() + wait)
+
+            deadline = min(deadline, time.monotonic() + wait)  # only the first round sets it
             awaited = (checkpoint.in_flight & self._wanted) - self._delivered_earlier
             if not awaited - self._stored.positions(Outcome.MISSING):
                 break
@@ -256,6 +266,7 @@ class ComparisonRun:
             ):
                 self._judge_passed(round_, mark)
                 break
+
         checkpoint.advance_compared_until()
         return self._conclude()
 
@@ -264,11 +275,13 @@ class ComparisonRun:
         checkpoint, state = self._checkpoint, self._rows.state
         if not state.always:  # a writer may just have filled such a position
             return
+
         # Only OLDER_RECORD is given without waiting for the slot, so its rows may still be on their way.
         reason = ReasonCode.OLDER_RECORD
         maybe_unsent = checkpoint.in_flight & self._stored.positions(Outcome.UNKNOWN, reason=reason)
         for name, numbers in self._by_topic.items():
             checkpoint.set_outcome(Outcome.UNKNOWN, name, reason, numbers & maybe_unsent, state.at)
+
         passed = Mark(at=0.0, confirmed=[], ends={}, position=self._stored.decided, writers=[], lsn=0)
         checkpoint.marks = [passed, mark]
         self._take_round(round_, mark, first=False)
@@ -280,8 +293,10 @@ class ComparisonRun:
         round_.read(mark)
         if checkpoint.unresolved & self._wanted:  # otherwise the reading may have ended early
             round_.judge(mark)
+
         if checkpoint.started_over:
             raise Failed(f"during the comparison, {checkpoint.started_over}", remedy="run the command again")
+
         for name, numbers in self._by_topic.items():
             if first:
                 round_.note_written_off(name, numbers & checkpoint.unresolved & self._wanted)
@@ -292,12 +307,13 @@ class ComparisonRun:
         """Read from the time of the oldest row on, and then the skipped records if rows are still unfound."""
         if self._earliest is None or not MARGIN_SECONDS < self._earliest < mark.at:
             return
+
         topics = self._checkpoint.topics
-        first_reading = {
-            (name, index): progress
-            for name in mark.ends
-            for index, progress in enumerate(topics[name].partitions)
-        }
+        first_reading = {}
+        for name in mark.ends:
+            for index, progress in enumerate(topics[name].partitions):
+                first_reading[name, index] = progress
+
         # The offset at which the first reading begins in each partition; 0 if it skips nothing.
         skipped_to = {name: [0] * len(ends) for name, ends in mark.ends.items()}
         recent = round_.kafka.offsets_at(first_reading, self._earliest - MARGIN_SECONDS)
@@ -305,6 +321,7 @@ class ComparisonRun:
             progress = first_reading[name, index]
             if progress.start < offset <= mark.ends[name][index]:
                 progress.offset = skipped_to[name][index] = offset
+
         round_.read(mark)
         self._read_skipped(round_, replace(mark, ends=skipped_to), first_reading)
 
@@ -321,6 +338,7 @@ class ComparisonRun:
                 if skipped.ends[name][index]:
                     topics[name].partitions[index] = expiry.PartitionProgress(first.start)
         round_.read(skipped)
+
         # Where the two readings join without a gap, go on from the end of the first.
         for (name, index), first in first_reading.items():
             second = topics[name].partitions[index]
@@ -331,11 +349,14 @@ class ComparisonRun:
         """Return whether retention has removed records while they were about to be read."""
         topics = self._checkpoint.topics
         unfinished = [name for name in mark.ends if not self._checkpoint.has_read(name, mark)]
-        return bool(unfinished) and any(
-            start > partition.offset
-            for name, state in kafka.describe(unfinished).items()
-            for start, partition in zip(state.starts, topics[name].partitions, strict=False)
-        )
+        if not unfinished:
+            return False
+
+        for name, state in kafka.describe(unfinished).items():
+            for start, partition in zip(state.starts, topics[name].partitions, strict=False):
+                if start > partition.offset:
+                    return True
+        return False
 
     def _delivered_before(self, round_: Round, name: str, numbers: PositionSet) -> PositionSet:
         """Return the rows that the stored checkpoint has found, and whose records must be gone by now."""
@@ -343,11 +364,13 @@ class ComparisonRun:
         topic = checkpoint.topics[name]
         if stored.topics.get(name, TopicProgress()).id != topic.id:
             return PositionSet()
+
         found_before = (
             (numbers & checkpoint.unresolved).up_to(stored.position)
             - stored.unresolved
             - self._delivered_earlier
         )
+
         gone = found_before & checkpoint.positions(Outcome.UNKNOWN, reason=ReasonCode.KEY_DELETED)
         if found_before - gone and any(partition.expired_position for partition in topic.partitions):
             candidates = self._rows.keys_and_times(found_before - gone, keyed=self._routing.keyed)
@@ -369,6 +392,7 @@ class ComparisonRun:
         expired = checkpoint.positions(Outcome.UNKNOWN, reason=ReasonCode.EXPIRED_UNREAD)
         expired |= checkpoint.positions(Outcome.UNKNOWN, reason=ReasonCode.REMOVED_EARLY)
         missed = numbers & (checkpoint.in_flight | expired) & stored.positions(Outcome.MISSING)
+
         earlier = stored.topics.get(name, TopicProgress())
         pairs = list(zip(earlier.partitions, topic.partitions, strict=False))
         if pairs and earlier.id == topic.id and all(then.offset >= now.start for then, now in pairs):
@@ -387,9 +411,11 @@ class ComparisonRun:
         pairs = zip(earlier.partitions, topic.partitions, strict=False)
         if earlier.id != topic.id or any(now.offset < then.offset for then, now in pairs):
             return PositionSet()  # it was deleted or truncated, which no retention does
+
         numbers = self._by_topic[name]
         found_before = stored.delivered_among(numbers)
         found_before |= numbers & stored.positions(Outcome.UNKNOWN, reason=ReasonCode.REMOVED_AFTER_DELIVERY)
+
         missing = found_before & checkpoint.positions(Outcome.MISSING)
         candidates = self._rows.keys_and_times(missing, keyed=self._routing.keyed)
         older = found_before & checkpoint.positions(Outcome.UNKNOWN, reason=ReasonCode.REMOVED_EARLY)
@@ -419,20 +445,25 @@ class ComparisonRun:
         return groups
 
     def _conclude(self) -> Comparison:
+        """Combine the rounds' outcomes with what the stored checkpoint knows, for the wanted rows."""
         checkpoint, rows = self._checkpoint, self._rows
         duplicated = max(0, self._matched - checkpoint.delivered)
         once_delivered = self._once_delivered()
+
         checkpoint.clear_outcome(self._all - self._wanted)
         for name, reason, numbers in once_delivered:
             checkpoint.set_outcome(Outcome.UNKNOWN, name, reason, numbers, rows.state.at)
+
         delivered = self._wanted - checkpoint.in_flight - checkpoint.positions(*Outcome)
         delivered_earlier = self._delivered_earlier & checkpoint.unresolved
         checkpoint.clear_outcome(delivered_earlier)
         checkpoint.delivered = len(delivered) + len(delivered_earlier)
+
         for name in self._by_topic:
             checkpoint.set_outcome(
                 Outcome.MISSING, name, ReasonCode.NONE, self._missed_before(name), rows.state.at
             )
+
         status = checkpoint.status(rows.state.at)
         status = replace(status, missing_ids=rows.first_ids(checkpoint.positions(Outcome.MISSING)))
         kept_since = kept_rows.kept_since(rows.state.trigger, self._stored.late_trigger)

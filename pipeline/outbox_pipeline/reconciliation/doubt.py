@@ -27,6 +27,7 @@ def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
                 group.restrict_to(_older_rows(rows, group.positions, group.judged_at))
         checkpoint.start_over(sign)
         checkpoint.restarted_at = state.at
+
     if sign or not checkpoint.last_known or checkpoint.relayed:  # with a relay, rows move between tables
         checkpoint.surplus = max(0, surplus)
     checkpoint.numbering = list(state.numbering)
@@ -42,15 +43,18 @@ def _sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
     known = checkpoint.last_known
     if not known:
         return None
+
     last = state.last or 0
     # The checkpoint may be newer than `state`, so the sequence is read again.
     if last < known and rows.last_position() < known:
         return "the sequence of the positions went back"
+
     fingerprint = rows.fingerprint(checkpoint.last_row.position) if checkpoint.last_row else None
     if checkpoint.last_row and fingerprint not in (None, checkpoint.last_row.fingerprint):
         return f"the row at position {checkpoint.last_row.position} was changed or replaced"
     if fingerprint is None and _has_new_files(checkpoint.numbering, state.numbering):
         return "the table and its sequence were emptied or restored"
+
     # Normally each row takes a value of the sequence. PostgreSQL's count of rows can only be too low.
     has_surplus = not checkpoint.relayed and state.inserted - last > checkpoint.surplus
     if has_surplus and state.inserted - rows.last_position() > checkpoint.surplus:
@@ -59,6 +63,7 @@ def _sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
 
 
 def _has_new_files(before: Sequence[int], now: Sequence[int]) -> bool:
+    """Return whether both the table and its sequence have a new file. See `Checkpoint.numbering`."""
     return bool(before) and all(old != new for old, new in zip(before[1:], now[1:], strict=False))
 
 
@@ -68,6 +73,7 @@ def shortened_partition(checkpoint: Checkpoint, name: str, ends: Sequence[int]) 
         for index, (before, now) in enumerate(zip(mark.ends.get(name, ()), ends, strict=False)):
             if now < before:
                 return name, index
+
     for index, partition in enumerate(checkpoint.topics[name].partitions):
         if partition.offset > (ends[index] if index < len(ends) else -1):
             return name, index
@@ -83,12 +89,14 @@ def rewritten_partition(
         progress = checkpoint.topics[name].partitions[index]
         if progress.last_record and progress.last_record.offset >= progress.start:
             expected[name, index] = progress.last_record
+
     ranges = {partition: range(record.offset, record.offset + 1) for partition, record in expected.items()}
     answers: dict[Partition, RecordDigest | None] = {}
     for batches in kafka.read(ranges, form, inf, messages=False) if ranges else ():
         for partition, batch in batches.items():
             if batch.next_offset:
                 answers[partition] = batch.last_record
+
     for partition, record in answers.items():
         compacted_away = record is None and kafka.retention(partition[0]).may_compact
         if record != expected[partition] and not compacted_away:

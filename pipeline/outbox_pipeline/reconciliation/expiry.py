@@ -62,11 +62,11 @@ class PartitionProgress:
         self.expired_before = min(max(0, timestamp + 1) / 1000, LATEST_TIME)  # it was rounded down
         self.awaits_record = False
 
-    def note_oldest_rows(self, found: Sequence[tuple[int, int]]) -> None:
+    def note_oldest_rows(self, rows: Sequence[tuple[int, int]]) -> None:
         """Take the timestamps and positions of rows whose records are younger than all that have expired."""
-        if found:
-            limit = min(found)[0] + OVERLAP_MILLISECONDS
-            last = max(position for timestamp, position in found if timestamp <= limit)
+        if rows:
+            limit = min(rows)[0] + OVERLAP_MILLISECONDS
+            last = max(position for timestamp, position in rows if timestamp <= limit)
             self.expired_position = min(self.expired_position, last)
             self.awaits_record = False
 
@@ -80,26 +80,26 @@ def _of_key(partitions: Sequence[PartitionProgress], key: str | None) -> Sequenc
 
 def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[RowKeyAndTime]) -> PositionSet:
     """Return the rows that are older than what their own partition had lost when it was read."""
-    return PositionSet.of(
-        number
-        for number, key, occurred_at in rows
-        if any(
-            number <= partition.expired_position
-            and (occurred_at is None or occurred_at < partition.expired_before)
-            for partition in _of_key(partitions, key)
-        )
-    )
+
+    def may_be_gone(row: RowKeyAndTime) -> bool:
+        for partition in _of_key(partitions, row.key):
+            is_old_enough = row.occurred_at is None or row.occurred_at < partition.expired_before
+            if row.number <= partition.expired_position and is_old_enough:
+                return True
+        return False
+
+    return PositionSet.of(row.number for row in rows if may_be_gone(row))
 
 
 def in_emptied_partition(
     partitions: Sequence[PartitionProgress], rows: Iterable[RowKeyAndTime]
 ) -> PositionSet:
     """Return the rows whose own partition has lost all its records. It must have been read to its end."""
-    return PositionSet.of(
-        row.number
-        for row in rows
-        if any(0 < partition.start == partition.offset for partition in _of_key(partitions, row.key))
-    )
+
+    def is_emptied(key: str | None) -> bool:
+        return any(0 < partition.start == partition.offset for partition in _of_key(partitions, key))
+
+    return PositionSet.of(row.number for row in rows if is_emptied(row.key))
 
 
 def expired_by_now(
@@ -121,6 +121,7 @@ def expired_by_now(
         own = [partition for partition in _of_key(partitions, row.key) if partition.expired_position]
         if row.occurred_at is None:
             return bool(own)
+
         limit = max([anywhere, *(partition.expired_before for partition in own if by_size)])
         return bool(latest) and row.occurred_at < limit + TOLERANCE_SECONDS
 

@@ -54,6 +54,7 @@ def without_older(
             undecided.append(matches.numbers[pair])
         elif written >= occurred:
             proving.append(pair)
+
     return matches.only(proving), PositionSet.of(undecided)
 
 
@@ -75,6 +76,7 @@ def one_row_each(matches: Matches, times: Sequence[int], unresolved: PositionSet
     """Give each record to one row: one that has no record yet, and of these the last one before it."""
     if len(set(matches.record_indexes)) == len(matches.record_indexes):
         return matches
+
     pairs: defaultdict[int, list[int]] = defaultdict(list)
     for pair, index in enumerate(matches.record_indexes):
         pairs[index].append(pair)
@@ -82,8 +84,10 @@ def one_row_each(matches: Matches, times: Sequence[int], unresolved: PositionSet
 
     def rank(pair: int) -> tuple[bool, bool, int]:
         number, occurred = matches.numbers[pair], matches.occurred[pair]
-        before = occurred is not None and occurred <= _seconds(times[matches.record_indexes[pair]])
-        return number in unresolved and number not in taken, before, number if before else -number
+        lacks_record = number in unresolved and number not in taken
+        precedes = occurred is not None and occurred <= _seconds(times[matches.record_indexes[pair]])
+        # The nearest row wins: the last of those before the record, or else the first of those after it.
+        return lacks_record, precedes, number if precedes else -number
 
     chosen = []
     for index in sorted(pairs):

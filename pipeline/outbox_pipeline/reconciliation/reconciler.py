@@ -83,6 +83,7 @@ def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -
     if hidden := unreadable(state, definition):
         remedy = f"grant it SELECT on {hidden}, and BYPASSRLS if that table has row-level security"
         return Blocker(f"role {state.role} may not read table {hidden}", remedy, denied=True)
+
     if "id" not in shape.columns:
         return Blocker(f"the rows of {table} have no id", "set outbox.columns.id")
     if state.cached_sequence:
@@ -102,6 +103,7 @@ def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -
                 "with INCREMENT 1, MINVALUE 1 and NO CYCLE"
             )
         return Blocker(why, f"{remedy}; until then {_AUDIT}")
+
     if state.last is None:
         why = f"role {state.role} may not read sequence {state.sequence}"
         return Blocker(why, f"grant it SELECT on {state.sequence}", denied=True)
@@ -218,6 +220,7 @@ class Reconciler:
                 if self._checkpoint.started_over:  # store it now: its cause may not show after the blocker
                     self._save(rows)
                 return self._status(rows)
+
             assert self._database is not None
             began = rows.state.at
             checkpoint = self._checkpoint
@@ -232,6 +235,7 @@ class Reconciler:
                 rows.refresh()
                 if blocker_of(rows.state, self._definition, rows.shape):
                     break
+
             self._save(rows)
             return self._status(rows)
 
@@ -258,6 +262,7 @@ class Reconciler:
         stored = self.load_checkpoint()
         if stored and self._store and stored.needs_step_before(compared, found):
             self.step()
+
         while True:  # again if another process has stored a checkpoint first
             with self._connect_and_load() as rows:
                 if self._blocker or not self._stores(rows.state):
@@ -310,12 +315,14 @@ class Reconciler:
                 changed.write_off(losses, f"{reason} ({rows.state.role})", rows.state.at)
                 if changed == self._checkpoint:
                     return
+
                 before = self._checkpoint
                 self._checkpoint = changed
                 if not self._save(rows):
                     continue
                 if self._stores(rows.state):
                     return
+
                 self._checkpoint = before
                 raise Refused(
                     f"role {rows.state.role} cannot store the checkpoint",
@@ -351,15 +358,18 @@ class Reconciler:
         doubt.follow_sequence(self._checkpoint, rows)
         if not rows.is_ahead_of_sequence():
             return None
+
         why = f"rows have positions that sequence {rows.state.sequence} has not reached"
         if not rows.state.always:
             return Blocker(why, f"let only the sequence number the rows (setval); until then {_AUDIT}")
+
         setval = sql.SQL("SELECT setval({0}, greatest(nextval({0}), {1}))")
         statement = setval.format(rows.state.sequence, rows.last_number()).as_string(None)
         remedy = "move the sequence past these rows; if a topic is compacted, recover missing events first"
         return Blocker(why, remedy, (psql(statement),))
 
     def _connect(self) -> Rows:
+        """Read the server's state on the open session, or else on a new one."""
         definition = self._definition
         if self._database:
             conn, shape = self._database.conn, self._database.shape
@@ -371,6 +381,7 @@ class Reconciler:
                 if not postgres.is_lost(error):
                     raise
             self.close()
+
         conn = postgres.connect_as_admin(definition, APPLICATION, only_look=True)
         try:
             shape = open_session(conn, definition, STATEMENT_SECONDS)
@@ -378,6 +389,7 @@ class Reconciler:
         finally:
             if not self._database:
                 conn.close()
+
         state = read_state(conn, definition, shape)
         if state.server != self._checkpoint.server:  # what is only in memory may be of a lost history
             self._checkpoint = Checkpoint()
@@ -386,6 +398,7 @@ class Reconciler:
         return Rows(conn, definition, shape, state)
 
     def _load(self, rows: Rows) -> None:
+        """Take over the stored checkpoint, unless the one in memory descends from it."""
         if "checkpoint" not in rows.state.readable:
             self._version = None
             self._saved = {}
@@ -431,12 +444,14 @@ class Reconciler:
         document = stored_form.document(self._checkpoint)
         if stored_form.without_times(document) == self._saved:
             return True
+
         values = {"version": uuid4(), "expected": self._version, "state": Jsonb(document)}
         try:
             stored = self._execute(rows, "checkpoint_write", values)
         except psycopg.errors.LockNotAvailable:
             self._note_locked(rows)
             return True
+
         if stored:
             self._version = stored[0]
             self._saved = stored_form.without_times(document)
@@ -454,14 +469,17 @@ class Reconciler:
     def _status(self, rows: Rows) -> ReconciliationStatus:
         checkpoint, state = self._checkpoint, rows.state
         status = checkpoint.status(state.at)
+
         missing = checkpoint.positions(Outcome.MISSING)
         outdated = missing != self._missing.positions or state.at > self._missing.read_at + ROWS_SECONDS
         if outdated and not self._blocker:
             existing = rows.existing(missing)
             self._missing = _MissingRows(missing, rows.first_ids(existing), len(existing), state.at)
+
         if checkpoint.started_over:
             self._started_over = checkpoint.started_over, state.at
             checkpoint.started_over = ""
+
         status = with_limits(status, state, self._definition, self._blocker, relayed=checkpoint.relayed)
         with_row = self._missing.existing if missing == self._missing.positions else len(missing)
         why, when = self._started_over

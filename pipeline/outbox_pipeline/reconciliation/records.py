@@ -161,12 +161,14 @@ class KafkaClients(Topics):
         self._admin.client.poll(0)
         self._admin.reasons.clear()
         self._offsets.forget_reasons()
+
         legal = [name for name in names if _LEGAL_TOPIC.fullmatch(name)]
         try:
             described = topics.describe(self._admin, legal, time_limits.KAFKA_OFFSETS)
         except AccessDenied:
             self._offsets.partitions(legal)  # names READ, which is needed and includes DESCRIBE
             raise
+
         live = {
             name: (str(topic.topic_id), len(topic.partitions)) for name, topic in described.items() if topic
         }
@@ -174,11 +176,15 @@ class KafkaClients(Topics):
             # A client that knew the earlier topic goes on using its id and its leader epochs.
             self._offsets, self._consumer = OffsetReader(self._kafka, "outboxctl-reconciliation"), None
         self._ids |= {name: topic_id for name, (topic_id, _) in live.items()}
-        wanted = [(name, index) for name, (_, count) in live.items() for index in range(count)]
+
+        wanted: list[Partition] = []
+        for name, (_, count) in live.items():
+            wanted += [(name, index) for index in range(count)]
         starts = self._offsets.offsets(wanted, OFFSET_BEGINNING)
         ends = self._offsets.offsets(wanted, OFFSET_END)
         if min(len(starts), len(ends)) < len(wanted):
             raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
+
         states = dict.fromkeys(names, TopicOffsets())
         for name, (topic_id, count) in live.items():
             partitions = [(name, index) for index in range(count)]
@@ -204,6 +210,7 @@ class KafkaClients(Topics):
             return Retention()
         if not config:
             return Retention(inf, may_compact=False)
+
         policy, milliseconds = config["cleanup.policy"].value or "", int(config["retention.ms"].value or -1)
         seconds = milliseconds / 1000 if milliseconds >= 0 and "delete" in policy else inf
         by_size = int(config["retention.bytes"].value or -1) >= 0
@@ -225,23 +232,26 @@ class KafkaClients(Topics):
         reading = _Reading(
             consumer, {partition: offsets.stop for partition, offsets in ranges.items()}, form, messages
         )
+
         try:
-            heard = time.monotonic()
+            heard_at = time.monotonic()
             while reading.ends:
                 first = consumer.poll(0.05)
                 if first is not None:
                     # consume() would wait for the full number; with time-out 0 it returns what is there.
                     self._check(reading.take([first, *consumer.consume(2000, 0)]), reading)
-                    heard = time.monotonic()
+                    heard_at = time.monotonic()
                 reading.finish_partitions()
+
                 now = time.monotonic()
-                if now > heard + time_limits.ID_READER_SILENCE:
+                if now > heard_at + time_limits.ID_READER_SILENCE:
                     raise unreachable(self.servers, self._reasons)
-                stable = reading.at_end >= reading.ends.keys() and now > heard + STABLE_SECONDS
+                stable = reading.at_end >= reading.ends.keys() and now > heard_at + STABLE_SECONDS
                 # Until its first message, a reading gets extra time.
                 late = now > deadline and (reading.started or now > deadline + time_limits.KAFKA_OFFSETS)
                 if stable or late:
                     break
+
                 if reading.count >= BATCH_RECORDS or (messages and reading.count):
                     yield reading.batches()
                 elif first is None:
@@ -298,9 +308,9 @@ class _Reading:
 
     def take(self, messages: Sequence[Message]) -> list[tuple[KafkaError, str]]:
         """Add the records to the batches, and return the errors among them."""
-        failures, good = [], messages
+        failures, without_error = [], messages
         if any(map(Message.error, messages)):
-            good = [message for message in messages if message.error() is None]
+            without_error = [message for message in messages if message.error() is None]
             for message in messages:
                 if (error := message.error()) and error.code() == KafkaError._PARTITION_EOF:
                     partition = (message.topic() or "", message.partition() or 0)
@@ -308,10 +318,12 @@ class _Reading:
                     self._reached[partition] = message.offset() or 0
                 elif error:
                     failures.append((error, message.topic() or ""))
+
         records: defaultdict[Any, list[Message]] = defaultdict(list)
-        for topic, of_topic in groupby(good, Message.topic):
+        for topic, of_topic in groupby(without_error, Message.topic):
             for index, run in groupby(of_topic, Message.partition):
                 records[topic, index] += run
+
         for partition, received in records.items():
             end = self.ends.get(partition, 0)
             next_offset = (received[-1].offset() or 0) + 1
@@ -320,6 +332,7 @@ class _Reading:
             if next_offset > end:
                 in_range = [message for message in received if (message.offset() or 0) < end]
             self._add(partition, in_range)
+
         self.count += len(messages)
         self.started = True
         return failures
@@ -327,20 +340,24 @@ class _Reading:
     def _add(self, partition: Partition, messages: Sequence[Message]) -> None:
         if not messages:
             return
+
         batch, form = self._batches[partition], self._form
         is_uuid = _UUID.fullmatch if form.names.id_kind is IdKind.UUID else lambda _: None
         batch.last_record = _digest(messages[-1])
         if batch.first_time is None:
             batch.first_time = messages[0].timestamp()[1]
             batch.begins_without_id = not header_id_text(read_headers(messages[0]) or [], form.names)
+
         if form.since:
             messages = [
                 message
                 for message in messages
                 if not occurred_before(read_headers(message) or [], form.names, form.since)
             ]
+
         ids, kept = batch.ids, []
         for message in messages:
+            # The usual record has a UUID in its first header, which spares the search through all of them.
             try:
                 name, value = ask_headers(message)[0]
                 standard = name == "id" and is_uuid(value)
@@ -357,6 +374,7 @@ class _Reading:
             # Held any longer, the headers cost a third of the time in garbage collection.
             if not self._keep_messages:
                 give_up_headers(message)
+
         keys: list[Any] = [message.key() or b"" for message in kept]
         batch.keys += keys if form.key is Encoding.PLAIN else map(unwrapped, keys)
         batch.times += [message.timestamp()[1] for message in kept]

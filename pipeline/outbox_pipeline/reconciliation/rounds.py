@@ -67,20 +67,24 @@ class Routing:
     def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
         if not definition.has_kafka:
             return cls(RecordForm(HeaderNames.of({}, shape), Encoding.PLAIN, False), None)
+
         config = render_for_oldest(definition)
         record = definition.record
         why_elsewhere = _why_records_may_be_elsewhere(definition, config, shape)
+
         # A serial id comes again after a restore or a restart of its sequence, often with the same key.
         verbatim = record.value is Encoding.PLAIN and not (
             record.expand_json or record.envelope or why_elsewhere
         )
         compares_payloads = shape.id_kind is IdKind.NUMBER and verbatim and "payload" in shape.columns
+
         key_encoding = record.key
         if "key.converter" in definition.connect.config and definition.ownership.our_connector:
             key_encoding = Encoding.OTHER
         own_partitioner = any(
             "partitioner" in name or ":partition" in value for name, value in config.items()
         )
+
         return cls(
             RecordForm(HeaderNames.of(config, shape), key_encoding, compares_payloads),
             why_elsewhere,
@@ -177,6 +181,7 @@ class Round:
         checkpoint, rows, state = self.checkpoint, self.rows, self.rows.state
         doubt.follow_sequence(checkpoint, rows)
         checkpoint.follow_publisher(relayed=self.is_relayed())
+
         mark = Mark(  # the order of these readings matters
             at=state.at,
             confirmed=self.confirmed(lock_holder),
@@ -186,12 +191,14 @@ class Round:
         )
         checkpoint.add_mark(mark)
         checkpoint.settle(mark.writers, rows.log_end())
+
         target = checkpoint.target
         if target is None:
             return
         self.add_rows(target)
         if checkpoint.position < target.position:
             return  # the time is up
+
         self.read(target)
         self.judge(target)
         kept_rows.follow_trigger(checkpoint, rows, target)
@@ -216,6 +223,7 @@ class Round:
         checkpoint = self.checkpoint
         for name in self.routing.declared:
             checkpoint.topics.setdefault(name, TopicProgress())
+
         described = self._describe()
         grown: list[Partition] = []
         for name, state in described.items():
@@ -225,10 +233,12 @@ class Round:
             if shortened := doubt.shortened_partition(checkpoint, name, state.ends):
                 self._start_over(shortened)
                 del checkpoint.topics[name].partitions[len(state.ends) :]
+
             checkpoint.track_topic(name, state.id, state.starts)
             for index, progress in enumerate(checkpoint.topics[name].partitions):
                 if progress.offset < state.ends[index]:
                     grown.append((name, index))
+
         self._start_over_if_truncated(grown)
         self._present_ends = {name: list(state.ends) for name, state in described.items()}
         return dict(self._present_ends)
@@ -264,6 +274,7 @@ class Round:
         holes = checkpoint.holes
         if holes and (filled := self.rows.by_topic(holes.first, holes.last, holes)):
             checkpoint.add_late_rows(filled, self.rows.log_end())
+
         while checkpoint.position < target.position:
             self._add_next_rows(target.position)
             if time.monotonic() > self.deadline:
@@ -279,13 +290,16 @@ class Round:
             by_topic[group.topic] |= group.numbers
             count += group.count
         new = PositionSet.union(by_topic.values())
+
         if not new and last < limit:  # skip a long range without rows
             last = min((self.rows.first_after(last) or MAX_BIGINT) - 1, limit)
         if new and (fingerprint := self.rows.fingerprint(new.last)):
             checkpoint.last_row = RowDigest(new.last, fingerprint)
+
         checkpoint.add_rows(by_topic, last)
         if not self.rows.state.always:  # a writer may take a position long before its INSERT
             checkpoint.note_holes(after, by_topic)
+
         if count > len(new):
             reason = ReasonCode.SHARED_POSITION
             checkpoint.groups.append(
@@ -305,6 +319,7 @@ class Round:
     def _read_and_match(self, unread: dict[Partition, range]) -> None:
         if not unread:
             return
+
         reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=self.with_messages)
         with closing(reading), closing(_read_ahead(reading) if self.on_batch else reading) as arriving:
             for batches in arriving:
@@ -349,6 +364,7 @@ class Round:
         left = range(progress.start, self._present_ends[name][index])
         if not left:
             return
+
         progress.awaits_record = True
         with closing(self.kafka.read({partition: left}, self.routing.form, inf, messages=False)) as reading:
             for batches in reading:
@@ -369,8 +385,10 @@ class Round:
                 self._narrow_expired_positions(partition, batch)
             name, _ = partition
             by_topic[name].extend(batch)
+
         for name, batch in by_topic.items():
             self._match_topic(name, batch)
+
         for partition, batch in batches.items():
             self.checkpoint.advance(*partition, batch.next_offset)
             if batch.last_record:
@@ -381,12 +399,14 @@ class Round:
         unresolved = checkpoint.unresolved
         if not batch.ids or not (unresolved or self.on_batch):
             return
+
         span = (-MAX_BIGINT, MAX_BIGINT) if self.on_batch else (unresolved.first, unresolved.last)
         matches, maybe_newer = self._rows_of(name, batch, span)
         matches = one_row_each(matches, batch.times, unresolved)
         for group in (self.stored or checkpoint).groups:
             if group.outcome is Outcome.MISSING and group.topic == name:
                 matches = without_earlier(matches, batch.times, group.positions, group.judged_at)
+
         checkpoint.set_outcome(
             Outcome.UNKNOWN, name, ReasonCode.OLDER_RECORD, maybe_newer & checkpoint.in_flight, now
         )
@@ -395,6 +415,7 @@ class Round:
             checkpoint.note_routed(name, now)
             if checkpoint.topics[name].former_template:
                 checkpoint.renamed_after = max(checkpoint.renamed_after, delivered.last)
+
         if self.on_batch:
             self.on_batch(batch, matches.record_indexes)
 
@@ -412,6 +433,7 @@ class Round:
         progress = self._progress(partition)
         if batch.first_time is None or (progress.offset and not progress.awaits_record):
             return
+
         oldest = batch.first_time
         if batch.begins_without_id and not self.definition.ownership.our_table:
             # The records of a former poller cannot be compared, so they are as good as expired.
@@ -421,6 +443,7 @@ class Round:
             if not batch.ids:
                 return
             oldest = batch.times[0]
+
         if progress.awaits_record and self.rows.has_times:
             progress.note_oldest_record(oldest)
 
@@ -432,6 +455,7 @@ class Round:
         """
         name, _ = partition
         progress = self._progress(partition)
+
         # These have lost records, and none of theirs has been read since: they depend on other partitions.
         emptied = [
             other
@@ -441,9 +465,11 @@ class Round:
         has_use = progress.awaits_record or emptied
         if not (has_use and batch.ids and self.rows.state.sequence):
             return
+
         matches, _ = self._rows_of(name, batch, (-MAX_BIGINT, self.checkpoint.position))
         times = [batch.times[index] for index in matches.record_indexes]
         timed_numbers = list(zip(times, matches.numbers, strict=True))
+
         if progress.awaits_record:
             progress.note_oldest_rows(timed_numbers)
         for other in emptied:
@@ -459,19 +485,23 @@ class Round:
         checkpoint, now = self.checkpoint, self.rows.state.at
         self._leave_out_dead_letters()
         self._note_newly_superseded()
+
         candidates = checkpoint.in_flight
         if not checkpoint.relayed:
             passed = max(map(checkpoint.passed_position, target.confirmed), default=-MAX_BIGINT)
             candidates = candidates.up_to(passed)
+
         for part in candidates.parts(WINDOW if self.rows.state.sequence else MAX_BIGINT):
             in_flight_before = len(checkpoint.in_flight)
             due, gone = self._due(part, target)
+
             # A partition may have grown again to exactly the offset up to which it was read. The only sign
             # of that is a row that was not found, and a deleted row does not tell its topic.
             suspects = list(checkpoint.topics if gone and not checkpoint.relayed else due)
             partitions = [partition for name in suspects for partition in self._partitions(name)]
             if self._start_over_if_truncated(partitions):
                 return
+
             for name, numbers in due.items():
                 self._decide(name, numbers)
             if checkpoint.relayed:
@@ -480,6 +510,7 @@ class Round:
                 checkpoint.clear_outcome(gone)  # like the rows that were deleted before a step saw them
             else:
                 checkpoint.set_outcome(Outcome.UNKNOWN, "", ReasonCode.ROW_DELETED, gone, now)
+
             decided_none = len(checkpoint.in_flight) == in_flight_before
             if self.deadline < inf and (decided_none or time.monotonic() > self.deadline):
                 break
@@ -510,10 +541,12 @@ class Round:
         due -= self.note_written_off(name, due)
         if due:
             due = self._decide_compacted(name, due, due.first, first_time=True)
+
         partitions = self.checkpoint.topics[name].partitions
         old = due.up_to(max((partition.expired_position for partition in partitions), default=0))
         expired = expiry.possibly_expired(partitions, self.rows.keys_and_times(old, keyed=self.routing.keyed))
         self.checkpoint.note_not_found(name, due, expired, self.rows.state.at, self.routing.why_elsewhere)
+
         early = self._within_retention(name, expired)
         self.checkpoint.set_outcome(
             Outcome.UNKNOWN, name, ReasonCode.REMOVED_EARLY, early, self.rows.state.at
@@ -526,6 +559,7 @@ class Round:
             return PositionSet()
         if self.kafka.retention(name).by_size:
             return PositionSet()
+
         since = self.retained_since(name)
         candidates = self.rows.keys_and_times(numbers, keyed=False)
         return PositionSet.of(row.number for row in candidates if (row.occurred_at or 0.0) > since)
@@ -546,10 +580,12 @@ class Round:
         for group in self.rows.groups(numbers.first, numbers.last, only=numbers, archived_before=target.at):
             if group.archived and not self.definition.has_kafka:
                 continue
+
             gone -= group.numbers
-            if group_due := self.checkpoint.due_among(
+            group_due = self.checkpoint.due_among(
                 group.numbers, group.topic, group.shard, archived=group.archived
-            ):
+            )
+            if group_due:
                 due[group.topic] |= group_due
         return due, gone
 
@@ -566,6 +602,7 @@ class Round:
         if not self.rows.has_ranks:
             checkpoint.set_outcome(Outcome.UNKNOWN, name, ReasonCode.NO_ORDER, numbers, now)
             return PositionSet()
+
         unfound = checkpoint.in_flight | checkpoint.positions(*UNRESOLVED, Outcome.WRITTEN_OFF)
         later = (after if self.rows.state.sequence else -MAX_BIGINT, checkpoint.position)
         superseded, deleted = self.rows.compacted(

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, LiteralString
 
 from psycopg import sql
@@ -95,6 +95,7 @@ def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> 
         "position": shape.columns.get("position", ""),
         "key": f"outbox-pipeline {definition.pipeline}",
     }
+
     # Before the lock: a command that has moved a slot then still holds the lock, or has published its rows.
     slots = catalog.read_slots(conn)
     with conn.cursor(row_factory=dict_row) as cursor:
@@ -105,13 +106,17 @@ def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> 
 
 def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, int]:
     """Return the LSN up to which each of the pipeline's slots will send nothing more. Pure."""
-    here = (slot for slot in state.slots.values() if slot.database == state.database)
-    named = ((CaptureShard.named(slot.name, definition.postgres.slot), slot) for slot in here)
-    return {shard: MAX_BIGINT if slot.lost else slot.confirmed_lsn or 0 for shard, slot in named if shard}
+    passed = {}
+    for slot in state.slots.values():
+        if slot.database != state.database:
+            continue
+        if shard := CaptureShard.named(slot.name, definition.postgres.slot):
+            passed[shard] = MAX_BIGINT if slot.lost else (slot.confirmed_lsn or 0)
+    return passed
 
 
 def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:
-    """Return that LSN for each of `count` shards. A slot that does not exist sends nothing. Pure."""
+    """Return the LSN from `own_slots` for each of `count` shards; MAX_BIGINT if it has no slot. Pure."""
     if any(shard.count != count for shard in slots):
         return [min(slots.values())] * count  # any of them may be the one that sends a row
     return [slots.get(CaptureShard(index + 1, count), MAX_BIGINT) for index in range(count)]
@@ -133,22 +138,27 @@ class Rows:
         self.conn, self.shape, self.state, self._definition = conn, shape, state, definition
         self.names = names = relay_names(definition)
         self._outbox = names.qualified(names.outbox)
+
         number = shape.places()["position"]
         if state.sequence is None:
             leaves = sql.Literal("{" + ",".join(map(str, state.leaves)) + "}")
             number = statements.compose("reconcile_physical_number", leaves=leaves)
         self.number = number
         self._condition = condition or sql.SQL("true")
+
         tables = [(self._outbox, sql.SQL("NULL::timestamptz"))]
         if "history" in state.present:
             tables.append((names.qualified(names.history), sql.SQL("relayed_at")))
+
         payload = shape.live.get(shape.columns.get("payload", ""))
         compared = shape.id_kind is IdKind.NUMBER and self.compares_keys
         content = sql.SQL(_CONTENT.get(payload.base_type if payload and compared else "", "NULL::bytea"))
+
         rank: sql.Composable = sql.NULL if renumbered else shape.places()["position"]
         if state.sequence is None and self.has_times:
             rank = shape.statement("reconcile_rank_by_time")
         self.has_ranks = self.has_times or ("position" in shape.columns and not renumbered)
+
         placeholders = {
             "number": number,
             "rank": rank,
@@ -211,9 +221,10 @@ class Rows:
     def unchanged_in(self, conn: Connection) -> Rows:
         """Return, for another session, the rows that have stayed at their numbers since this snapshot."""
         values = {"leaves": list(self.state.leaves)}
-        following, open_ones, files = map(sql.Literal, self._fetch_one("reconcile_read_snapshot", values))
+        snapshot = self._fetch_one("reconcile_read_snapshot", values)
+        following, open_transactions, files = map(sql.Literal, snapshot)
         unchanged = statements.compose(
-            "reconcile_unchanged", following=following, open=open_ones, files=files
+            "reconcile_unchanged", following=following, open=open_transactions, files=files
         )
         return Rows(conn, self._definition, self.shape, self.state, unchanged)
 
@@ -241,6 +252,7 @@ class Rows:
 
     def is_ahead_of_sequence(self) -> bool:
         beyond = self.first_after(self.last_position())
+        # The sequence is read again, because a writer may have taken that position in the meantime.
         return beyond is not None and beyond > self.last_position()
 
     def dead_letters(self) -> PositionSet:
@@ -302,8 +314,8 @@ class Rows:
         if numbers and "write_off" in self.state.readable:
             query = self._statement("write_off_read", write_off=self._write_off_table)
             with self.conn.cursor(binary=True) as cursor:
-                for reason, some in cursor.stream(query, _among(numbers)):
-                    by_reason[reason] |= PositionSet.of(some)
+                for reason, chunk in cursor.stream(query, _among(numbers)):
+                    by_reason[reason] |= PositionSet.of(chunk)
         return by_reason
 
     def write_off(self, numbers: PositionSet, reason: str) -> None:
@@ -354,6 +366,7 @@ class Rows:
             "first": span[0],
             "last": span[1],
         }
+
         if self.state.ids_indexed:
             columns = self._fetch_one("reconcile_match", values, fence=sql.SQL("OFFSET 0"))
         else:
@@ -365,6 +378,7 @@ class Rows:
     def id_array(self, ids: Sequence[bytes]) -> str | list[str]:
         if self.shape.id_kind is not IdKind.TEXT:
             return "{" + b",".join(ids).decode() + "}"
+
         encoding = self.conn.info.encoding  # what the database cannot hold is the id of no row
         texts = (event_id.decode(errors="replace").replace("\0", "?") for event_id in ids)
         return [text.encode(encoding, "replace").decode(encoding) for text in texts]
@@ -415,13 +429,12 @@ class Rows:
                     yield self._converted(rows)
 
     def first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
-        return tuple(
-            str(row.id) for batch in self.listed(PositionSet.of(islice(numbers, 10))) for row in batch
-        )
+        first_ten = PositionSet.of(islice(numbers, 10))
+        return tuple(str(row.id) for row in chain.from_iterable(self.listed(first_ten)))
 
-    def _converted(self, found: Sequence[tuple[Any, ...]]) -> list[OutboxRow]:
+    def _converted(self, rows: Sequence[tuple[Any, ...]]) -> list[OutboxRow]:
         return [
-            OutboxRow(event_id, position, self._topic(kind), key) for event_id, position, kind, key in found
+            OutboxRow(event_id, position, self._topic(kind), key) for event_id, position, kind, key in rows
         ]
 
     def _topic(self, aggregate_type: str | None) -> str:
@@ -456,10 +469,10 @@ def unreadable(state: ServerState, definition: Definition) -> str:
     """Return the name of a table with rows that this role may not read, or "". Pure."""
     outbox = definition.outbox.table
     tables = {"": outbox, "history": auxiliary_tables.name(outbox, "history")}
-    hidden = (
-        name for suffix, name in tables.items() if suffix in state.present and suffix not in state.readable
-    )
-    return str(next(hidden, ""))
+    for suffix, name in tables.items():
+        if suffix in state.present and suffix not in state.readable:
+            return str(name)
+    return ""
 
 
 def in_outbox(

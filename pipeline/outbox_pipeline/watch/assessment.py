@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, NextStep, Severity
@@ -47,11 +48,8 @@ class Assessment:
     @property
     def nothing_seen(self) -> bool:
         sample = self.facts.sample
-        asked = [
-            seen
-            for seen in (sample.postgres, sample.connect, sample.kafka, sample.destination)
-            if seen is not None
-        ]
+        answers = (sample.postgres, sample.connect, sample.kafka, sample.destination)
+        asked = [answer for answer in answers if answer is not None]
         return bool(asked) and len(sample.unreachable) == len(asked)
 
 
@@ -72,11 +70,13 @@ class Assessor:
         """Remember the sample, derive the facts, note the gaps and choose the verdict."""
         past = remember(self.history, sample)
         facts = self.note_gaps(facts_of(past, sample, self.thresholds))
+
         if self.extends_trend:
             now, lags = facts.present, {group.group.name: group.lag for group in facts.groups}
             point = TrendPoint(now.at, facts.retained, now.inserted, now.produced, lags)
             past = replace(past, trend=extended(past.trend, point))
         self.history = replace(past, arrivals=facts.arrivals)  # a write-off may have changed them
+
         verdict = _unless_unseen(verdict_of(facts), self._previous, facts)
         self._previous = verdict
         return Assessment(facts, verdict, past.trend)
@@ -108,10 +108,14 @@ def findings_of(facts: Facts) -> list[Finding]:
     results = (rule(facts) for _, rule in rules_in(_setup_of(facts)))
     findings = [finding for finding in results if finding is not None]
     findings = pins.without_explained(findings)
-    hidden = {key for finding in findings for key in declared()[finding.code].hides}
+
+    hidden: set[str] = set()
+    for finding in findings:
+        hidden.update(declared()[finding.code].hides)
     findings = [finding for finding in findings if finding.code not in hidden]
     if not comparing(findings):
         findings = [finding for finding in findings if finding.code != "reconciliation_stale"]
+
     return sorted(findings, key=lambda finding: -rank(finding.severity))  # stable: keeps the precedence
 
 
@@ -129,6 +133,7 @@ def verdict_of(facts: Facts) -> Verdict:
         unreachable = tuple(server for server in unreachable if server.source != "connect")
     else:
         findings.append(_in_order(facts))
+
     first, *others = (
         replace(finding, next_step=facts.names.target.address(finding.next_step))
         for finding in _with_suffixes(findings)
@@ -157,18 +162,21 @@ def _with_suffixes(findings: list[Finding]) -> Iterator[Finding]:
 
 
 def _in_order(facts: Facts) -> Finding:
+    """Return the finding that becomes the verdict if no rule has found a fault."""
     if facts.read_elsewhere:
         cause = "this server is a standby with a usable copy of the slot; delivery is not checked here"
         return Finding("unverified", Severity.OK, cause, NextStep("watch the primary"))
     if facts.names.capture is not Capture.OUTBOX:
         return tables.in_order(facts)
-    waiting = (
-        f"{size(facts.unconfirmed)} of WAL unconfirmed" if facts.unconfirmed is not None else "slot not seen"
-    )
+
+    waiting = "slot not seen"
+    if facts.unconfirmed is not None:
+        waiting = f"{size(facts.unconfirmed)} of WAL unconfirmed"
     flow = [f"{number(facts.insert_rate)} rows/s in"] if facts.insert_rate is not None else []
     flow.append(waiting)
     if facts.sample.canary_seconds is not None:
         flow.append(f"heartbeat arrives in {facts.sample.canary_seconds * 1000:.0f} ms")
+
     quiet = facts.confirmed_still >= facts.thresholds.idle and not facts.waiting.written
     idle = f"nothing was written to the outbox for {duration(facts.confirmed_still)}; {waiting}"
     return delivery.in_order(facts, ", ".join(flow), idle if quiet else None)
@@ -180,6 +188,7 @@ def _notes(facts: Facts) -> Iterator[str]:
         None,
         (connector.unknown_holder(facts), connector.tolerated_errors(facts), arrivals.unknown_topics(facts)),
     )
+
     if connector.may_be_frozen(facts):
         yield "the reader's last status update is old, or its clock is behind: the next samples will tell"
     if facts.connect is not None and not facts.connect.offset_known:
@@ -192,16 +201,19 @@ def _notes(facts: Facts) -> Iterator[str]:
         )
     if facts.connect is not None and facts.connect.too_old:
         yield facts.connect.too_old
+
     if not relay.relayed(facts):
         if sample.why_foreign and not sample.drift:
             effect = "this connector gets no heartbeats, and outboxctl watch only observes it"
             yield f"{sample.why_foreign}: {effect}"
         elif sample.why_no_heartbeat:
             yield f"no heartbeat is sent: {sample.why_no_heartbeat}"
+
     if sample.disk.problem:
         yield sample.disk.problem
     if facts.left is not None and (advice := without_disk_size(sample, facts.wal_rate)):
         yield f"the disk may be full sooner: {advice}"
+
     if sample.reconciliation and sample.reconciliation.started_over:
         yield f"all rows are compared again: {sample.reconciliation.started_over}"
     yield from facts.destination.notes
@@ -225,40 +237,52 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
     """Merge the assessments of a pipeline's shards into one. Performs no I/O."""
     if len(answers) == 1:
         return answers[0]
+
     ranked = sorted(answers, key=lambda answer: _urgency(answer.verdict.all_findings[0]))
     verdicts = tuple(answer.verdict for answer in answers)
-    first, *others = (finding for answer in ranked for finding in answer.verdict.all_findings)
-    named = {first.code: _named(first, verdicts)}
+    first, *others = chain.from_iterable(answer.verdict.all_findings for answer in ranked)
+
+    # Each fault is reported once, in the words of its most urgent finding.
+    named = {first.code: _with_shard_numbers(first, verdicts)}
     for finding in sorted(others, key=_urgency):
         if finding.severity is not Severity.OK and finding.code not in named:
-            named[finding.code] = _named(finding, verdicts)
-    unreachable = {server.source: server for verdict in verdicts for server in verdict.unreachable}
+            named[finding.code] = _with_shard_numbers(finding, verdicts)
+
+    unreachable: dict[str, UnreachableSource] = {}
+    notes: list[str] = []
+    for shard in verdicts:
+        unreachable |= {server.source: server for server in shard.unreachable}
+        notes += shard.notes
+
     verdict = replace(
         ranked[0].verdict,
         cause=named.pop(first.code).cause,
         findings=tuple(named.values()),
         unreachable=tuple(unreachable.values()),
-        notes=tuple(dict.fromkeys(note for shard in verdicts for note in shard.notes)),
+        notes=tuple(dict.fromkeys(notes)),
         shards=verdicts,
     )
     return replace(ranked[0], verdict=verdict, shards=tuple(answers))
 
 
-def _urgency(found: Finding) -> tuple[int, int]:
-    kind = declared()[found.code]
-    return -rank(found.severity), -1 if kind.setups is Setup.RELAY else kind.precedence  # a relay serves all
+def _urgency(finding: Finding) -> tuple[int, int]:
+    """Return a key that sorts the most urgent finding first."""
+    kind = declared()[finding.code]
+    precedence = -1 if kind.setups is Setup.RELAY else kind.precedence  # a relay serves all shards
+    return -rank(finding.severity), precedence
 
 
-def _named(found: Finding, verdicts: Sequence[Verdict]) -> Finding:
-    numbers = [
-        str(number)
-        for number, verdict in enumerate(verdicts, 1)
-        if any(finding.code == found.code for finding in verdict.all_findings)
-    ]
+def _with_shard_numbers(finding: Finding, verdicts: Sequence[Verdict]) -> Finding:
+    """Begin the cause with the shards that have this finding, unless all of them do."""
+    numbers = []
+    for shard_number, verdict in enumerate(verdicts, 1):
+        if any(other.code == finding.code for other in verdict.all_findings):
+            numbers.append(str(shard_number))
     if len(numbers) == len(verdicts):
-        return found
+        return finding
+
     noun = "shard" if len(numbers) == 1 else "shards"
-    return replace(found, cause=f"{noun} {', '.join(numbers)} of {len(verdicts)}: {found.cause}")
+    return replace(finding, cause=f"{noun} {', '.join(numbers)} of {len(verdicts)}: {finding.cause}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,16 +299,15 @@ def remarks(verdict: Verdict) -> Remarks:
     # A server that refuses our login is running, so it neither explains an outage nor is explained by one.
     refused = {f"{server.source}_unreachable" for server in verdict.unreachable if server.refused}
     explained = frozenset() if verdict.key in refused else declared()[verdict.key].explains - refused
+
     faults = [finding for finding in verdict.findings if finding.severity is not Severity.OK]
     codes = [fault.code for fault in faults]
+    reported = (verdict.key, *codes)
+    unreported = [server for server in verdict.unreachable if f"{server.source}_unreachable" not in reported]
     return Remarks(
-        ". ".join(declared()[code].headline for code in codes if code in explained),
-        tuple(fault for fault in faults if fault.code not in explained),
-        tuple(
-            server
-            for server in verdict.unreachable
-            if f"{server.source}_unreachable" not in (verdict.key, *codes)
-        ),
+        same_cause=". ".join(declared()[code].headline for code in codes if code in explained),
+        findings=tuple(fault for fault in faults if fault.code not in explained),
+        unreachable=tuple(unreported),
     )
 
 
@@ -329,10 +352,12 @@ class AssessmentLog:
         began = self._clock()
         answer = self._assess()
         self._answered_at, counts = self._clock(), self.counts
+
         changed = self.answer is None or self.answer.verdict.key != answer.verdict.key
         if changed or self.changes[-1].verdict.severity is not answer.verdict.severity:
             change = VerdictChange(answer.facts.sample.at, answer.verdict)
             self.changes = (*self.changes, change)[-CHANGES_KEPT:]
+
         seconds = self._answered_at - began
         self.counts = replace(counts, samples=counts.samples + 1, sample_seconds=seconds)
         self.answer = answer  # last, so that a reader who sees it also sees its age and its change

@@ -93,24 +93,26 @@ def compared(before: Arrivals, sample: Sample) -> Arrivals:
     listing = _listing(sample, postgres)
     if listing is None:
         return before if postgres.outbox is None else Arrivals()
+
     server = postgres.server
     source = f"{server.system_identifier}/{server.timeline}/{sample.kafka is not None}"
     if before.source != source:
         before = Arrivals(source, listing.lists, sample.at, sample.at)
+
     asked = (*listing.asked, *_renamed(before, listing))
     topics = _topics(sample, postgres, asked, before)
     if topics is None:
         return before
+
     earlier = {entry.table.name: entry for entry in before.tables}
     slot = postgres.slot(sample.names.slot)
-    is_over = sample.at - before.next_since >= PERIOD_SECONDS
+    period_is_over = sample.at - before.next_since >= PERIOD_SECONDS
     tables = []
     for table in asked:
-        unknown = table.unknown or next(filter(None, map(topics.unknown.get, table.topics)), "")
-        unknown = _NOT_COUNTED if server.in_recovery else unknown
+        unknown = _NOT_COUNTED if server.in_recovery else _why_unknown(table, topics)
         entry = earlier.get(table.name) or earlier.get(table.former_name)
         if entry is None:
-            ahead = sum(topics.recent.get(one, 0) for one in table.topics)
+            ahead = sum(topics.recent.get(topic, 0) for topic in table.topics)
             entry = TableArrivals(table, unknown, ahead=ahead, tally=Tally(ahead))
         else:
             is_changed = (entry.table, entry.unknown) != (table, unknown)
@@ -120,22 +122,39 @@ def compared(before: Arrivals, sample: Sample) -> Arrivals:
             # A snapshot stands in for the changes from before the slot, with one record for each row.
             if is_changed or not before.confirmed:
                 entry = _with_new_tally(entry, sample.at)
+
         entry = _followed(entry, before, sample, postgres, listing)
         if postgres.outbox is None:
-            entry = _balanced(
-                entry, min(before.confirmed, listing.read_at_wal), sample.at, server.wal_position
-            )
-        tables.append(_with_new_tally(entry, sample.at) if is_over and not entry.tally.due else entry)
+            passed_wal = min(before.confirmed, listing.read_at_wal)
+            entry = _balanced(entry, passed_wal, sample.at, server.wal_position)
+        if period_is_over and not entry.tally.due:
+            entry = _with_new_tally(entry, sample.at)
+        tables.append(entry)
+
+    counts: dict[int, TableStatistics] = {}
+    for table in asked:
+        counts |= {oid: postgres.counts[oid] for oid in table.oids if oid in postgres.counts}
+
     return Arrivals(
         source=source,
         lists=listing.lists,
-        since=before.next_since if is_over else before.since,
-        next_since=sample.at if is_over else before.next_since,
+        since=before.next_since if period_is_over else before.since,
+        next_since=sample.at if period_is_over else before.next_since,
         confirmed=(slot.confirmed_lsn or 0) if slot else 0,
         tables=tuple(tables),
-        counts={oid: postgres.counts[oid] for table in asked for oid in table.oids if oid in postgres.counts},
+        counts=counts,
         ends=topics.ends,
     )
+
+
+def _why_unknown(table: AskedTable, topics: _Topics) -> str:
+    """Return why a table's rows cannot be compared with the growth of its topics, or "" if they can."""
+    if table.unknown:
+        return table.unknown
+    for topic in table.topics:
+        if reason := topics.unknown.get(topic):
+            return reason
+    return ""
 
 
 def _listing(sample: Sample, postgres: PostgresSample) -> TableListing | None:
@@ -156,6 +175,7 @@ def _renamed(before: Arrivals, listing: TableListing) -> Iterator[AskedTable]:
     """
     if before.lists != listing.lists:
         return
+
     taken = {table.name for table in listing.asked} | set(listing.others.values())
     for entry in before.tables:
         table = entry.table
@@ -177,14 +197,17 @@ def _topics(
         return _Topics(
             dict.fromkeys(connect.used_topics, 1), {}, dict.fromkeys(connect.used_topics, _WITHOUT_KAFKA)
         )
+
     if not isinstance(kafka, KafkaSample):
         return None
     ends = kafka.totals()
+    # On PostgreSQL 14 an idle session does not report its rows, so any record may be ahead of them.
     recent = ends if kafka.recent is None or postgres.server.major < 15 else kafka.recent
     if postgres.outbox is not None:
         return _topics_of_outbox(kafka, recent)
     if not isinstance(connect, ConnectSample):
         return None
+
     # Kafka hides the topics that a user may not describe. One that was seen before has been deleted.
     absent = wanted - ends.keys() - before.ends.keys()
     if connect.used_topics is not None:
@@ -209,10 +232,13 @@ def _counted(
     entry: TableArrivals, before: Arrivals, postgres: PostgresSample, topics: _Topics, at: float
 ) -> TableArrivals:
     """Add the rows and the records that are new since the previous sample."""
-    table, records, rows, expected = entry.table, 0, 0, 0
+    table = entry.table
+    records = 0
     for topic in table.topics:
         end, earlier = topics.ends.get(topic, 0), before.ends.get(topic, 0)
         records += end - earlier if end >= earlier else end  # a topic that was made anew starts at zero
+
+    rows = expected_records = 0
     for oid in table.oids:
         old, new = before.counts.get(oid), postgres.counts.get(oid)
         if old is None or new is None or old == new:  # the rows of an attached partition are not sent
@@ -222,18 +248,24 @@ def _counted(
             entry = replace(entry, unclear_at=at)
             continue
         rows += committed
-        expected += committed + (min(committed, new.deleted - old.deleted) if table.tombstones else 0)
+        expected_records += committed
+        if table.tombstones:  # a DELETE then yields a second record
+            expected_records += min(committed, new.deleted - old.deleted)
+
     if rows or records:
         tally = entry.tally
         entry = replace(entry, tally=tally._replace(rows=tally.rows + rows, records=tally.records + records))
+
     if records:
         on_their_way = 0 if entry.passed else entry.rows
-        ahead = max(0, entry.ahead + records - expected - on_their_way)
+        ahead = max(0, entry.ahead + records - expected_records - on_their_way)
         return TableArrivals(table, entry.unknown, arrived_at=at, ahead=ahead, tally=entry.tally)
+
     if entry.unknown or (entry.rows and not rows and at - entry.counted_at >= FORGOTTEN_SECONDS):
         return _without_awaited_rows(entry)
     if not rows:
         return entry
+
     is_late_report = at - (entry.arrived_at or before.since) < LATE_COUNT_SECONDS
     entry = replace(entry, rows=entry.rows + rows, looks=entry.looks + (not is_late_report), counted_at=at)
     if not entry.awaited_at and (entry.rows > entry.ahead or entry.looks >= LOOKS_WITHOUT_RECORDS):
@@ -244,20 +276,24 @@ def _counted(
 def _followed(
     entry: TableArrivals, before: Arrivals, sample: Sample, postgres: PostgresSample, listing: TableListing
 ) -> TableArrivals:
-    """Note how far the rows that are awaited have come."""
+    """Note whether the awaited rows were sent to the connector, and whether its slot has passed them."""
     slot = postgres.slot(sample.names.slot)
     # The table may have been given another name or a row filter since it was listed.
     if not entry.awaited_at or entry.passed or slot is None or listing.read_at_wal < entry.awaited_wal:
         return entry
+
     # A record is on Kafka before the slot passes it, but within one sample Kafka may be read first.
     if before.confirmed >= entry.awaited_wal:
         return replace(entry, passed=True)
+
     if slot.sender is None:
         return replace(entry, sent_at=0.0)
     sent = slot.sender.sent_lsn
     # Without pg_monitor, a slot that stands is the only sign that the connector is not working on a backlog.
     is_sent = slot.confirmed_lsn == before.confirmed if sent is None else sent >= entry.awaited_wal
-    return replace(entry, sent_at=(entry.sent_at or sample.at) if is_sent else 0.0)
+    if not is_sent:
+        return replace(entry, sent_at=0.0)
+    return replace(entry, sent_at=entry.sent_at or sample.at)
 
 
 def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: int) -> TableArrivals:
@@ -267,11 +303,13 @@ def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: in
         return entry
     if entry.passed:  # this loss is being reported, and must not be reported again after its write-off
         return _with_new_tally(entry, at)
+
     if tally.due and passed_wal >= tally.due_wal:
         if lost := lost_rows(tally):
             entry = replace(entry, rows=lost, counted_at=at, awaited_at=tally.due_at, passed=True)
             return _with_new_tally(replace(entry, has_grown=tally.records > 0), at)
         tally = tally._replace(due=0, due_wal=0, due_at=0.0)
+
     tally = with_due_rows(tally, at, wal_position)
     return entry if tally == entry.tally else replace(entry, tally=tally)
 
@@ -293,6 +331,7 @@ def written_off(arrivals: Arrivals, parts: Iterable[ScopePart]) -> Arrivals:
     def remaining(entry: TableArrivals) -> TableArrivals:
         if not entry.rows and not entry.tally.due:
             return entry
+
         shown = max((part.number for part in accepted if part == scope_of(entry, part.number)), default=0)
         if entry.rows and entry.counted_at * 1000 <= shown:
             return _with_new_tally(_without_awaited_rows(entry), entry.counted_at)

@@ -45,7 +45,7 @@ def _expected_operations(postgres: PostgresSample) -> dict[int, str]:
 
 
 def committed_rows(before: TableStatistics, after: TableStatistics, operations: str) -> int | None:
-    """Return a lower bound on the committed changes of these kinds; None if it cannot be told from none.
+    """Return a lower bound on the committed changes of these kinds; None if the statistics do not tell.
 
     Only `since_analyze` and `live` leave out what was rolled back. ANALYZE sets the first to zero and
     estimates the second anew, so `live` is believed only if it has grown just as the other counters have.
@@ -57,15 +57,19 @@ def committed_rows(before: TableStatistics, after: TableStatistics, operations: 
     }
     if min(tried.values()) < 0:  # the statistics were reset
         return None
+
     wanted = sum(tried[operation] for operation in operations)
     was_analyzed = after.since_analyze < before.since_analyze or after.analyzed != before.analyzed
     committed = after.since_analyze - before.since_analyze
     if committed < 0:
         committed = after.since_analyze
+    # The committed changes are not counted by kind, so assume that all of the other kinds are among them.
     rows = committed - (sum(tried.values()) - wanted)
+
     added = tried[INSERT] - tried[DELETE]
     if INSERT in operations and abs(after.live - before.live - added) <= added / 10:
         rows = max(rows, added)
+
     if rows <= 0 and wanted and was_analyzed:
         return None
     return max(0, min(rows, wanted))

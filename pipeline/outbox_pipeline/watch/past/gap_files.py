@@ -75,6 +75,7 @@ class GapFiles:
         }
         with (self.folder / _WRITE_OFFS).open("a", encoding="utf-8") as log:
             log.write(json.dumps(entry) + "\n")
+
         for gap in gaps:
             self.remove(gap)
 

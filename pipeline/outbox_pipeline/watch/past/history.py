@@ -67,7 +67,8 @@ def remember(history: History, sample: Sample) -> History:
         history = replace(history, expected=add_changes(history.expected, sample.postgres))
         point = replace(point, expected=history.expected.total)
 
-    points = _thinned([*(p for p in history.points if p.at < point.at), point])
+    earlier_points = [earlier for earlier in history.points if earlier.at < point.at]
+    points = _thinned([*earlier_points, point])
     evidence = arrivals.compared(history.arrivals, sample)
     return replace(history, points=points, buckets=_buckets_with(history, point), arrivals=evidence)
 
@@ -109,13 +110,15 @@ def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
         if age > RECENT_SECONDS and same_slice:
             continue
         kept.append(point)
+
     if len(kept) == 1 and len(points) > 1:
         kept.insert(0, points[-2])  # a watch that looks once an hour still has something to compare with
     return tuple(kept[-POINTS:])
 
 
 def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
-    last = next((p for p in reversed(history.points) if p.wal is not None), None)
+    """Spread the WAL written since the last point over its buckets, and drop those older than a day."""
+    last = next((earlier for earlier in reversed(history.points) if earlier.wal is not None), None)
     buckets = {bucket.number: bucket for bucket in history.buckets}
     if last is not None and last.wal is not None and point.wal is not None and point.at > last.at:
         written, seconds = point.wal - last.wal, point.at - last.at
@@ -123,19 +126,21 @@ def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
             for number, share in _shares(last.at, point.at):
                 old = buckets.get(number, Bucket(number, 0.0, 0.0))
                 buckets[number] = Bucket(number, old.seconds + share, old.bytes + written * share / seconds)
+
     oldest = int(point.at) // BUCKET_SECONDS - BUCKETS
     return tuple(buckets[number] for number in sorted(buckets) if number >= oldest)
 
 
 def _shares(start: float, end: float) -> list[tuple[int, float]]:
-    cuts = []
+    """Return the number of each bucket between two times, with the seconds that fall into it."""
+    shares = []
     number = int(start // BUCKET_SECONDS)
     while start < end:
         border = min(end, float((number + 1) * BUCKET_SECONDS))
         if border > start:
-            cuts.append((number, border - start))
+            shares.append((number, border - start))
         start, number = border, number + 1
-    return cuts
+    return shares
 
 
 def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...], tuple[str, ...]]:
@@ -159,6 +164,7 @@ def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...]
                 f"{reason} at most {present.at - point.at:.0f} s ago; rates are computed from then on"
             )
             break
+
         if last.wal is not None and _restarted(point, last):
             notes.append(f"PostgreSQL restarted at most {present.at - point.at:.0f} s ago")
         kept.append(point)
@@ -167,6 +173,7 @@ def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...]
 
 
 def _discontinuity(before: Point, after: Point) -> str:
+    """Return why the measurements of two points cannot be compared, or "" if they can."""
     if before.cluster != after.cluster:
         if before.system_identifier == after.system_identifier:
             return "the server moved to another timeline (failover or restore)"

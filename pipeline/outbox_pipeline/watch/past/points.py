@@ -66,17 +66,20 @@ class Point:
 
 def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
     """Return each consumer group's committed offsets and lag, summed over its partitions."""
-    result = {}
+    by_group = {}
     for group in kafka.groups:
         unread = kafka.unread(group)
-        behind = [(f"{topic}/{number}", one) for (topic, number), one in unread.items() if one.records]
+        behind = [
+            (f"{topic}/{number}", backlog) for (topic, number), backlog in unread.items() if backlog.records
+        ]
         behind.sort(key=lambda entry: (entry[1].written_at or inf, -entry[1].records))
-        result[group.name] = GroupPoint(
-            committed=sum(one.offset for one in unread.values()),
-            lag=sum(one.records for one in unread.values()),
-            waiting={key: one.offset for key, one in behind[:WAITING_KEPT]},
+
+        by_group[group.name] = GroupPoint(
+            committed=sum(backlog.offset for backlog in unread.values()),
+            lag=sum(backlog.records for backlog in unread.values()),
+            waiting={key: backlog.offset for key, backlog in behind[:WAITING_KEPT]},
         )
-    return result
+    return by_group
 
 
 def point_of(sample: Sample) -> Point:
@@ -93,8 +96,8 @@ def point_of(sample: Sample) -> Point:
         totals = sample.kafka.own_totals()
         produced = None if totals is None else sum(totals.values())
         point = replace(point, produced=produced, groups=lags(sample.kafka))
-        there = {topic for topic, _ in sample.kafka.ends}
-        point = replace(point, topics=tuple(name for name in sample.names.topics if name in there))
+        existing = {topic for topic, _ in sample.kafka.ends}
+        point = replace(point, topics=tuple(name for name in sample.names.topics if name in existing))
     return point
 
 
@@ -113,6 +116,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         relay_workers=relay.workers if relay else None,
         unowned_stripes=relay.unowned if relay else None,
     )
+
     slot = postgres.slot(slot_name)
     if slot is None:
         return point
@@ -150,16 +154,17 @@ def restarts_of(points: Sequence[Point], at_least: int) -> Restarts | None:
     """
     now = points[-1].at
     began: list[float] = []
-    last: int | None = None
+    last_pid: int | None = None
     for point in points:
-        if point.pid is None or point.pid == last:
+        if point.pid is None or point.pid == last_pid:
             continue
-        if last is not None and now - point.at <= LATELY_SECONDS:
+        if last_pid is not None and now - point.at <= LATELY_SECONDS:
             began.append(point.at)
-        last = point.pid
+        last_pid = point.pid
+
     if len(began) < at_least:
         return None
-    usual = (began[-1] - began[0]) / (len(began) - 1)
-    if now - began[-1] > max(usual * CALM, LATELY_SECONDS / 10):
+    usual_seconds = (began[-1] - began[0]) / (len(began) - 1)
+    if now - began[-1] > max(usual_seconds * CALM, LATELY_SECONDS / 10):
         return None
     return Restarts(len(began), now - began[0])

@@ -48,8 +48,11 @@ def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
     has_run = facts.slot is not None or offset is not None or seen_before(facts)
     if facts.postgres is None or facts.read_elsewhere or relayed(facts) or not has_run:
         return []
+
     critical = [finding for finding in findings_of(facts) if finding.severity is Severity.CRITICAL]
-    gaps = [] if compared else [_gap_of(facts, finding) for finding in critical if _skips(facts, finding)]
+    gaps = []
+    if not compared:
+        gaps = [_gap_of(facts, finding) for finding in critical if _skips(facts, finding)]
     if any(finding.code == "history_diverged" for finding in critical):
         cause = f"the stored offset {lsn.text(offset or 0)} was from before a restore or failover"
         gaps.append(Gap("history_diverged", cause, position=offset))
@@ -78,6 +81,7 @@ def recreated_slot(facts: Facts, since: float) -> Gap | None:
     """
     now = facts.present
     before = next((point for point in reversed(facts.sample_past) if point.wal is not None), None)
+
     if before is None or before.at < since or before.total_txns is None or now.total_txns is None:
         return None
     if (before.cluster, before.counted_since) != (now.cluster, now.counted_since) or facts.read_elsewhere:
@@ -102,23 +106,32 @@ class GapMemory:
 
     def record_gaps(self, facts: Facts) -> Facts:
         """Store the gaps that `facts` shows, and return `facts` with all open gaps in its sample."""
-        seen, status = facts.postgres, facts.sample.reconciliation
-        if seen is not None and seen.outbox is not None:  # the rows of a renamed table are compared later
+        database, status = facts.postgres, facts.sample.reconciliation
+        # The rows of a renamed table are compared later.
+        if database is not None and database.outbox is not None:
             self._compared = status is not None and not status.unavailable and status.kept_since is not None
-        in_table = {gap.code: gap for gap in (seen.gap_table.open if seen and seen.gap_table else ())}
+
+        in_table = {}
+        if database and database.gap_table:
+            in_table = {gap.code: gap for gap in database.gap_table.open}
         on_machine = {gap.code: gap for gap in self._files.read()}
+
+        # Forget the local gaps that the table has taken over, and those that no longer apply.
         for gap in [*on_machine.values(), *self._unstored.values()]:
-            if gap.code in in_table or _is_decided(facts, gap) or self._is_of_discarded_servers(facts, gap):
+            is_settled = gap.code in in_table or _is_decided(facts, gap)
+            if is_settled or self._check_servers_discarded(facts, gap):
                 self._unstored.pop(gap.code, None)
                 on_machine.pop(gap.code, None)
                 with suppress(OSError):
                     self._files.remove(gap)
+
         known = on_machine | in_table
         accepted = self._files.written_off()
         facts = replace(facts, arrivals=written_off(facts.arrivals, accepted))
         self._note_faults(facts, known, accepted)
         self._note_expired(facts, known)
         known |= self._unstored
+
         notes = facts.notes
         if on_machine and facts.names.capture is Capture.OUTBOX:
             where = "a gap is stored on this machine, since it cannot be stored beside the outbox"
@@ -128,10 +141,11 @@ class GapMemory:
         except OSError as error:
             problem = f"{self._files.folder} cannot be written ({error.strerror})"
             notes += (f"{problem}: this process forgets the loss when it ends; set XDG_STATE_HOME",)
+
         gaps = tuple(known.values())
         return replace(facts, notes=notes, sample=replace(facts.sample, gaps=gaps))
 
-    def _is_of_discarded_servers(self, facts: Facts, gap: Gap) -> bool:
+    def _check_servers_discarded(self, facts: Facts, gap: Gap) -> bool:
         """Return whether both the database and the topics that a gap was about have been thrown away.
 
         Another PostgreSQL server is not enough: after an upgrade or a move, the topics still lack the events.
@@ -151,6 +165,8 @@ class GapMemory:
             first_since_gap = reader.offsets(written, int(gap.seen_at * 1000))
         except (OutboxError, KafkaException):
             return False
+
+        # The topics are newer than the gap only if the first record since then is their very first.
         if any(first_since_gap.values()):
             self._outliving.add((gap.code, server))
         return all(first_since_gap.get(partition) == 0 for partition in written)
@@ -164,6 +180,7 @@ class GapMemory:
             looked_at = max((part.number for part in accepted if part.kind is LossKind.GAP), default=0) / 1000
             skipped = gap_of_skipped_rows(facts, (known | self._unstored).get(NO_RECORDS))
             gaps += filter(None, [recreated_slot(facts, since=looked_at), skipped])
+
         for gap in gaps:
             earlier = (known | self._unstored).get(gap.code)
             if earlier is None or gap.code not in self._present:
@@ -175,10 +192,11 @@ class GapMemory:
         shard = self._definition.shard
         if facts.read_elsewhere or (shard and shard.number > 1):  # all shards see the same groups
             return
+
         table = facts.postgres.gap_table if facts.postgres else None
-        for gap in self._expiry.new_gaps(
-            facts.sample, (known | self._unstored).values(), table.closed if table else ()
-        ):
+        open_gaps = (known | self._unstored).values()
+        closed_gaps = table.closed if table else ()
+        for gap in self._expiry.new_gaps(facts.sample, open_gaps, closed_gaps):
             for earlier in [*known.values(), *self._unstored.values()]:
                 if _have_one_subject(earlier, gap):
                     known.pop(earlier.code, None)
@@ -199,6 +217,8 @@ class GapMemory:
                 for gap in self._unstored.values():
                     in_table[gap.code] = replace(gap, id=gap_table.record(conn, self._definition, gap))
                 self._unstored = {}
+
+        # What could not be stored in the table is kept on this machine.
         for gap in self._unstored.values():
             self._files.record(gap)
         self._unstored = {}
@@ -209,9 +229,10 @@ def _seen(gap: Gap, earlier: Gap | None, now: Point) -> Gap:
     """Return a gap as it is stored when its cause appears. If it is still open, it keeps its first time."""
     if earlier is None:
         return replace(gap, seen_at=now.at, id=int(now.at * 1000), server=now.system_identifier)
-    cause = (
-        earlier.cause if gap.cause in earlier.cause or gap.needs_repair else f"{earlier.cause}; {gap.cause}"
-    )
+
+    cause = earlier.cause
+    if gap.cause not in cause and not gap.needs_repair:
+        cause = f"{cause}; {gap.cause}"
     return replace(earlier, cause=cause, id=int(now.at * 1000), server=now.system_identifier)
 
 

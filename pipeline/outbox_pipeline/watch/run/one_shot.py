@@ -51,43 +51,52 @@ def look(
     began = clock()
     sample = sampler.take(longest_seconds=FIRST_SECONDS + sampler.login_seconds)
     left = seconds_left(clock() - began - sampler.login_seconds)
+
+    # Rates need two samples. The last command's may serve as the first.
     newest = assessor.history.points[-1] if assessor.history.points else Point(at=0.0)
-    spared = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
-    spared = spared and all(unreachable.source in newest.unreachable for unreachable in sample.unreachable)
-    if not spared and isinstance(sample.postgres, PostgresSample) and left > 0:
+    is_recent = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
+    has_new_outage = any(server.source not in newest.unreachable for server in sample.unreachable)
+    needs_second_sample = not is_recent or has_new_outage
+    if needs_second_sample and isinstance(sample.postgres, PostgresSample) and left > 0:
         assessor.step(sample)
         sleep(interval_seconds)
         sample = sampler.take(longest_seconds=left)
-    answer = assessor.step(sample)
-    if answer.verdict.next_step.commands and sampler.identity and sampler.identity.settle(wait_seconds):
-        answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+    assessment = assessor.step(sample)
+
+    # A command must not be advised for a database that is not the pipeline's.
+    if assessment.verdict.next_step.commands and sampler.identity and sampler.identity.settle(wait_seconds):
+        assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+
+    # A silent reader and tables that await their records share one time limit.
     deadline = clock() + wait_seconds + interval_seconds
-    while wait_seconds and connector.may_be_frozen(answer.facts) and clock() < deadline:
+    while wait_seconds and connector.may_be_frozen(assessment.facts) and clock() < deadline:
         sleep(REPLY_POLL_SECONDS)
-        answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
-    awaited = arrivals.awaited(answer.facts) if wait_seconds else set()
-    while awaited and answer.verdict.severity is Severity.OK and clock() < deadline:
+        assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+    awaited = arrivals.awaited(assessment.facts) if wait_seconds else set()
+    while awaited and assessment.verdict.severity is Severity.OK and clock() < deadline:
         sleep(REPLY_POLL_SECONDS)
-        answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
-        awaited &= arrivals.awaited(answer.facts)
-    if wait_seconds and sampler.reconciliation is not None and _undecided(answer):
+        assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+        awaited &= arrivals.awaited(assessment.facts)
+
+    if wait_seconds and sampler.reconciliation is not None and _undecided(assessment):
         allowed = sample.heartbeat_allowed is True and sample.why_foreign is None
-        may_send_heartbeat = allowed and answer.facts.slot is not None
+        may_send_heartbeat = allowed and assessment.facts.slot is not None
         sampler.reconciliation.settle(wait_seconds, send_heartbeats=may_send_heartbeat)
-        answer = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+        assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+
     if history_file is not None:
         with suppress(OSError):
             history.save(history_file, assessor.history)
-    return answer
+    return assessment
 
 
-def _undecided(answer: Assessment) -> bool:
+def _undecided(assessment: Assessment) -> bool:
     """Return whether waiting for the reconciliation can change the verdict."""
-    status, findings = answer.facts.sample.reconciliation, answer.verdict.all_findings
+    status, findings = assessment.facts.sample.reconciliation, assessment.verdict.all_findings
     critical = {finding.code for finding in findings if finding.severity is Severity.CRITICAL}
     if status is None or status.unavailable or critical - {"events_missing"} or not comparing(findings):
         return False
-    return bool(status.in_flight or status.waiting_for) or not delivery.is_current(answer.facts)
+    return bool(status.in_flight or status.waiting_for) or not delivery.is_current(assessment.facts)
 
 
 def seconds_left(waited: float) -> float:

@@ -108,6 +108,7 @@ class ConnectSource:
         status = self._client.status(self._name)
         if status is None:
             return ConnectSample(state=None)
+
         offset = None
         offset_known = False
         try:
@@ -119,6 +120,7 @@ class ConnectSource:
             # What made it fail, such as a missing login, can keep the worker from reading its offset too.
             if not status.failed:
                 raise
+
         config = self._client.config(self._name)
         return ConnectSample(
             state=status.state,
@@ -176,12 +178,14 @@ def names_of(definition: Definition) -> WatchedNames:
         shard=definition.shard,
         target=CommandTarget.of(definition),
     )
+
     if definition.ownership.has_outbox:
         names = replace(names, table=str(definition.outbox.table), key_column=shard_layout.key_of(definition))
     if definition.ownership.our_connector:  # as for the maintenance of the watch
         outbox = definition.outbox
         daily = definition.ownership.our_table and outbox.partition is Partitioning.DAILY
         names = replace(names, retention_seconds=outbox.retention.total_seconds(), daily=daily)
+
     if not definition.has_kafka:
         return names
     return replace(
@@ -250,28 +254,34 @@ class Sampler:
         disk = _disk_of(definition, connect)
         if not definition.ownership.has_outbox:
             asks_connect = names.connector and not only_postgres
-            of_connect = ConnectSource(definition.connect, of_tables=True) if asks_connect else None
-            of_kafka = _kafka_of_tables(definition) if of_connect and definition.kafka.client else None
-            return cls(
-                names, TablesSource(connect, definition.connect.config), of_connect, of_kafka, disk=disk
-            )
-        outbox, of_connect, of_kafka, login = definition.outbox, None, None, 0.0
+            connect_source = ConnectSource(definition.connect, of_tables=True) if asks_connect else None
+            asks_kafka = connect_source and definition.kafka.client
+            kafka_source = _kafka_of_tables(definition) if asks_kafka else None
+            tables_source = TablesSource(connect, definition.connect.config)
+            return cls(names, tables_source, connect_source, kafka_source, disk=disk)
+
+        outbox = definition.outbox
+        connect_source = kafka_source = None
+        login_seconds = 0.0
         if definition.has_kafka and not only_postgres:
-            of_connect = ConnectSource(definition.connect) if definition.connect.has_api else None
-            of_kafka = KafkaSource(definition.kafka, names.groups, heartbeat_topic=definition.heartbeat_topic)
+            connect_source = ConnectSource(definition.connect) if definition.connect.has_api else None
+            kafka_source = KafkaSource(
+                definition.kafka, names.groups, heartbeat_topic=definition.heartbeat_topic
+            )
             # With OAuth, each client waits one second for its first token (confluent-kafka 2.16). There is
             # one client per consumer group, one for metadata, and two for reading records.
-            login = len(names.groups) + 3.0 if "oauth_cb" in definition.kafka.client else 0.0
+            login_seconds = len(names.groups) + 3.0 if "oauth_cb" in definition.kafka.client else 0.0
+
         return cls(
             names,
             PostgresSource(connect, names, outbox.table, outbox.columns, policy),
-            of_connect,
-            of_kafka,
+            connect_source,
+            kafka_source,
             destination=None if only_postgres else destination_of(definition).source(),
             disk=disk,
             definition=definition,
             reconciliation=reconciliation,
-            login_seconds=login,
+            login_seconds=login_seconds,
         )
 
     def take(
@@ -287,41 +297,50 @@ class Sampler:
         """
         at, deadline = time.time(), time.monotonic() + longest_seconds
 
-        def answer(name: str, kind: type[Kind]) -> Kind | UnreachableSource | None:
+        def await_answer(name: str, kind: type[Kind]) -> Kind | UnreachableSource | None:
             return self._await_answer(name, kind, deadline, longest_seconds)
 
         if self.reconciliation is not None:
             self.reconciliation.begin()
         if isinstance(self._disk, SizedDisk):
             self._disk.begin()
+
         deadline = self._ask_all(deadline, longest_seconds)
-        connect, seen = answer("connect", ConnectSample), answer("postgres", PostgresSample)
+        connect, database = await_answer("connect", ConnectSample), await_answer("postgres", PostgresSample)
+
+        # The servers were read in parallel. Where one answer casts doubt on another, ask again.
         has_new_router = self._pass_on_config(connect)
-        if isinstance(seen, PostgresSample) and (has_new_router or _offset_seems_ahead(connect, seen)):
+        if isinstance(database, PostgresSample) and (
+            has_new_router or _offset_seems_ahead(connect, database)
+        ):
             self._ask("postgres")
-            seen = answer("postgres", PostgresSample)
-        if self._offset_seems_behind(connect, seen):
+            database = await_answer("postgres", PostgresSample)
+        if self._offset_seems_behind(connect, database):
             self._ask("connect")
-            connect = answer("connect", ConnectSample)
+            connect = await_answer("connect", ConnectSample)
+
         source = self._sources.get("postgres")
-        if isinstance(source, TablesSource) and isinstance(seen, PostgresSample):
-            seen = source.follow(seen, connect.config if isinstance(connect, ConnectSample) else None)
-        kafka = answer("kafka", KafkaSample)
-        if isinstance(kafka, KafkaSample) and self._pass_on_topics(seen):
+        if isinstance(source, TablesSource) and isinstance(database, PostgresSample):
+            database = source.follow(database, connect.config if isinstance(connect, ConnectSample) else None)
+
+        kafka = await_answer("kafka", KafkaSample)
+        if isinstance(kafka, KafkaSample) and self._pass_on_topics(database):
             self._ask("kafka")
-            kafka = answer("kafka", KafkaSample)
-        self._postgres_seen = self._postgres_seen or isinstance(seen, PostgresSample)
+            kafka = await_answer("kafka", KafkaSample)
+
+        self._postgres_seen = self._postgres_seen or isinstance(database, PostgresSample)
         sample = Sample(
             at=at,
             names=self._names,
-            postgres=seen,
+            postgres=database,
             connect=connect,
             kafka=kafka,
-            destination=answer("destination", DestinationSample),
-            disk=self._look_at_disk(seen, deadline),
+            destination=await_answer("destination", DestinationSample),
+            disk=self._look_at_disk(database, deadline),
             canary_seconds=canary_seconds,
-            other_database=self._check_identity(seen, deadline),
+            other_database=self._check_identity(database, deadline),
         )
+
         sample = mark_foreign_topics(sample, self._definition)
         if self._definition is not None and isinstance(connect, ConnectSample):
             sample = _with_config_facts(sample, connect.config, self._definition)
@@ -349,6 +368,7 @@ class Sampler:
         for name in self._sources:
             self._ask(name)
         deadline = self._await_slow_postgres(deadline, latest, seconds)
+
         late = self._await_answer("postgres", PostgresSample, deadline, seconds) if asked_earlier else None
         if isinstance(late, PostgresSample):
             # It may be older than the last sample's offset, and the WAL would seem to have gone backwards.
@@ -364,6 +384,7 @@ class Sampler:
         source = self._sources.get("postgres")
         if not isinstance(source, PostgresSource | TablesSource):
             return deadline
+
         sampling = self._running["postgres"]
         while not wait([sampling], deadline - time.monotonic()).done:
             extended = min(latest, source.answered_at + silence_seconds)
@@ -372,25 +393,29 @@ class Sampler:
             deadline = extended
         return deadline
 
-    def _look_at_disk(self, seen: PostgresSample | UnreachableSource | None, deadline: float) -> DiskSample:
-        server = seen if isinstance(seen, PostgresSample) else None
+    def _look_at_disk(
+        self, database: PostgresSample | UnreachableSource | None, deadline: float
+    ) -> DiskSample:
+        server = database if isinstance(database, PostgresSample) else None
         if isinstance(self._disk, str):
             return of_path(self._disk, server)
         if self._disk is None or server is None:
             return DiskSample()
         return self._disk.await_result(server, max(0.0, deadline - time.monotonic()))
 
-    def _check_identity(self, seen: PostgresSample | UnreachableSource | None, deadline: float) -> str | None:
-        if not isinstance(seen, PostgresSample):
+    def _check_identity(
+        self, database: PostgresSample | UnreachableSource | None, deadline: float
+    ) -> str | None:
+        if not isinstance(database, PostgresSample):
             return None
-        if seen.other_origin is not None or self.identity is None:
-            return seen.other_origin
-        return self.identity.look(seen, deadline - time.monotonic())
+        if database.other_origin is not None or self.identity is None:
+            return database.other_origin
+        return self.identity.look(database, deadline - time.monotonic())
 
     def _offset_seems_behind(
         self,
         connect: ConnectSample | UnreachableSource | None,
-        seen: PostgresSample | UnreachableSource | None,
+        database: PostgresSample | UnreachableSource | None,
     ) -> bool:
         """Return whether the stored offset is lower than the slot's `restart_lsn`.
 
@@ -398,20 +423,22 @@ class Sampler:
         the offset was read. The caller therefore reads the offset again.
         """
         offset = connect.offset_lsn if isinstance(connect, ConnectSample) else None
-        if offset is None or not isinstance(seen, PostgresSample):
+        if offset is None or not isinstance(database, PostgresSample):
             return False
-        return any(slot.name == self._names.slot and (slot.restart_lsn or 0) > offset for slot in seen.slots)
+        return any(
+            slot.name == self._names.slot and (slot.restart_lsn or 0) > offset for slot in database.slots
+        )
 
-    def _pass_on_topics(self, seen: PostgresSample | UnreachableSource | None) -> bool:
+    def _pass_on_topics(self, database: PostgresSample | UnreachableSource | None) -> bool:
         """Pass the tables' topics to the source of Kafka, and return whether it must be asked again."""
         source = self._sources["kafka"]
         if (
-            not isinstance(seen, PostgresSample)
-            or seen.listing is None
+            not isinstance(database, PostgresSample)
+            or database.listing is None
             or not isinstance(source, KafkaSource)
         ):
             return False
-        return source.include(topic for table in seen.listing.asked for topic in table.topics)
+        return source.include(topic for table in database.listing.asked for topic in table.topics)
 
     def _is_idle(self, name: str) -> bool:
         return name not in self._running or self._running[name].done()
@@ -425,6 +452,7 @@ class Sampler:
     ) -> Kind | UnreachableSource | None:
         if name not in self._sources:
             return None
+
         server = self._names.destination.name if name == "destination" else name
         try:
             sample = self._running[name].result(timeout=max(0.0, deadline - time.monotonic()))
@@ -441,6 +469,7 @@ class Sampler:
             return UnreachableSource(
                 server, f"Kafka: {error.args[0].str()}", "check that the brokers are running"
             )
+
         assert isinstance(sample, kind)
         return sample
 
@@ -460,13 +489,13 @@ class Sampler:
         self.close()
 
 
-def _offset_seems_ahead(connect: ConnectSample | UnreachableSource | None, seen: PostgresSample) -> bool:
+def _offset_seems_ahead(connect: ConnectSample | UnreachableSource | None, database: PostgresSample) -> bool:
     """Return whether the stored offset is beyond the end of the WAL.
 
     This can be a false alarm, because the offset may have been stored after the WAL's end was read. The
     caller therefore reads PostgreSQL again.
     """
-    return isinstance(connect, ConnectSample) and (connect.offset_lsn or 0) > seen.server.wal_position
+    return isinstance(connect, ConnectSample) and (connect.offset_lsn or 0) > database.server.wal_position
 
 
 def _kafka_of_tables(definition: Definition) -> KafkaSource:
@@ -504,14 +533,16 @@ def _with_config_facts(sample: Sample, config: Mapping[str, str] | None, definit
     if definition.watch.heartbeat_interval is not None and isinstance(sample.kafka, KafkaSample):
         reason = ownership.why_no_heartbeat(definition, config, sample.kafka.heartbeat_topic)
         sample = replace(sample, heartbeat_allowed=reason is None, why_no_heartbeat=reason)
+
     if config is None:
         return sample
-    seen = sample.postgres if isinstance(sample.postgres, PostgresSample) else None
-    major = seen.server.major if seen else ANY_MAJOR
+    database = sample.postgres if isinstance(sample.postgres, PostgresSample) else None
+    major = database.server.major if database else ANY_MAJOR
     foreign = ownership.why_foreign(definition, config)
-    unpublished = seen and seen.publication and not seen.publication.covers_heartbeat
+    unpublished = database and database.publication and not database.publication.covers_heartbeat
     if unpublished and not foreign and ownership.has_heartbeat_table(definition):
         sample = replace(sample, lost_heartbeat_table=str(definition.heartbeat_table))
+
     if differences := drift.drift(definition, config, major):
         wanted = profile.render(definition, debezium=PROVISIONING.debezium, postgres_major=major)
         sample = replace(
