@@ -290,6 +290,13 @@ def proof_older_than_the_limit(p: OperatedPipeline, follow: Follow) -> None:
     p.lower(reconciliation_stale=300.0)
 
 
+@case("reconciliation_stale", (*SHARDABLE, *RELAYED))
+def delete_trigger_disabled(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("ALTER TABLE {table} DISABLE TRIGGER keep_rows")
+    follow()
+    assert p.sql("SELECT tgenabled FROM pg_trigger WHERE tgname = 'keep_rows'") == [("O",)]
+
+
 @case("kafka_not_acking", CAPTURED, Mode.CONNECTOR)
 def empty_topic_deleted(p: OperatedPipeline, follow: Follow) -> None:
     edit_for_now(p, kafka={"aggregates": {"refund": {}}})
