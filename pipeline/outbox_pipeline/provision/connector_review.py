@@ -21,7 +21,7 @@ from outbox_connectors.connector.config_view import (
     understands_filters,
 )
 from outbox_connectors.connector.table_topics import router_of
-from outbox_connectors.connector.versions import FIXES_COPY_PAGES, Version
+from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, Definition
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
@@ -115,8 +115,6 @@ def _check(
     findings = checks.check(
         config, debezium=debezium, postgres_major=database.major, table=database.outbox, own_format=own_format
     )
-    if own_format and debezium is not None and debezium >= FIXES_COPY_PAGES:  # it needs no such trigger
-        findings = [finding for finding in findings if finding.code != "no_row_trigger"]
     return CheckedConfig(config, tuple(findings))
 
 
