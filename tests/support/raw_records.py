@@ -20,6 +20,7 @@ _PATIENCE: Final = 30.0
 _PRODUCE: Final = 0
 _VERSION: Final = 3
 _ALL_REPLICAS: Final = -1
+_NOT_LEADER: Final = 6
 _POLYNOMIAL: Final = 0x82F63B78  # CRC-32C, reflected
 
 
@@ -44,10 +45,17 @@ def write_raw(bootstrap: str, topic: str, records: Sequence[RawRecord], partitio
     topics = struct.pack("!i", 1) + _text(topic) + partitions
     body = struct.pack("!hhi", -1, _ALL_REPLICAS, int(_PATIENCE * 1000)) + topics
     request = struct.pack("!hhi", _PRODUCE, _VERSION, 1) + _text("raw-records") + body
-    answer = _ask(bootstrap, request)
     # correlation id, number of topics, the topic's name, number of partitions, the partition
     start = 4 + 4 + 2 + len(topic.encode()) + 4 + 4
-    error, offset = struct.unpack_from("!hq", answer, start)
+
+    # A broker lists a new partition before it has created the log. Like every client, ask again.
+    deadline = time.monotonic() + _PATIENCE
+    while True:
+        error, offset = struct.unpack_from("!hq", _ask(bootstrap, request), start)
+        if error != _NOT_LEADER or time.monotonic() > deadline:
+            break
+        time.sleep(0.05)
+
     if error:
         raise RuntimeError(f"Kafka refuses the records for {topic}/{partition}: error code {error}")
     return int(offset)

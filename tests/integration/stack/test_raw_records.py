@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, Message, TopicPartition
 
-from fixtures.consumer import Bench
+from fixtures.consumer import Bench, create_topic
 from outbox_connectors.shared.clients.record_headers import read_headers
 from support.raw_records import NOT_UTF8, RawRecord, write_raw
 from support.waiting import PATIENCE_SECONDS
@@ -54,3 +54,8 @@ def test_header_names_that_are_not_utf_8_are_found_among_many_records(bench: Ben
 def test_a_topic_that_is_not_there_is_named(bench: Bench) -> None:
     with pytest.raises(RuntimeError, match=r"error code 3$"):
         write_raw(bench.server.kafka, f"{bench.topic}.missing", [RawRecord(b"{}")])
+
+
+def test_a_partition_whose_log_is_still_being_created_is_waited_for(bench: Bench) -> None:
+    topic = create_topic(bench.server, f"{bench.topic}.wide", partitions=100)
+    assert write_raw(bench.server.kafka, topic, [RawRecord(b"{}")], partition=99) == 0
