@@ -196,6 +196,7 @@ class BookkeepingConnection:
         status = self.status()
         if status == Status.IDLE or self._conn is None:
             return
+
         try:
             if status == Status.INERROR:
                 self._conn.rollback()
@@ -356,12 +357,14 @@ def _set_up_session(conn: psycopg.Connection[Any], database: Database) -> None:
 def _check_inbox(server: dict[str, Any], table: str) -> None:
     if server["missing"]:
         raise inbox_missing(_unquoted(server["missing"]))
+
     if server["key"] != ["event_id", "consumer"]:
         key = ", ".join(server["key"]) or "none"
         raise InboxUnusable(
             f"table {table} has the primary key ({key}), but an inbox needs (event_id, consumer)",
             remedy="use a different table, or recreate this one with outboxctl inbox init",
         )
+
     if server["refused"]:
         raise InboxDenied(
             f"missing rights on {_unquoted(server['refused'])}: SELECT, INSERT, UPDATE and DELETE are needed"

@@ -109,6 +109,7 @@ def _watch(connection: Any, **_: object) -> None:
 def _inspect(execute: Callable[..., Any], statement: object, values: object, many: bool, context: Any) -> Any:
     running = RUNNING.get()
     connection = context["connection"]
+
     if running is not None and connection is not running[1].django_connection and writes(str(statement)):
         event_type, transaction = running
         if transaction.django_connection is not None:
@@ -119,6 +120,7 @@ def _inspect(execute: Callable[..., Any], statement: object, values: object, man
                 remedy=f"write to {alias!r} in the handler's thread, or do it in transaction.on_commit()",
             )
             raise transaction.refusal
+
         warn_once(
             f"the handler of {event_type} writes on Django's own connection {connection.alias!r}, outside "
             "the transaction of its event, so a retry or a crash repeats the write; "
@@ -127,6 +129,7 @@ def _inspect(execute: Callable[..., Any], statement: object, values: object, man
     elif running is None and not hasattr(_thread, "known") and _running and writes(str(statement)):
         for event_type in list(_running.values())[:1]:
             _warn_of_thread(event_type)
+
     return execute(statement, values, many, context)
 
 

@@ -63,6 +63,10 @@ class Route:
         self.asynchronous = is_asynchronous(self.function)
 
     def prepare(self, events: Sequence[Event]) -> None:
+        """Bind the first event of a call to this route; with a payload class, bind and decode them all.
+
+        A payload that does not fit the class thus raises here, before the handler is called.
+        """
         events[0]._route = self
         if self.payload_class is not None:
             for event in events:
@@ -105,6 +109,7 @@ class Routes:
         self._upcasts: dict[str, dict[int, Upcast]] = defaultdict(dict)  # by type and version
         self._middleware: list[Middleware] = []
         self._tracing: list[Middleware] = []  # surrounds the application's middleware
+
         self.fallback = _FOR_UNKNOWN[policies.unknown]
         self.untyped = _FOR_UNTYPED[policies.unknown if policies.untyped == "stop" else policies.untyped]
         self.stops_untyped = policies.untyped == "stop" and policies.unknown == "skip"
@@ -116,6 +121,7 @@ class Routes:
         for declared in event_types:
             if isinstance(declared, list | tuple | set):
                 raise UsageError("ignore takes no list", remedy='write ignore("OrderViewed", "CartViewed")')
+
             name = type_name(declared)
             if name.encode() in self.by_type:
                 raise _handled_and_ignored(name)
@@ -133,10 +139,12 @@ class Routes:
             raise UsageError(f"max_attempts={route.max_attempts}: must be at least 1")
         if route.timeout is not None and route.timeout <= 0:
             raise UsageError(f"timeout={route.timeout}: must be more than 0 seconds")
+
         _check_signature(route.function, "events" if route.batch_of else "event")
         if _is_generator(inspect.unwrap(route.function)):
             raise generator_refused(route)
         route.payload_class = _payload_class(route, declared)
+
         key = route.event_type.encode()
         if key in self.by_type:
             raise UsageError(f"two handlers for {route.event_type}", remedy="keep one of them")
@@ -144,6 +152,7 @@ class Routes:
             raise _handled_and_ignored(route.event_type)
         for middleware in self._middleware:
             _check_can_surround(middleware, route)
+
         route.upcasts = self._upcasts[route.event_type]  # not a copy: later upcasts appear in it
         route.middleware = (*self._tracing, *self._middleware)
         self.by_type[key] = route
@@ -153,6 +162,7 @@ class Routes:
         check_middleware(middleware)
         for route in self.by_type.values():
             _check_can_surround(middleware, route)
+
         self._middleware.append(middleware)
         self._update_middleware()
 
@@ -166,6 +176,7 @@ class Routes:
             route.middleware = (*self._tracing, *self._middleware)
 
     def upcast(self, declared: str | type, from_version: int) -> Callable[[U], U]:
+        """Return a decorator that registers the conversion of a payload from `from_version` to the next."""
         event_type = type_name(declared)
 
         def register(function: U) -> U:
@@ -181,6 +192,7 @@ class Routes:
         self.fallback = route
 
     def find(self, event_type: bytes | None) -> Route | None:
+        """Return the route for an event type, or None if such events are skipped."""
         if event_type in self.ignored:
             return None
         return self.by_type.get(event_type, self.fallback)
@@ -200,6 +212,7 @@ def type_name(declared: object) -> str:
         return declared
     if isinstance(declared, type) and is_payload_class(declared):
         return declared.__name__
+
     if callable(declared) and not isinstance(declared, type):
         raise UsageError(
             f"the decorator of {getattr(declared, '__name__', 'a function')} names no event type",
@@ -212,6 +225,10 @@ def type_name(declared: object) -> str:
 
 
 def _payload_class(route: Route, declared: str | type) -> type | None:
+    """Return the class of `event.data`, or None for parsed JSON.
+
+    It is the class given to the decorator or, if that was given a name, the one in the handler's annotation.
+    """
     try:
         annotated = _annotated_class(route.function)
     except NameError as error:
@@ -221,27 +238,33 @@ def _payload_class(route: Route, declared: str | type) -> type | None:
                 remedy="import it at run time, at the top of the module",
             ) from None
         annotated = None
+
     payload_class = annotated if isinstance(declared, str) else declared
     if payload_class is not None and annotated is not None and not issubclass(payload_class, annotated):
         raise UsageError(
             f"the handler of {payload_class.__name__} takes an Event[{annotated.__name__}]",
             remedy="name the same class in both places",
         )
+
     if payload_class is not None:
         reader_of(payload_class)  # a class that cannot be read is refused now, not at its first event
     return payload_class
 
 
 def _annotated_class(function: Callable[..., object]) -> type | None:
+    """Return the payload class X if the second parameter is an `Event[X]` or a `list[Event[X]]`."""
     parameters = list(inspect.signature(function).parameters.values())
     hint = parameters[1].annotation if len(parameters) > 1 else None
-    names = getattr(inspect.unwrap(function), "__globals__", {})
+    module_globals = getattr(inspect.unwrap(function), "__globals__", {})
     if isinstance(hint, str) and "Event[" not in hint:
         return None  # it may name what only a type checker imports
+
+    # Resolve this annotation alone, since the others may name what only a type checker imports.
     annotated = SimpleNamespace(__annotations__={"event": hint})
-    hint = get_type_hints(annotated, {"Event": Event, **names})["event"]
+    hint = get_type_hints(annotated, {"Event": Event, **module_globals})["event"]
     if get_origin(hint) is not Event and get_args(hint):
-        hint = get_args(hint)[0]
+        hint = get_args(hint)[0]  # the element of a batch
+
     argument = get_args(hint)[0] if get_origin(hint) is Event else None
     return argument if is_payload_class(argument) else None
 
@@ -268,6 +291,8 @@ def _is_generator(function: object) -> bool:
 
 
 def _rejecting(reason: str) -> Route:
+    """Return a route that makes a dead letter of every event."""
+
     def reject(conn: Connection[Any], event: Event) -> None:
         raise Reject(reason)
 
@@ -291,14 +316,15 @@ REJECT_STALE: Final = _rejecting(
 )
 
 
-def _check_signature(function: Callable[..., object], second: str) -> None:
+def _check_signature(function: Callable[..., object], event_parameter: str) -> None:
     name = getattr(function, "__name__", repr(function))
     if not callable(function):
         raise UsageError(f"{name} is not a function")
+
     try:
         inspect.signature(function).bind(None, None)
     except TypeError as error:
         raise UsageError(
             f"handler {name} cannot be called with two arguments: {error}",
-            remedy=f"write def {name}(conn, {second}): ...",
+            remedy=f"write def {name}(conn, {event_parameter}): ...",
         ) from None

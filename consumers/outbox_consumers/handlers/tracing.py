@@ -50,8 +50,10 @@ def _span(tracer: Tracer, attributes: Attributes, attempt: Attempt) -> Iterator[
         about = _about(attempt.event)
         parent = _context(attempt.event)
         linked = []
+
     types = {event.raw_type or b"" for event in events}
     name = types.pop().decode(errors="backslashreplace") if len(types) == 1 else "events"
+
     with tracer.start_as_current_span(
         f"process {name}",
         context=parent,
@@ -79,14 +81,15 @@ def _context(event: Event) -> Context:
 
 def _about(event: Event) -> Attributes:
     topic, partition, offset = event.position
-    kind = event.raw_type or b""
+    raw_type = event.raw_type or b""
     about = {
         "messaging.message.id": str(event.id),
-        "outbox.event_type": kind.decode(errors="backslashreplace"),
+        "outbox.event_type": raw_type.decode(errors="backslashreplace"),
         "outbox.attempt": event.attempt,
     }
     if not topic:
         return about
+
     place = {
         "messaging.destination.name": topic,
         "messaging.destination.partition.id": str(partition),

@@ -26,12 +26,14 @@ def require_supported(package: str, version: str) -> None:
     lowest, newest = SUPPORTED[package]
     parts = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?", version)
     release = tuple(int(part or 0) for part in parts.groups()) if parts else None
+
     if release is not None and release < lowest:
         first = ".".join(map(str, lowest))
         raise UsageError(
             f"handlers need {package} {first} or later, not {version}",
             remedy=f"pip install '{package}>={first}'",
         )
+
     if release is None or release[:2] > newest:
         # In the log, because an application that turns Python's warnings into errors would stop.
         warn_once(

@@ -68,10 +68,14 @@ class JoinedSession(Session):
         return transaction if nested else _Block(self, transaction)
 
     def commit(self) -> None:
+        """Flush and end the session's own transaction. That of the event stays open."""
         transaction = self.flush_for_commit()
+
+        # Closing calls listeners that may empty the queues which `after_commit` will need.
         self._queues = self._copy_queues()
         transaction.close()
         self._keep_emptied_queues()
+
         self.outbox_committed = True
         if self.expire_on_commit and not self.dispatch.after_commit:  # listeners read objects afterwards
             self.expire_all()
@@ -88,6 +92,7 @@ class JoinedSession(Session):
         return bool(self.dispatch.after_commit) and self.is_active and self._queues == self._copy_queues()
 
     def _keep_emptied_queues(self) -> None:
+        """Save for `call_after_commit` those queues of the last `commit` that have been emptied since."""
         queues = (self._queues or {}).items()
         if emptied := {key: queue for key, queue in queues if queue and not self.info.get(key)}:
             self._emptied += (emptied,)
@@ -95,13 +100,16 @@ class JoinedSession(Session):
 
     def call_after_commit(self, *, flushed: bool) -> None:
         """Call the listeners, after the real commit. `flushed` says that `flush_for_commit` came last."""
+        # Show the listeners the saved queues of each `commit` in turn, then put back what was queued later.
         for emptied in self._emptied:
             later = {key: self.info.pop(key) for key in emptied if key in self.info}
             self.info.update(emptied)
             self.dispatch.after_commit(self)
             self.info.update({key: later.get(key, type(queue)()) for key, queue in emptied.items()})
+
         if flushed or self._queues is not None:
             self.dispatch.after_commit(self)
+
         for instance in self.outbox_deleted or ():
             if self.expire_on_commit and inspect(instance, raiseerr=True).deleted:
                 self.expunge(instance)  # which calls the listeners of `deleted_to_detached`
@@ -113,11 +121,13 @@ class JoinedSession(Session):
             nested.commit()
         if not self.is_active:
             self.connection()  # raises the error that tells why
+
         self.outbox_flushing = True
         try:
             self.dispatch.before_commit(self)
         finally:
             self.outbox_flushing = False
+
         for _ in range(_MOST_FLUSHES):
             if not (self.new or self.deleted or self.dirty):
                 return transaction
@@ -133,6 +143,7 @@ class JoinedSession(Session):
     reset = invalidate = close
 
     def close_for_good(self) -> None:
+        """Really close the session, which `close` does not do."""
         super().close()
 
 
@@ -144,6 +155,7 @@ def _note_connection(session: JoinedSession, transaction: SessionTransaction, co
             "the session runs a statement while it is made, outside the transaction of any event",
             remedy="move the statement from __init__ to a listener of after_begin",
         )
+
     if transaction.parent is None:
         session.outbox_owner.note_connection(connection)
 
@@ -159,9 +171,9 @@ def _check_listeners(session: JoinedSession) -> None:
         )
         raise session.outbox_owner.refusal
 
-    ours = (_check_listeners, refuse_commit_without_await)
+    own_listeners = (_check_listeners, refuse_commit_without_await)
     is_repeated = session._queues is not None and session.dispatch.after_commit
-    if is_repeated and any(listener not in ours for listener in session.dispatch.before_commit):
+    if is_repeated and any(listener not in own_listeners for listener in session.dispatch.before_commit):
         warn_once(
             "a handler goes on after session.commit(), so before_commit runs again before after_commit has; "
             "if a listener overwrites what it has noted, let it append instead, or commit only at the end"
@@ -197,9 +209,9 @@ class _Block:
     def __enter__(self) -> _Block:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         try:
-            if kind is None and self._session.is_active:
+            if error_type is None and self._session.is_active:
                 self.commit()
         finally:
             if self._session.get_transaction() is self._transaction:
@@ -248,11 +260,13 @@ def joined_async_class(base: Any) -> Any:
         finally:
             self.sync_session.outbox_names_bind = False
 
-    methods = {name: _noted(getattr(base, name)) for name in (*MUST_BE_AWAITED, *_OTHER_COROUTINES)}
+    methods = {name: _with_tracking(getattr(base, name)) for name in (*MUST_BE_AWAITED, *_OTHER_COROUTINES)}
     return type(base.__name__, (base,), methods | {"get_bind": get_bind, "run_unnoted": base.run_sync})
 
 
-def _noted(method: Callable[..., Any]) -> Callable[..., Any]:
+def _with_tracking(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method so that the session's owner gets each coroutine, and can tell if it was awaited."""
+
     def call(self: Any, *arguments: Any, **options: Any) -> Any:
         coroutine = method(self, *arguments, **options)
         self.sync_session.outbox_owner.coroutines.append(coroutine)

@@ -42,24 +42,27 @@ class SqlAlchemy:
                 remedy="write scoped_session(sessionmaker(engine))",
             )
         self.asynchronous = hasattr(self._maker.class_, "sync_session_class")
+
         self._scoped = None if self._maker is sessions else sessions
         if self._scoped is not None and not isinstance(sessions.registry, _Registry):
             sessions.registry = _Registry(sessions.registry)
-        self._of_flask = any(
-            base.__module__.startswith("flask_sqlalchemy.") for base in self._maker.class_.__mro__
-        )
+
+        bases = self._maker.class_.__mro__
+        self._uses_flask = any(base.__module__.startswith("flask_sqlalchemy.") for base in bases)
         self._app_context: Callable[[], AbstractContextManager[object]] | None = None
         self._find_flask_app()
 
     @property
     def engine(self) -> Engine:
         """The sessions' engine. It is looked up late, because `configure` may set it."""
-        engine = getattr(bind := self._bind(), "sync_engine", bind)
+        bind = self._bind()
+        engine = getattr(bind, "sync_engine", bind)
         if not isinstance(engine, Engine):
             raise UsageError(
                 "the sessions are not bound to one engine",
                 remedy="write sessionmaker(engine), with the engine of the inbox's database",
             )
+
         if engine.dialect.name != "postgresql":
             raise not_postgresql(engine.dialect.name)
         if engine.dialect.is_async != self.asynchronous:
@@ -70,8 +73,11 @@ class SqlAlchemy:
         return engine
 
     def dsn(self) -> str:
+        """Return a libpq connection string with the settings that the engine connects with."""
         connect_args = _probe_connect_args(self.engine)
         settings = {_LIBPQ_NAMES.get(name, name): value for name, value in connect_args.items()}
+
+        # asyncpg's `ssl` may also be a boolean or an SSL context, while libpq takes only the name of a mode.
         if isinstance(tls := settings.get("sslmode", ""), bool):
             settings["sslmode"] = "verify-full" if tls else "disable"
         elif not isinstance(tls, str | None) or callable(settings.get("password")):
@@ -79,9 +85,12 @@ class SqlAlchemy:
                 "the engine has an SSL context or a password function, which libpq cannot use",
                 remedy="pass dsn= as well, as a string or a function, for the consumer's own connection",
             )
+
+        # libpq takes asyncpg's `server_settings` in `options`, where a space separates the arguments.
         for name, value in (settings.get("server_settings") or {}).items():
             escaped = str(value).replace("\\", "\\\\").replace(" ", "\\ ")
             settings["options"] = f"{settings.get('options', '')} -c {name}={escaped}"
+
         return libpq_dsn(settings)
 
     def wrong_handler(self, name: str) -> UsageError:
@@ -97,13 +106,17 @@ class SqlAlchemy:
 
     @contextmanager
     def prepare_run(self, executor: Executor) -> Iterator[None]:
-        """An asynchronous connection works only in the loop that made it, so none enters or leaves ours."""
+        """Check the engine's pool, and empty it before and after a run in an event loop of our own.
+
+        An asynchronous connection works only in the loop that made it, so none may enter or leave ours.
+        """
         engine = self._engine = self.engine
         if isinstance(engine.pool, StaticPool | SingletonThreadPool):
             raise UsageError(
                 f"the engine has a {type(engine.pool).__name__}, which gives one connection to all its users",
                 remedy="leave out poolclass=",
             )
+
         if not (self.asynchronous and executor.owns_loop):
             yield
             return
@@ -122,7 +135,10 @@ class SqlAlchemy:
 
     @contextmanager
     def savepoints_in(self, held: Any) -> Iterator[NewTransaction]:
-        """For asynchronous sessions, call it inside `run_sync` of the test's session."""
+        """Yield a factory of transactions that are savepoints in `held`, a test's session or connection.
+
+        For asynchronous sessions, call it inside `run_sync` of the test's session.
+        """
         held = held() if callable(held) else held
         if hasattr(held, "run_sync"):
             raise _wrong_test(self.asynchronous)
@@ -130,12 +146,14 @@ class SqlAlchemy:
             raise UsageError("test() needs the test's session", remedy="write app.test(events, session)")
         if (held.get_bind() if isinstance(held, Session) else held).dialect.is_async != self.asynchronous:
             raise _wrong_test(self.asynchronous)
+
         try:
             connection = held.connection() if isinstance(held, Session) else held
         except SQLAlchemyError as error:
             raise UsageError(f"test() cannot use the session: {error}") from error
         join_transaction(held, "test()")
         self._find_flask_app()
+
         try:
             yield lambda asynchronous: SqlalchemyTransaction(self, connection, IN_A_TEST, ConnectionLimit(1))
         finally:
@@ -147,12 +165,13 @@ class SqlAlchemy:
 
     def new_session(self) -> Any:
         """Let the sessionmaker make a session, of a subclass that joins an event's transaction."""
-        given = _joining(self._maker)()
-        session = given.sync_session if self.asynchronous else given
+        handler_session = _joined_factory(self._maker)()
+        session = handler_session.sync_session if self.asynchronous else handler_session
         if not isinstance(session, JoinedSession):
             raise _unknown_factory()
+
         session.join_transaction_mode = "rollback_only"
-        return given
+        return handler_session
 
     @contextmanager
     def scope_of(self, session: Any) -> Iterator[None]:
@@ -160,24 +179,29 @@ class SqlAlchemy:
         if self._scoped is None:
             yield
             return
+
         with self._flask_context(), self._scoped.registry.set_to(session):
             yield
 
     def _bind(self) -> Any:
-        if self._of_flask:  # whose sessions look their engine up in the current app
+        """Return what the sessions are bound to, or None unless that is exactly one thing."""
+        if self._uses_flask:  # whose sessions look their engine up in the current app
             with self._flask_context(), self._maker() as session:
                 return session.get_bind()
+
         settings = self._maker.kw
         binds = {settings["bind"]} if settings.get("bind") else set((settings.get("binds") or {}).values())
         return binds.pop() if len(binds) == 1 else None
 
     def _find_flask_app(self) -> None:
-        if self._of_flask and sys.modules["flask"].has_app_context():
+        """Remember the current Flask app, if any, for the threads and tasks that have none."""
+        if self._uses_flask and sys.modules["flask"].has_app_context():
             self._app_context = sys.modules["flask"].current_app.app_context
 
     def _flask_context(self) -> AbstractContextManager[object]:
-        if not self._of_flask:
+        if not self._uses_flask:
             return nullcontext()
+
         if self._app_context is None:
             self._find_flask_app()
         if self._app_context is None:
@@ -191,18 +215,19 @@ class SqlAlchemy:
 adapt = SqlAlchemy
 
 
-def _joining(factory: Any) -> Any:
-    """Return the like of a sessionmaker or a class of sessions, whose sessions join a transaction."""
+def _joined_factory(factory: Any) -> Any:
+    """Copy a sessionmaker, or subclass a session class, so that its sessions join a transaction."""
     if Session in getattr(factory, "__mro__", ()):
         return joined_class(factory)
     if not hasattr(factory, "class_"):
         raise _unknown_factory()
+
     maker = copy(factory)
     maker.kw = factory.kw | {"close_resets_only": False}
     if hasattr(factory.class_, "sync_session_class"):
         maker.class_ = joined_async_class(factory.class_)
-        inner = factory.kw.get("sync_session_class") or factory.class_.sync_session_class
-        maker.kw["sync_session_class"] = _joining(inner)
+        sync_factory = factory.kw.get("sync_session_class") or factory.class_.sync_session_class
+        maker.kw["sync_session_class"] = _joined_factory(sync_factory)
     else:
         maker.class_ = joined_class(factory.class_)
     return maker
@@ -256,10 +281,13 @@ class _ConnectArgs(BaseException):
 def _probe_connect_args(engine: Engine) -> dict[str, Any]:
     """Return the arguments with which an engine connects. Only its event `do_connect` shows them all."""
     arguments = dict(engine.dialect.create_connect_args(engine.url)[1])
+
     # The dialect holds the listener. `contains` goes by id(), and a new engine may have that of an old one.
     if not event.contains(engine.dialect, "do_connect", _show_connect_args):
         event.listen(engine.dialect, "do_connect", _show_connect_args)
-    asking = _ASKING.set(True)
+
+    # A new pool is empty and has to connect. The listener interrupts that by raising the arguments.
+    token = _ASKING.set(True)
     pool = engine.pool.recreate()
     try:
         with suppress(Exception):  # an engine with a `creator` has no such event, and connects
@@ -267,8 +295,9 @@ def _probe_connect_args(engine: Engine) -> dict[str, Any]:
     except _ConnectArgs as shown:
         arguments |= shown.args[0]
     finally:
-        _ASKING.reset(asking)
+        _ASKING.reset(token)
         pool.dispose()
+
     return arguments
 
 

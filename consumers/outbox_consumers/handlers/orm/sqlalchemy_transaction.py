@@ -172,6 +172,7 @@ class SqlalchemyTransaction(OrmTransaction):
             raise
         finally:
             self._beginning = False
+
         if not self._running:
             raise used_afterwards("session")
         self._joined = True
@@ -187,6 +188,7 @@ class SqlalchemyTransaction(OrmTransaction):
         self._scope.enter_context(self._sessions.scope_of(self._given))
         self._holds_work = self.begun
         self._running = self._given_out = True
+
         try:
             try:
                 await self._invoke(route, self._given, events)
