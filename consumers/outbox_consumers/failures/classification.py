@@ -112,6 +112,7 @@ def decide(
     """
     if kind is FailureKind.OUTAGE:
         return Decision(Disposition.RETRY, history, TRANSIENT.delay(1, chance))
+
     since = history.since or now
     if kind is FailureKind.TRANSIENT:
         history = FailureHistory(history.attempts, history.transient_failures + 1, since)
@@ -120,6 +121,7 @@ def decide(
         )
         delay = TRANSIENT.delay(history.transient_failures, chance)
         return Decision(Disposition.PARKED if parked else Disposition.RETRY, history, delay)
+
     history = FailureHistory(history.attempts + 1, history.transient_failures, since)
     if kind is FailureKind.REJECTED:
         disposition = Disposition.DEAD_LETTER
@@ -129,4 +131,5 @@ def decide(
         disposition = Disposition.RETRY
     else:
         disposition = Disposition.STOP if policy.on_failure == "stop" else Disposition.DEAD_LETTER
+
     return Decision(disposition, history, policy.retry.delay(history.attempts, chance))

@@ -185,10 +185,12 @@ def row(
     raw_type = event.raw_type or b""
     unicode = _stores_unicode(conn)
     event_type = _escaped(raw_type.decode("utf-8", "backslashreplace"), unicode)
+
     if event_type.encode() != raw_type or (headers and headers[-1][0] == _EXACT_TYPE):
         headers = [*headers, (_EXACT_TYPE, raw_type)]
     if key != event.message.key() or (headers and headers[-1][0] == _RECORD_KEY):
         headers = [*headers, (_RECORD_KEY, event.message.key())]
+
     return {
         "consumer": consumer,
         "event_id": event.id,
@@ -338,6 +340,7 @@ def find(
         "after": after[kind],
         "after_time": EPOCH + timedelta(microseconds=wanted.after.job_microseconds),
     }
+
     statement = sql.of(table)["list_failed"]
     values |= {"kind": kind, "whole": whole, "suffix": sql.PARKED_SUFFIX}
     return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()

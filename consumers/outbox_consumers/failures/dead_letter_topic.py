@@ -95,13 +95,13 @@ def dead_letter_headers(event: Event, history: FailureHistory, error: BaseExcept
     until the record is too large.
     """
     topic, partition, offset = event.position
-    kind, timestamp = event.message.timestamp()
+    timestamp_type, timestamp = event.message.timestamp()
     own: dict[str, bytes] = {
         "original-topic": topic.encode(),
         "original-partition": struct.pack("!i", partition),
         "original-offset": struct.pack("!q", offset),
         "original-timestamp": struct.pack("!q", timestamp),
-        "original-timestamp-type": b"LogAppendTime" if kind == 2 else b"CreateTime",
+        "original-timestamp-type": b"LogAppendTime" if timestamp_type == 2 else b"CreateTime",
         "original-consumer-group": group.encode(),
         "exception-fqcn": f"{type(error).__module__}.{type(error).__qualname__}".encode(),
         "exception-message": text_of(error)[:MAX_ERROR_CHARACTERS].encode("utf-8", "backslashreplace"),
@@ -110,6 +110,7 @@ def dead_letter_headers(event: Event, history: FailureHistory, error: BaseExcept
         _ATTEMPTS: struct.pack("!i", history.attempts),
         DEAD_LETTER_ID_HEADER: str(event.id).encode(),
     }
+
     kept = [pair for pair in event.record_headers if not _is_own(pair[0])]
     return [*kept, *((_PREFIX + name, value) for name, value in own.items()), *others.items()]
 

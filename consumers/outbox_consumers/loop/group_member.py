@@ -398,11 +398,13 @@ class GroupMember:
             )
         if code in _DENIED:
             raise self._denied(error, message.topic())
+
         if code in (KafkaError._AUTO_OFFSET_RESET, KafkaError._LOG_TRUNCATION):
             if partition_of(message) in self._stored:
                 offset = message.offset()
                 self._maybe_out_of_range[partition_of(message)] = -1 if offset is None else offset
             return
+
         if code == KafkaError._MAX_POLL_EXCEEDED:
             self._counters.evictions += 1
         if code != KafkaError._PARTITION_EOF:

@@ -132,16 +132,19 @@ def _refuse_unsafe(given: Mapping[str, Any], name: str) -> None:
             raise _refusal(
                 name, key, given[key], reason, f"remove this property; the consumer sets it to {value}"
             )
+
     if given.get("auto.offset.reset") in ("latest", "largest", "end"):
         reason = "a new group would skip the records written before its first assignment"
         remedy = 'if you want to skip them, remove this property and pass Consumer(..., start="latest")'
         raise _refusal(name, "auto.offset.reset", "latest", reason, remedy)
+
     if str(given.get("auto.commit.interval.ms", 1)) == "0":
         raise _refusal(name, "auto.commit.interval.ms", 0, "0 switches the commits off", "use 1000")
     if "default.topic.config" in given:
         raise _refusal(
             name, "default.topic.config", "{...}", "properties inside it are not checked", "set them directly"
         )
+
     if given.get("group.protocol") == "consumer":
         for key in _CLASSIC_ONLY:
             if key in given:
