@@ -42,15 +42,19 @@ class OutboxTable:
     constants: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        for one in self.columns:
-            if one not in _FIELDS:
-                raise UsageError(f"{one!r} is not a field of an event", remedy=f"use {', '.join(_FIELDS)}")
+        for field_name in self.columns:
+            if field_name not in _FIELDS:
+                raise UsageError(
+                    f"{field_name!r} is not a field of an event", remedy=f"use {', '.join(_FIELDS)}"
+                )
+
         twice = [name for name in self.constants if name in self.columns.values()]
         if twice:
             raise UsageError(
                 f"column {twice[0]} is given both as a field and as a constant",
                 remedy="leave one of them out",
             )
+
         object.__setattr__(self, "columns", MappingProxyType(dict(self.columns)))
         object.__setattr__(self, "constants", MappingProxyType(dict(self.constants)))
 
@@ -92,8 +96,10 @@ def insertion(table: OutboxTable, once: bool = False, header_columns: tuple[str,
     """
     names = [*table.columns.values(), *table.constants, *header_columns]
     places = [
-        f"%({one})t" for one in (*table.columns, *_constants(table), *map(header_parameter, header_columns))
+        f"%({parameter})t"
+        for parameter in (*table.columns, *_constants(table), *map(header_parameter, header_columns))
     ]
+
     text: LiteralString = statements.compose(
         "add_event_once" if once else "add_event_elsewhere",
         table=sql.SQL(_doubled(table.identifier)),
@@ -123,6 +129,7 @@ def parameters(event: OutboxEvent, table: OutboxTable) -> dict[str, Any]:
     values = {name: getattr(event, name) for name in _FIELDS}
     values |= {"id": str(event.id), "payload": encoded.payload, "headers": encoded.headers}
     values["occurred_at"] = event.occurred_at.astimezone(UTC).isoformat()
+
     for name, value in values.items():
         dropped = name not in table.columns and value not in (None, "", _USUAL.get(name))
         if dropped and name not in ("id", "occurred_at"):
@@ -130,5 +137,6 @@ def parameters(event: OutboxEvent, table: OutboxTable) -> dict[str, Any]:
                 f"{name} is given, but table {table.name} has no column for it",
                 remedy=f"add a column to OutboxTable.columns, or leave out {name}",
             )
+
     headers = {header_parameter(name): text or None for name, text in encoded.header_columns.items()}
     return {name: values[name] for name in table.columns} | _constants(table) | headers

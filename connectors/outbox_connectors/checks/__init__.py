@@ -66,24 +66,27 @@ def check(
     findings = [
         finding for finding in findings if all(has_property(debezium, key) for key in finding.assumes)
     ]
+
     if not view.is_for_outbox:
         findings = [
             finding for finding in findings if finding.code in _OF_ANY_CONNECTOR or finding.any_format
         ]
         table = None
+
     is_standard = not own_format and has_standard_columns(view)
     if table is not None:
         rules = table_rules.RULES if is_standard else table_rules.FOREIGN_RULES
         findings += [finding for rule in rules for finding in rule(view, table)]
     if not is_standard:
         findings = [adapt_remedy(finding, view) for finding in findings]
+
     findings = [
         replace(finding, severity=Severity.OK) if finding.kind is FindingKind.DIFFERS else finding
         for finding in findings
     ]
-    findings = [finding for finding in findings if not _about_a_reference(finding, view)] + list(
-        _references(view)
-    )
+    findings = [finding for finding in findings if not _about_a_reference(finding, view)]
+    findings += _references(view)
+
     order = (Severity.CRITICAL, Severity.WARNING, Severity.OK)
     kinds = (*FindingKind, None)
     return sorted(findings, key=lambda finding: (order.index(finding.severity), kinds.index(finding.kind)))
@@ -158,9 +161,11 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
     for floor in floors:
         if shortfall := floor.shortfall(debezium, connect):
             return [mistake("unsupported_version", W, shortfall, floor.remedy, _VERSIONS)]
+
     losses = [loss.rows for loss in KNOWN_LOSSES if debezium is not None and debezium < loss.fixed_in]
     if not losses:
         return []
+
     cause = f"Debezium {debezium} can lose rows without an error: {'; '.join(losses)}. "
     remedy = f"upgrade to {FIXES_COPY_PAGES} or later"
     if has_outbox:
@@ -180,11 +185,13 @@ def retention(definition: Definition, live: Sequence[TopicSpec] = ()) -> list[Fi
     """
     if definition.outbox.prune_expired:
         return []
+
     findings = []
     for spec in live or (definition.kafka.defaults, *definition.kafka.aggregates.values()):
         kept = spec.config.get("retention.ms", "-1")
         outbox_ms = round(definition.outbox.retention.total_seconds() * 1000)
         expires = "delete" in spec.config.get("cleanup.policy", "delete")
+
         if expires and re.fullmatch("[0-9]{1,19}", kept) and int(kept) <= outbox_ms:
             cause = (
                 f"topic {spec.name} keeps records for {kept} ms, which is not longer than outbox.retention "
@@ -195,6 +202,7 @@ def retention(definition: Definition, live: Sequence[TopicSpec] = ()) -> list[Fi
                 "or let prune believe the checkpoint, with outbox.prune_expired: true"
             )
             findings.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
+
         size = spec.config.get("retention.bytes", "-1")
         if expires and re.fullmatch("[0-9]{1,19}", size):
             cause = (

@@ -290,10 +290,12 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
     """Adjust a finding for a connector that does not use this project's record format."""
     if finding.any_format:
         return finding
+
     if _only_differs(finding, view):
         finding = replace(finding, kind=FindingKind.DIFFERS)
     if finding.code not in FOREIGN_REMEDIES:
         return finding
+
     severity, question = FOREIGN_REMEDIES[finding.code]
     question = question.format(
         advice=finding.next_step.advice, no_snapshot=mode_without_snapshot(view.debezium)

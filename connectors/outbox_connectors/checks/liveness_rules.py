@@ -49,6 +49,7 @@ def _query(view: View) -> Iterator[Finding]:
     query = view.get(_QUERY)
     if not query:
         return
+
     message = EMITS_MESSAGE.search(query)
     if message is None:
         if view.names_heartbeat_table and HEARTBEAT_SUFFIX in query:
@@ -79,6 +80,7 @@ def _often(view: View) -> Iterator[Finding]:
 def _nothing_moves(view: View) -> Iterator[Finding]:
     if view.heartbeats or view.names_heartbeat_table:
         return
+
     if view.get("message.prefix.exclude.list") not in ("", ALL_PREFIXES):
         cause = (
             f"message.prefix.exclude.list is set and {_INTERVAL} is not: a heartbeat message that the list "

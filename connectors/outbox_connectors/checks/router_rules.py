@@ -194,6 +194,7 @@ def _placements(view: View) -> Iterator[Finding]:
                 cause = f"placement {entry} adds a second header named id"
                 yield mistake("placement", C, cause, "remove it; the router adds one")
             placed.append(f"{column}:{place}:{name}")
+
         missing = [entry for entry in PLACEMENT.split(",") if entry not in placed]
         if missing:
             names = ", ".join(entry.partition(":")[0] for entry in missing)
@@ -243,6 +244,7 @@ def _routing(view: View) -> Iterator[Finding]:
                 "topic named after their type"
             )
             yield mistake("route_regex", W, cause, "remove it", kind=FindingKind.DIFFERS)
+
         replacement = view.option(alias, "route.topic.replacement")
         if replacement.endswith(".") and "$" not in replacement:
             cause = f"route.topic.replacement={replacement} looks as if envsubst or a shell had cut it short"
@@ -252,6 +254,7 @@ def _routing(view: View) -> Iterator[Finding]:
             if f"(?<{group}>" not in regex:
                 cause = f"route.topic.replacement uses {group}, which route.topic.regex does not define"
                 yield mistake("route_regex", C, cause, "use ${routedByValue}", any_format=True)
+
         for column, (key, default) in COLUMN_OPTIONS.items():
             value = view.option(alias, key) or default
             if value != column:
@@ -312,6 +315,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
     as_text = (view.get("binary.handling.mode") or "bytes") != "bytes"
     if converter == CONVERTER:
         return  # renamed_rules reports this removed class
+
     if kind == "bytea" and not as_text:
         yield from _bytea(shown, converter)
     elif converter in DELEGATING_CONVERTERS and kind == "":
@@ -331,11 +335,13 @@ def _value_converter(view: View) -> Iterator[Finding]:
             yield mistake(
                 "value_converter", severity, f"{shown} {text}", _ASK_TYPE, assumes=("value.converter",)
             )
+
     if converter in DELEGATING_CONVERTERS and not view.get("value.converter.delegate.converter.type"):
         cause = "BinaryDataConverter without a delegate fails the task at the first heartbeat or message"
         remedy = "set value.converter.delegate.converter.type=org.apache.kafka.connect.json.JsonConverter"
         has_heartbeats = view.heartbeats or view.names_heartbeat_table
         yield mistake("no_delegate", C if has_heartbeats else W, cause, remedy)
+
     if (kind == "bytea" or converter in DELEGATING_CONVERTERS) and as_text:
         cause = f"binary.handling.mode={view.get('binary.handling.mode')} turns a bytea payload into text"
         remedy = f"set binary.handling.mode=bytes and {_WITH_DELEGATE.removeprefix('set ')}"

@@ -81,6 +81,7 @@ def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
 def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
     if not table.partitioned or table.publishes_via_root:
         return
+
     if any(passes_filters(view.config, name) for name in table.partitions):
         # A name with the next number stands for a future partition, which a list of today's would miss.
         future = (
@@ -98,6 +99,7 @@ def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
             "capture: no event arrives"
         )
         remedy = "ALTER PUBLICATION ... SET (publish_via_partition_root = true)"
+
     yield mistake("partition_root", C, cause, remedy, "PostgreSQL CREATE PUBLICATION")
 
 

@@ -155,13 +155,14 @@ def _identity(view: View) -> Iterator[Finding]:
         renamed = key == "topic.prefix" and "database.server.name" in view.config
         if not view.get(key) and not renamed:
             severity = W if default else C
-            cause = f"{key} is absent" + (
-                f", so it defaults to {default}, which other connectors may use too" * bool(default)
-            )
+            cause = f"{key} is absent"
+            if default:
+                cause += f", so it defaults to {default}, which other connectors may use too"
             name = re.sub(
                 r"[^a-z0-9_]", "_", (topic_prefix(view.config) or view.get("database.dbname")).lower()
             )
             yield mistake(code, severity, cause, f"set {key}={name or 'NAME'}", assumes=(key,))
+
     slot = view.get("slot.name")
     if slot and not re.fullmatch(r"[a-z0-9_]{1,63}", slot):
         cause = f"slot.name={slot} is not a slot name"
@@ -223,6 +224,7 @@ def _snapshot(view: View) -> Iterator[Finding]:
         remedy = f"set snapshot.mode={mode_without_snapshot(view.debezium)}"
         cause = f"snapshot.mode={mode} {cause}"
         yield mistake("snapshot_mode", severity, cause, remedy, kind=kind, assumes=("snapshot.mode",))
+
     if mode not in ("no_data", "never") and view.number("snapshot.max.threads", 1) > 1:
         cause = "snapshot.max.threads above 1 breaks the order of the rows"
         yield mistake("snapshot_threads", W, cause, "remove it", "Debezium documentation")
@@ -233,6 +235,7 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
     strategy = view.get(key) or "no_validation"
     known = ("no_validation", "trust_offset", "trust_slot", "trust_greater_lsn")
     remedy = "set offset.mismatch.strategy=no_validation"
+
     if strategy.lower() not in known:
         cause = (
             f"offset.mismatch.strategy={strategy} is not a known value, so Debezium silently uses "
@@ -258,21 +261,25 @@ def _limits(view: View) -> Iterator[Finding]:
         remedy = f"set {key}=2000"
         kind = _slow(delay, 10_000)
         yield mistake("slot_retry_delay", W, cause, remedy, kind=kind, assumes=(key,))
+
     key = "errors.max.retries"
     if view.number(key, -1) < 0:
         cause = f"{key} is unlimited: a task that always fails stays RUNNING"
         yield mistake("unlimited_retries", W, cause, f"set {key}=30", assumes=(key,))
+
     key = "poll.interval.ms"
     if (interval := view.number(key, 500)) > 50:
         cause = f"{key} is above 50 (the default is 500), which delays events"
         remedy = f"set {key}=10"
         kind = _slow(interval, 500)
         yield mistake("poll_interval", W, cause, remedy, kind=kind, assumes=(key,))
+
     key = "max.queue.size.in.bytes"
     if view.number(key, 0) <= 0:
         cause = f"{key} is unlimited: large payloads fill the worker's memory"
         remedy = f"set {key}=67108864"
         yield mistake("queue_bytes", W, cause, remedy, "Debezium documentation", assumes=(key,))
+
     queue = "max.queue.size"
     batch = "max.batch.size"
     if view.number(queue, 8192) <= view.number(batch, 2048):
@@ -280,10 +287,12 @@ def _limits(view: View) -> Iterator[Finding]:
         yield mistake(
             "queue_size", C, cause, f"set {queue}={4 * view.number(batch, 2048)}", assumes=(queue, batch)
         )
+
     key = "guardrail.collections.max"
     if view.number(key, 0) <= 0:
         cause = f"{key} is off: a wrong include list would publish more than the outbox"
         yield mistake("guardrail", W, cause, f"set {key}=2", assumes=(key,))
+
     if view.number("status.update.interval.ms", 10_000) >= 60_000:
         cause = "status.update.interval.ms is not below PostgreSQL's wal_sender_timeout (60 s by default)"
         yield mistake("status_interval", W, cause, "set it to 10000", "Debezium documentation")
@@ -299,6 +308,7 @@ def _record_limits(view: View) -> Iterator[Finding]:
             "producer.override.max.request.size is too small for the largest event that the outbox accepts"
         )
         yield mistake("request_limit", C, cause, "remove it")
+
     for key in view.config:
         topic_limit = key.startswith("topic.creation.") and key.endswith(".max.message.bytes")
         if topic_limit and view.number(key, DEFAULT_TOPIC_LIMIT_BYTES) < DEFAULT_TOPIC_LIMIT_BYTES:
@@ -307,6 +317,7 @@ def _record_limits(view: View) -> Iterator[Finding]:
                 "connector"
             )
             yield mistake("topic_limit", C, cause, "remove it")
+
     if view.get("producer.override.max.block.ms"):
         cause = "producer.override.max.block.ms makes a broker outage fail the task"
         yield mistake("max_block", W, cause, "remove it")
@@ -359,6 +370,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
     if (value := view.get("read.only")).lower() not in ("", "true", "false"):
         cause = f"read.only={value} is neither true nor false; Connect's validation does not report this"
         yield mistake("misspelt_value", W, cause, "set read.only=false")
+
     ours = {prop.key for prop in profile.properties()}
     for key in view.config:
         if (
@@ -367,6 +379,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
             or key.startswith(("transforms.", "predicates.", "topic.creation."))
         ):
             continue
+
         twin = next((own for own in ours if _letters(own) == _letters(key)), None)
         if twin is not None:
             cause = f"{key} is not an option, so it is ignored"

@@ -57,6 +57,7 @@ def is_payload_class(cls: object) -> bool:
 
 
 def _is_foreign(cls: type) -> bool:
+    """Return whether pydantic or msgspec encodes and decodes this class."""
     return hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__struct_fields__")
 
 
@@ -163,6 +164,7 @@ def _changed(sent: Any, read_back: Any, path: str) -> str | None:
             if _encode(sent).replace('+00:00"', 'Z"') == _encode(read_back).replace('+00:00"', 'Z"'):
                 return None
         return path
+
     return next(filter(None, starmap(_changed, pairs)), None)
 
 
@@ -180,6 +182,7 @@ def _read_foreign(cls: Any, text: str | bytes, path: str = "$") -> Any:
             return msgspec.json.decode(text, type=cls)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise InvalidPayload(str(error).replace("`$", f"`{path}")) from None
+
     try:
         return cls.__pydantic_validator__.validate_json(text)
     except import_module("pydantic").ValidationError as error:
@@ -194,30 +197,31 @@ def _converter(hint: Any, field: str, known: dict[type, _Convert]) -> _Convert:
     arguments = typing.get_args(hint)
     if isinstance(hint, typing.NewType) or hasattr(hint, "__value__"):  # or an alias of a `type` statement
         return _converter(getattr(hint, "__supertype__", None) or hint.__value__, field, known)
+
     if is_payload_class(origin) and not arguments:
         if _is_foreign(hint):
             return lambda value, path: _read_foreign(hint, _encode(_untyped(value, path)), path)
         return known.get(hint) or _dataclass(hint, known)
+
     if origin is typing.Literal:
-        return partial(
-            _choice,
-            {argument.value if isinstance(argument, Enum) else argument: argument for argument in arguments},
-        )
+        choices = {choice.value if isinstance(choice, Enum) else choice: choice for choice in arguments}
+        return partial(_choice, choices)
     if simple := _simple(hint):
         return simple
-    inner = [_converter(argument, field, known) for argument in arguments if argument is not Ellipsis]
+
+    converters = [_converter(argument, field, known) for argument in arguments if argument is not Ellipsis]
     if origin in (typing.Union, types.UnionType):
-        return partial(
-            _union, types.NoneType in arguments, [argument for argument in inner if argument is not _null]
-        )
+        alternatives = [convert for convert in converters if convert is not _null]
+        return partial(_union, types.NoneType in arguments, alternatives)
     if origin in (dict, abc.Mapping):
-        key_of, member_of = inner or [_untyped, _untyped]
+        key_of, member_of = converters or [_untyped, _untyped]
         numbered = arguments[:1] == (int,)  # JSON has only strings as keys
         return partial(_mapping, partial(_parsed, int, (str,), int) if numbered else key_of, member_of)
     if origin is tuple and arguments and Ellipsis not in arguments:
-        return partial(_fixed_tuple, inner)
+        return partial(_fixed_tuple, converters)
     if origin in _COLLECTIONS:
-        return partial(_collection, _COLLECTIONS[origin], inner[0] if inner else _untyped)
+        return partial(_collection, _COLLECTIONS[origin], converters[0] if converters else _untyped)
+
     raise UsageError(
         f"{field} has the type {getattr(hint, '__name__', hint)}, which cannot be read from JSON",
         remedy="change it, or use a pydantic model or a msgspec struct",
@@ -229,6 +233,7 @@ def _simple(hint: Any) -> _Convert | None:
         return partial(_member, hint)
     if hint in _FROM_TEXT:
         return partial(_parsed, hint, (str,), _FROM_TEXT[hint])
+
     numbers: dict[object, tuple[type, ...]] = {
         bool: (bool,),
         int: (int,),
@@ -237,6 +242,7 @@ def _simple(hint: Any) -> _Convert | None:
     }
     if hint in numbers:
         return partial(_parsed, hint, numbers[hint], hint)
+
     if hint in (Any, object):
         return _untyped
     return _null if hint is types.NoneType else None
@@ -254,6 +260,7 @@ def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
         for name in required:
             if name not in value:
                 raise InvalidPayload(f"{path}.{name}: is missing")
+
         members = {
             name: member(value[name], f"{path}.{name}") for name, member in fields.items() if name in value
         }
@@ -262,6 +269,7 @@ def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
         except (ValueError, TypeError, AssertionError) as error:  # of its __post_init__
             raise InvalidPayload(f"{path}: {error}") from None
 
+    # Registered before its fields are resolved, because one of them may refer to this class.
     known[cls] = convert
     try:
         hints = typing.get_type_hints(cls)
@@ -269,6 +277,7 @@ def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
         raise UsageError(
             f"the types of {cls.__name__} are unknown: {error}", remedy="import it at run time"
         ) from None
+
     for field in given:
         fields[field.name] = _converter(hints[field.name], f"{cls.__name__}.{field.name}", known)
     return convert
@@ -320,6 +329,7 @@ def _choice(choices: dict[object, object], value: Any, path: str) -> Any:
 def _union(optional: bool, converters: list[_Convert], value: Any, path: str) -> Any:
     if value is None and optional:
         return None
+
     errors = []
     for convert in converters:
         try:

@@ -101,6 +101,7 @@ def join(held: Connection | Session | scoped_session[Any]) -> _Blocking:
     """Adapt a Connection, or flush a Session and adapt its connection."""
     if isinstance(held, Connection):
         return _checked(held)
+
     session = held if isinstance(held, Session) else held()
     joined = _checked(_connection_of(session))
     if not session._flushing:  # a listener of the flush is calling
@@ -123,6 +124,7 @@ def expect_await(held: Any, coroutine: Any) -> None:
     session = _session_of(held)
     if session is None:
         return
+
     if _CALLS not in session.info:
         event.listen(session, "before_commit", refuse_commit_without_await)
         event.listen(session, "after_transaction_end", _forget_calls)
@@ -159,10 +161,12 @@ def expect_commit(held: Any, caller: str) -> None:
     session = _session_of(held)
     if session is None or isinstance(session.get_bind(), Connection):  # whose owner ends the transaction
         return
+
     if _UNCOMMITTED not in session.info:
         event.listen(session, "after_commit", _note_commit)
         event.listen(session, "after_rollback", _note_rollback)
         event.listen(session, "after_transaction_end", _warn_if_undecided)
+
     if session.info.get(_UNCOMMITTED) is None:
         session.info[_UNCOMMITTED] = _Write(caller, session.get_nested_transaction())
 
@@ -173,12 +177,13 @@ def _note_commit(session: Session) -> None:
 
 
 def _note_rollback(session: Session) -> None:
-    """A savepoint that takes the first write back takes all later ones too."""
+    """Forget the first write if this rollback has undone it, and with it all later ones."""
     write = session.info.get(_UNCOMMITTED)
     rolled_back = session.get_nested_transaction()
     enclosing = None if write is None else write.savepoint
     while enclosing is not None and enclosing is not rolled_back:
         enclosing = enclosing.parent
+
     if enclosing is rolled_back:
         session.info[_UNCOMMITTED] = None
 
@@ -187,6 +192,7 @@ def _warn_if_undecided(session: Session, transaction: SessionTransaction) -> Non
     write = session.info.get(_UNCOMMITTED)
     if transaction.parent is not None or write is None:
         return
+
     session.info[_UNCOMMITTED] = None
     if sys.exception() is None:  # an exception that leaves the session's block is as good as a rollback
         log.warning(
