@@ -54,25 +54,32 @@ def _plan(
 
     `obstacle` says why this role cannot do that, if there is another reason than the table's owner.
     """
-    kind, name, missing = suffixes[0], str(auxiliary_tables.name(outbox, suffixes[0])), []
+    kind = suffixes[0]
+    name = str(auxiliary_tables.name(outbox, kind))
+
+    missing = []
     for suffix in suffixes:
         table = auxiliary_tables.name(outbox, suffix)
         if kind in (HEARTBEAT, DEDUP) and len(table.name.encode()) > _NAME_BYTES:
             return blocked(
                 kind, name, f"is longer than {_NAME_BYTES} bytes", "give the outbox a shorter name"
             )
+
         live, foreign = read(conn, outbox, suffix)
         if foreign:
             why = "is a table that apply did not create"
             return blocked(kind, str(table), why, "give that table another name")
         if live is None:
             missing.append(suffix)
+
     create = (statement for suffix in missing for statement in auxiliary_tables.ddl(outbox, suffix))
-    found = (*create, *(statement for _, statement in needed))
-    if not found:
+    ddl = (*create, *(statement for _, statement in needed))
+    if not ddl:
         return ObjectPlan(kind, name, State.PRESENT)
+
     if harm := wide_publications.read(conn, outbox, *suffixes).harm:
         return replace(blocked(kind, name, harm, wide_publications.REMEDY), guarded=True)
+
     rights = catalog.read_rights(conn, outbox.schema)
     changes = () if missing else tuple(change for change, _ in needed)
     if missing and rights.schema_exists and not rights.create_in_schema:
@@ -80,9 +87,10 @@ def _plan(
     elif not missing and live and not live.ours:
         obstacle = f"belongs to {live.owner}, so {rights.role} cannot change it"
     if obstacle:
-        return blocked(kind, name, obstacle, on_one_line(found), changes=changes)
+        return blocked(kind, name, obstacle, on_one_line(ddl), changes=changes)
+
     state = State.MISSING if missing else State.DIFFERENT
-    return ObjectPlan(kind, name, state, changes, text_of(found), sql=found)
+    return ObjectPlan(kind, name, state, changes, text_of(ddl), sql=ddl)
 
 
 def read_heartbeat(conn: Connection, definition: Definition) -> tuple[dict[str, list[str]], list[str]]:
@@ -103,26 +111,34 @@ def plan_heartbeat(conn: Connection, definition: Definition) -> ObjectPlan:
     """
     outbox, table, obstacle = definition.outbox.table, definition.heartbeat_table, ""
     privileges, named_by = read_heartbeat(conn, definition)
-    wide, needed = wide_publications.read(conn, outbox, HEARTBEAT), list(_grants(privileges, definition))
+    wide = wide_publications.read(conn, outbox, HEARTBEAT)
+    needed = list(_grants(privileges, definition))
     own = {shard.postgres.publication: shard for shard in definition.shards}
-    for name in (one for one in own if one not in (*named_by, *wide.publications)):
+
+    for name in own:
+        if name in named_by or name in wide.publications:
+            continue
         if wide.is_subscribed(name) and not wide.harm:
             why = f"would be added to publication {name}, which a subscriber reads too and would stop at"
             return blocked(HEARTBEAT, str(table), why, "give the subscriber a publication of its own")
+
         live = catalog.read_publication(conn, name)
         if live is not None and not live.ours and not obstacle:
             role = catalog.read_rights(conn, outbox.schema).role
             obstacle = f"{role} cannot add it to publication {name}, which belongs to {live.owner}"
+
         entry = sql.Composed([tables.identifier(table)])
         if own[name].shard is not None:  # a canary then proves that this shard delivers
             entry += sql.SQL(" WHERE (shard = {})").format(own[name].heartbeat_shard)
         add = statements.compose("add_table_to_publication", publication=sql.Identifier(name), table=entry)
         needed.append((FieldChange(f"entry in publication {name}", "missing", "added"), add))
+
     planned = _plan(conn, outbox, HEARTBEAT, needed=needed, obstacle=obstacle)
     warnings = tuple(
-        f"publication {one} will publish {table} too: its readers must ignore that table, or accept its rows"
-        for one in wide.publications
-        if one not in own and planned.state is State.MISSING
+        f"publication {publication} will publish {table} too: its readers must ignore that table, "
+        "or accept its rows"
+        for publication in wide.publications
+        if publication not in own and planned.state is State.MISSING
     )
     return replace(planned, warnings=warnings)
 
@@ -144,6 +160,7 @@ def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> 
     for role in dict.fromkeys((connector, *heartbeat_senders)):
         if role not in (connector, *definition.watch.roles, *privileges):
             continue  # apply does not create it
+
         want, text = (
             (_TO_WRITE, "heartbeat_grant") if role in heartbeat_senders else ({"SELECT"}, "grant_select")
         )

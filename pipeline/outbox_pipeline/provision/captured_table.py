@@ -113,13 +113,14 @@ def captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
     A partitioned table is listed instead of its partitions. If the publication does not exist, only the
     filters apply.
     """
-    found = _passing_filters(conn, config)
+    wanted = _passing_filters(conn, config)
     publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
     if publication is None or publication.all_tables or publication_of(config) is None:
-        return found
+        return wanted
+
     named = {TableName(entry["schema"], entry["name"]) for entry in publication.tables}
     named |= {root for name, root, _ in _tables(conn) if name in named}
-    return [table for table in found if table in named or table.schema in publication.schemas]
+    return [table for table in wanted if table in named or table.schema in publication.schemas]
 
 
 def _passing_filters(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
@@ -128,14 +129,14 @@ def _passing_filters(conn: Connection, config: Mapping[str, str]) -> list[TableN
     via_root = publication is not None and publication.via_root
     published = [(name, root) for name, root, _ in _tables(conn) if name == root or not via_root]
     heartbeats = {TableName(name.schema, name.name + HEARTBEAT_SUFFIX) for name, _ in published}
-    found = (root for name, root in published if name not in heartbeats and passes_filters(config, str(name)))
-    return list(dict.fromkeys(found))
+    roots = (root for name, root in published if name not in heartbeats and passes_filters(config, str(name)))
+    return list(dict.fromkeys(roots))
 
 
 def _tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
     """List each table with its partition root or itself, and whether it holds rows of its own."""
-    found = conn.execute(statements.get("list_tables"))
-    return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in found]
+    rows = conn.execute(statements.get("list_tables"))
+    return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in rows]
 
 
 def findings(live: CapturedTables) -> Iterator[Finding]:
@@ -144,7 +145,9 @@ def findings(live: CapturedTables) -> Iterator[Finding]:
     yield from _replica_identity(live)
     if "ReselectColumnsPostProcessor" not in "".join(live.config.values()):
         yield from _toast(live)
-    yield from (one.finding if isinstance(one, SkippedTables) else one for one in _of_filters(live, view))
+    yield from (
+        result.finding if isinstance(result, SkippedTables) else result for result in _of_filters(live, view)
+    )
     if heartbeat := missing_heartbeat(live):
         yield heartbeat
 
@@ -159,18 +162,22 @@ def missing_heartbeat(live: CapturedTables) -> Finding | None:
 
 def skipped(live: CapturedTables) -> tuple[SkippedTables, ...]:
     """Return those of `findings` by which a change that is made now never becomes a record."""
-    return tuple(one for one in _of_filters(live, View(live.config)) if isinstance(one, SkippedTables))
+    return tuple(
+        result for result in _of_filters(live, View(live.config)) if isinstance(result, SkippedTables)
+    )
 
 
 def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTables]:
     if not understands_filters(live.config) or any(key.startswith("publication.") for key in view.references):
         return []
+
     results = [
         *_include_list(live, view),
         *_publication(live, view),
         *_unlogged(live, view),
         *_partitions(live),
     ]
+
     explained = any(isinstance(result, SkippedTables) for result in results)
     sends = live.publication is None or live.publication_exists
     if live.tables and sends and not live.captured and not explained:
@@ -178,15 +185,17 @@ def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTable
         step = NextStep("compare the connector's include and exclude lists with the publication's tables")
         finding = Finding("nothing_captured", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.STOPS)
         results.append(SkippedTables(finding, ()))
+
     return [*results, *_signal_table(live, view)]
 
 
 def _signal_table(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
     """Report a signal table that the slot does not send: Debezium reads signals from the WAL."""
     name = view.get("signal.data.collection")
-    table = next((one for one in live.tables if one.name == name), None)
+    table = next((candidate for candidate in live.tables if candidate.name == name), None)
     if table is None or not live.publication_exists or live.is_sent(table):
         return
+
     statements = [] if table.has_identity else _full_identity([table])
     statements.append(f"{_alter(live)} ADD TABLE {table.quoted}")
     cause = (
@@ -203,10 +212,11 @@ def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]
 
 
 def _replica_identity(live: CapturedTables) -> Iterator[Finding]:
-    concerned = [one for one in live.tables if one.published] if live.publication else live.captured
-    lacking = [one for one in concerned if one.holds_rows and not one.has_identity]
+    concerned = [table for table in live.tables if table.published] if live.publication else live.captured
+    lacking = [table for table in concerned if table.holds_rows and not table.has_identity]
     if not lacking or not live.sends_old_rows:
         return
+
     effect = (
         f"publication {live.publication} makes every UPDATE and DELETE there fail"
         if live.publication
@@ -227,7 +237,9 @@ def _replica_identity(live: CapturedTables) -> Iterator[Finding]:
 
 def _toast(live: CapturedTables) -> Iterator[Finding]:
     large = [
-        one for one in live.captured if one.has_toasted_values and one.has_identity and not one.full_identity
+        table
+        for table in live.captured
+        if table.has_toasted_values and table.has_identity and not table.full_identity
     ]
     if large and live.sends_old_rows:
         yield Finding(
@@ -245,16 +257,17 @@ def _toast(live: CapturedTables) -> Iterator[Finding]:
 
 
 def _include_list(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTables]:
-    names = {one.name.lower() for one in (*live.tables, *live.unlogged)}
+    names = {table.name.lower() for table in (*live.tables, *live.unlogged)}
     for entry in view.names("table.include.list"):
         if is_plain_name(entry) and entry.replace("\\.", ".").lower() in names:
             continue  # this spares a long list the search below
         only_entry = {"table.include.list": entry}
-        if any(passes_filters(only_entry, one.name) for one in (*live.tables, *live.unlogged)):
+        if any(passes_filters(only_entry, table.name) for table in (*live.tables, *live.unlogged)):
             continue
+
         step = NextStep("correct it: an entry is a regular expression for the whole of schema.table")
-        meant = [one for one in live.tables if one.name.partition(".")[2].lower() == entry.lower()]
-        if meant := [one for one in meant if not live.is_wanted(one)]:
+        meant = [table for table in live.tables if table.name.partition(".")[2].lower() == entry.lower()]
+        if meant := [table for table in meant if not live.is_wanted(table)]:
             cause = f"table.include.list has {entry} without a schema: no change of {_names(meant)} arrives"
             yield _losing("no_such_table", cause, step, meant)
         else:
@@ -273,6 +286,7 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
         operations = "insert, update, delete, truncate" if live.sends_old_rows else "insert"
         advice = f"set publish = '{operations}' with ALTER PUBLICATION; earlier rows need a snapshot"
         yield _losing("not_published", cause, NextStep(advice), live.captured)
+
     if live.publication is None or live.all_tables:
         return
     if not live.publication_exists:
@@ -280,24 +294,30 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
         step = NextStep("create it for the captured tables; changes made without it need a new snapshot")
         yield Finding("publication_missing", Severity.CRITICAL, cause, step, _SOURCE, kind=FindingKind.STOPS)
         return
+
     if absent := _unpublished(live):
         # Publishing a table without a replica identity would make its UPDATEs fail.
-        lacking = [leaf for one in absent for leaf in _leaves(live, one) if not leaf.has_identity]
-        add = f"{_alter(live)} ADD TABLE {', '.join(one.quoted for one in absent)}"
+        lacking = [leaf for table in absent for leaf in _leaves(live, table) if not leaf.has_identity]
+        add = f"{_alter(live)} ADD TABLE {', '.join(table.quoted for table in absent)}"
         together = "; ".join((*_full_identity(lacking), add))
         yield _losing(
             "not_published",
             f"the connector asks for {_names(absent)}, but publication {live.publication} lacks that: no "
             "change arrives, and no error is reported",
             NextStep("publish it; earlier changes need a snapshot", (psql(_SHORT_WAIT, together),)),
-            [leaf for one in absent for leaf in _leaves(live, one) if not leaf.published],
+            [leaf for table in absent for leaf in _leaves(live, table) if not leaf.published],
         )
-    published = [one for one in live.tables if one.published and one.root == one.name and one.holds_rows]
+
+    published = [
+        table for table in live.tables if table.published and table.root == table.name and table.holds_rows
+    ]
     signal_table = view.get("signal.data.collection")
     with_data = [
-        one for one in published if one.name != signal_table and not one.name.startswith(ADVISED_HEARTBEAT)
+        table
+        for table in published
+        if table.name != signal_table and not table.name.startswith(ADVISED_HEARTBEAT)
     ]
-    if unwanted := [one for one in with_data if not live.is_wanted(one)]:
+    if unwanted := [table for table in with_data if not live.is_wanted(table)]:
         cause = f"publication {live.publication} has {_names(unwanted)}, whose changes the connector discards"
         step = NextStep(
             "add it to table.include.list, or drop it from the publication if nobody else reads it"
@@ -311,20 +331,24 @@ def _unpublished(live: CapturedTables) -> list[SourceTable]:
     incomplete = {
         name for table in lacking if not live.is_left_out(table) for name in (table.name, table.root)
     }
-    absent = [one for one in live.tables if one.name in incomplete and not one.name.endswith(OF_POSTGIS)]
-    absent = [one for one in absent if passes_filters(live.config, one.name)]
-    names = {one.name for one in absent}
-    absent = [one for one in absent if one.root == one.name or one.root not in names]
-    return sorted(absent, key=lambda one: not one.may_have_rows)[:_MOST_TABLES]
+
+    absent = [
+        table for table in live.tables if table.name in incomplete and not table.name.endswith(OF_POSTGIS)
+    ]
+    absent = [table for table in absent if passes_filters(live.config, table.name)]
+    names = {table.name for table in absent}
+    absent = [table for table in absent if table.root == table.name or table.root not in names]
+    return sorted(absent, key=lambda table: not table.may_have_rows)[:_MOST_TABLES]
 
 
 def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
     """Report unlogged tables that a list includes. One that it does not name may be unlogged on purpose."""
     entries = view.names("table.include.list")
-    wanted = [one for one in live.unlogged if one.holds_rows and live.is_wanted(one)]
+    wanted = [table for table in live.unlogged if table.holds_rows and live.is_wanted(table)]
     wanted = [table for table in wanted if not live.is_left_out(table)]
     if not wanted or not (entries or view.get("schema.include.list")):
         return
+
     cause = f"the connector asks for {_names(wanted)}, but an unlogged table sends no change"
     step = NextStep(
         "run ALTER TABLE ... SET LOGGED, which rewrites it, and take a snapshot; or let the connector's "
@@ -340,11 +364,13 @@ def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
 def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
     if live.via_root:
         return
-    by_own_name = [one for one in live.captured if one.root != one.name]
-    for root in (one for one in live.tables if one.root == one.name and not one.holds_rows):
-        leaves = [one for one in _leaves(live, root) if live.is_sent(one)]
+
+    by_own_name = [table for table in live.captured if table.root != table.name]
+    for root in (table for table in live.tables if table.root == table.name and not table.holds_rows):
+        leaves = [table for table in _leaves(live, root) if live.is_sent(table)]
         if not leaves or not passes_filters(live.config, root.name):
             continue
+
         lost = [leaf for leaf in leaves if not live.is_wanted(leaf)]
         effect = "the connector discards them" if lost else "each partition has a topic of its own"
         step = NextStep(
@@ -355,6 +381,7 @@ def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
             step = NextStep(
                 "unless others read this publication, send them under the root's name", (command,)
             )
+
         cause = (
             f"changes of {root.name} are sent under the names of its partitions, without "
             f"publish_via_partition_root: {effect}"
@@ -368,12 +395,13 @@ def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
 def _heartbeat(live: CapturedTables, view: View) -> Iterator[Finding]:
     query = view.get("heartbeat.action.query").lower().replace('"', "")
     words = {word.rpartition(".")[2] for word in query.replace("(", " ").split()}
-    sent = [one for one in live.tables if live.is_sent(one)]
-    targets = [one for one in sent if one.name.partition(".")[2].lower() in words]
+    sent = [table for table in live.tables if live.is_sent(table)]
+    targets = [table for table in sent if table.name.partition(".")[2].lower() in words]
     # Debezium only logs most errors of the query, so its table has to show that the query has worked.
-    works = any(one.may_have_rows or not one.holds_rows for one in targets)
+    works = any(table.may_have_rows or not table.holds_rows for table in targets)
     if view.heartbeats and ("pg_logical_emit_message" in words or works):
         return
+
     if not (view.heartbeats and query):
         why = "it has no heartbeat query that runs"
     elif targets:
@@ -406,11 +434,13 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
             "add one only when their predicates exclude __debezium-heartbeat.<topic.prefix> and the topic "
             f"of {name}"
         )
+
     user = sql.Identifier(view.get("database.user") or "debezium").as_string(None)
     query, privileges = _HEARTBEAT_QUERY.format(name), "SELECT, INSERT, UPDATE"
     if "update" not in live.operations:  # the publication would send only the first heartbeat
         query, privileges = _INSERTING_HEARTBEAT_QUERY.format(name), "SELECT, INSERT, DELETE"
-    existing = next((one for one in live.tables if one.name == name), None)
+
+    existing = next((table for table in live.tables if table.name == name), None)
     statements = [] if existing else [f"CREATE TABLE {name} (id int PRIMARY KEY, at timestamptz NOT NULL)"]
     if view.get("publication.autocreate.mode") == "filtered":
         # At its start, Debezium 2.7 sets the publication's tables, and fails unless it owns each of them.
@@ -419,11 +449,13 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
         statements.append(f"GRANT {privileges} ON {name} TO {user}")
     if live.publication_exists and not live.all_tables and not (existing and existing.published):
         statements.append(f"{_alter(live)} ADD TABLE {name}")
+
     settings = ['heartbeat.interval.ms="10000"', f'heartbeat.action.query="{query}"']
     listed = view.get("table.include.list")
     if listed and not passes_filters({"table.include.list": listed}, name):
         settings.append(f'table.include.list="{listed},{name}"')
     settings += [f'{key}="{value}"' for key, value in bypass.items()]
+
     why = "The predicate keeps heartbeats from transformations that may fail on them. " if bypass else ""
     advice = (
         f"once the command has succeeded, set {' and '.join(settings)}. {why}"
@@ -434,7 +466,7 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
 
 
 def _leaves(live: CapturedTables, table: SourceTable) -> list[SourceTable]:
-    return [one for one in live.tables if one.holds_rows and table.name in (one.name, one.root)]
+    return [leaf for leaf in live.tables if leaf.holds_rows and table.name in (leaf.name, leaf.root)]
 
 
 def _alter(live: CapturedTables) -> str:
@@ -442,8 +474,8 @@ def _alter(live: CapturedTables) -> str:
 
 
 def _full_identity(tables: Sequence[SourceTable]) -> list[str]:
-    return [f"ALTER TABLE {one.quoted} REPLICA IDENTITY FULL" for one in tables]
+    return [f"ALTER TABLE {table.quoted} REPLICA IDENTITY FULL" for table in tables]
 
 
 def _names(tables: Sequence[SourceTable]) -> str:
-    return some_of([one.name for one in tables])
+    return some_of([table.name for table in tables])

@@ -80,27 +80,29 @@ def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
     conn, definition = pipeline.conn, pipeline.definition
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     goes = {removal.kind for removal in removals if removal.removes}
-    role_removals = [one for one in removals if one.removes and one.kind == roles.KIND]
+    role_removals = [removal for removal in removals if removal.removes and removal.kind == roles.KIND]
+
     if debezium_connector.KIND in goes and debezium_connector.is_left_to_operator(definition):
         raise Refused(
             "a Kubernetes operator manages it and would create it again, so nothing was removed",
             where=f"connector {definition.connect.connector}",
             remedy="delete its KafkaConnector resource, then run destroy again",
         )
+
     if slots.KIND in goes and not definition.connect.has_api:
         for shard in _all_shards(conn, definition):
             external_connector.check_removal(pipeline.of(shard))
     if slots.KIND in goes:
         preflight.check_slot_rights(conn, definition)
+
     named = (shard.postgres.publication for shard in _all_shards(conn, definition))
     published = {name: catalog.read_publication(conn, name) for name in named}
-    table, heartbeat = (
-        tables.read(conn, one) for one in (definition.outbox.table, definition.heartbeat_table)
-    )
+    table = tables.read(conn, definition.outbox.table)
+    heartbeat = tables.read(conn, definition.heartbeat_table)
     for kind, name, allowed in (
         *((publications.KIND, name, live is None or live.ours) for name, live in published.items()),
         (auxiliary.HEARTBEAT, str(definition.heartbeat_table), heartbeat is None or heartbeat.ours),
-        *((roles.KIND, one.name, rights.superuser or rights.createrole) for one in role_removals),
+        *((roles.KIND, role.name, rights.superuser or rights.createrole) for role in role_removals),
         (tables.KIND, str(definition.outbox.table), table is None or table.ours),
     ):
         if kind in goes and not allowed:
@@ -145,22 +147,24 @@ def remove_shard(shard: Pipeline) -> None:
 
 
 def _remove_step(step: RemovalStep, on_progress: OnProgress) -> Removal:
-    found = step.plan()
-    title = f"{found.kind} {found.name}"
-    if not found.removes:
-        on_progress(f"{title}: {found.action}{f', {found.why}' if found.why else ''}")
-        return found
+    planned = step.plan()
+    title = f"{planned.kind} {planned.name}"
+    if not planned.removes:
+        on_progress(f"{title}: {planned.action}{f', {planned.why}' if planned.why else ''}")
+        return planned
+
     try:
         step.remove()
     except (psycopg.errors.DependentObjectsStillExist, StillUsed) as error:
         detail = error.diag.message_detail if isinstance(error, psycopg.Error) else None
         why = " ".join((detail or str(error)).split())
         on_progress(f"{title}: keep, {why}")
-        return Removal(found.kind, found.name, "keep", why)
+        return Removal(planned.kind, planned.name, "keep", why)
     except psycopg.Error as error:
         raise Failed(error.diag.message_primary or str(error), where=title) from error
+
     on_progress(f"{title}: removed")
-    return Removal(found.kind, found.name, "removed")
+    return Removal(planned.kind, planned.name, "removed")
 
 
 def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[RemovalStep]:
@@ -173,14 +177,16 @@ def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[Re
             partial(_plan_heartbeat, conn, definition), partial(auxiliary.drop_heartbeat, conn, definition)
         )
         yield RemovalStep(partial(_plan_role, conn, definition), partial(_remove_role, conn, definition))
-    elif found := slots.find_any(conn, definition):
+    elif slot := slots.find_any(conn, definition):
         problem = "a connector reads this outbox, so nothing was removed"
-        raise Refused(problem, where=f"slot {found.name}", remedy="run destroy with its definition file")
+        raise Refused(problem, where=f"slot {slot.name}", remedy="run destroy with its definition file")
+
     for name in definition.watch.roles:
         yield RemovalStep(
             partial(_plan_watcher, conn, definition, name),
             partial(monitoring.drop_role, conn, definition, name),
         )
+
     for kind, name, step in destination_of(definition).removals(shards, data=data):
         yield _unless_skipped(step, skip, definition.destination.name, kind, name)
     yield from _table_steps(conn, definition, data)
@@ -192,7 +198,11 @@ def _all_shards(conn: Connection, definition: Definition) -> list[Definition]:
     A slot that was left behind would keep retaining WAL.
     """
     live = shard_layout.read(conn, definition).shards
-    others = (one.definition(definition) for one in live if one.shard.count != definition.postgres.shards)
+    others = (
+        existing.definition(definition)
+        for existing in live
+        if existing.shard.count != definition.postgres.shards
+    )
     return [*definition.shards, *others]
 
 
@@ -303,16 +313,18 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
 
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
     outbox = definition.outbox.table
-    found = [outbox]
+    names = [outbox]
     for suffix, column in _AUXILIARY.items():
         name = TableName(outbox.schema, f"{outbox.name}_{suffix}")
         live = tables.read(conn, name)
-        if live is not None and any(one["name"] == column for one in live.columns):
-            found.append(name)
-    keep = _other_user(conn, definition, {name.name for name in found}) if data else HOLDS_EVENTS
+        if live is not None and any(existing["name"] == column for existing in live.columns):
+            names.append(name)
+
+    keep = _other_user(conn, definition, {name.name for name in names}) if data else HOLDS_EVENTS
     if not definition.ownership.our_table and tables.read(conn, outbox) is not None:
         keep = "apply did not create the outbox"
-    for name in found:
+
+    for name in names:
         yield RemovalStep(
             partial(_plan_table, conn, definition, name, keep), partial(_remove_table, conn, definition, name)
         )
@@ -322,8 +334,9 @@ def _other_user(conn: Connection, definition: Definition, our_tables: Collection
     """Say who else still publishes the outbox; empty if nobody does."""
     own = [shard.postgres.publication for shard in _all_shards(conn, definition)]
     values = {"table": tables.identifier(definition.outbox.table).as_string(None), "own": own}
-    if found := conn.execute(statements.get("publication_find_other"), values).fetchone():
-        return f"publication {found[0]} publishes the outbox too"
+    if row := conn.execute(statements.get("publication_find_other"), values).fetchone():
+        return f"publication {row[0]} publishes the outbox too"
+
     if publisher.relay_runs(conn, definition):
         return "a relay runs on the outbox: stop it first"
     return publisher.other_relay(conn, definition) if relay_names(definition).settings in our_tables else ""
@@ -334,7 +347,7 @@ def _plan_table(conn: Connection, definition: Definition, name: TableName, keep:
     if planned.removes and name == definition.outbox.table:
         # Nobody chose the outbox for such a publication, so it is no reason to keep it.
         wide = wide_publications.read(conn, name).publications
-        if others := [one for one in wide if one != definition.postgres.publication]:
+        if others := [publication for publication in wide if publication != definition.postgres.publication]:
             return replace(planned, why=f"publication {others[0]} has it too, like every table of its schema")
     return planned
 

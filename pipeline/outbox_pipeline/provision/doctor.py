@@ -86,7 +86,7 @@ class Report:
         """Return the JSON document of `outboxctl doctor --json`."""
         return {
             "severity": self.severity.value,
-            "findings": [found.document() for found in self.findings],
+            "findings": [finding.document() for finding in self.findings],
             "unreachable": list(self.unreachable),
         }
 
@@ -103,9 +103,11 @@ def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence
         for finding in status
         if finding.severity is not Severity.OK and not (finding.kind and finding.cause in causes)
     ]
+
     codes = {fault.code for fault in faults}
     if "other_database" in codes:
         return Report(tuple(faults), ())
+
     of_setup = [
         finding
         for finding in report.findings
@@ -131,66 +133,75 @@ def examine(pipeline: Pipeline) -> Report:
     """
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     plan = provision.compare(pipeline)
-    found = [finding for planned in plan.objects for finding in _plan_findings(planned)]
+    findings = [finding for planned in plan.objects for finding in _plan_findings(planned)]
     if plan.objects[0].kind == shard_layout.KIND:  # the live shards do not match the definition
-        return Report(tuple(found), ())
-    found += server.findings(server.read(conn))
-    found += message_rights.findings(message_rights.read(conn))
-    found += role_reach.findings(role_reach.read(conn, definition), definition)
+        return Report(tuple(findings), ())
+
+    findings += server.findings(server.read(conn))
+    findings += message_rights.findings(message_rights.read(conn))
+    findings += role_reach.findings(role_reach.read(conn, definition), definition)
     for shard in pipeline.shards:
-        found += _slot_findings(conn, shard.definition)
-    found += _transport_findings(conn, definition)
+        findings += _slot_findings(conn, shard.definition)
+    findings += _transport_findings(conn, definition)
+
     unreachable = [
         f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
     ]
+
     kafka_answers = not any(
         planned.unreachable for planned in plan.objects if planned.kind == event_topics.KIND
     )
-    found += checks.retention(definition)
+    findings += checks.retention(definition)
     if kafka_answers:
         try:
-            found += _topic_findings(definition)
+            findings += _topic_findings(definition)
         except OutboxError as error:
             unreachable.append(str(error))
+
     connect_answers = not any(
         planned.unreachable for planned in plan.objects if planned.kind == debezium_connector.KIND
     )
     connector_findings = _connector_findings if definition.connect.has_api else external_connector.findings
     if connect_answers:
         try:
-            found += debezium_connector.version_findings(client, definition)
+            findings += debezium_connector.version_findings(client, definition)
         except OutboxError as error:
             unreachable.append(str(error))
+
     for shard in pipeline.shards:
-        found += _heartbeat_findings(conn, client if connect_answers else None, shard.definition)
+        findings += _heartbeat_findings(conn, client if connect_answers else None, shard.definition)
         if connect_answers:
             try:
-                found += connector_findings(shard)
+                findings += connector_findings(shard)
             except OutboxError as error:
                 unreachable.append(str(error))
-    return _report(definition, found, unreachable)
+
+    return _report(definition, findings, unreachable)
 
 
 def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
     """Check the set-up of an outbox that the relay publishes. `plan` is that of the relay's objects."""
     conn, definition = pipeline.conn, pipeline.definition
-    found = [finding for planned in plan.objects for finding in _plan_findings(planned)]
-    found += _transport_findings(conn, definition)
-    found += destination_of(definition).risks()
+    findings = [finding for planned in plan.objects for finding in _plan_findings(planned)]
+    findings += _transport_findings(conn, definition)
+    findings += destination_of(definition).risks()
+
     if slot := slots.find_any(conn, definition):
         cause = f"slot {slot.name} exists: a connector publishes this outbox, so the relay does not start"
         step = NextStep(publisher.with_kafka(definition, "run outboxctl switch --to relay"))
-        found.append(Finding("slot_blocks_relay", Severity.CRITICAL, cause, step))
+        findings.append(Finding("slot_blocks_relay", Severity.CRITICAL, cause, step))
+
     unreachable = [
         f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
     ]
     if definition.has_kafka and not unreachable:
-        found += checks.retention(definition)
+        findings += checks.retention(definition)
         try:
-            found += _topic_findings(definition)
+            findings += _topic_findings(definition)
         except OutboxError as error:
             unreachable.append(str(error))
-    return _report(definition, found, unreachable)
+
+    return _report(definition, findings, unreachable)
 
 
 def examine_without_outbox(definition: Definition) -> Report:
@@ -198,25 +209,27 @@ def examine_without_outbox(definition: Definition) -> Report:
 
     What cannot be read, because PostgreSQL or Kafka Connect does not answer, is listed as `unreachable`.
     """
-    found: list[Finding] = []
+    findings: list[Finding] = []
     try:
         for finding in (
             _inspect_tables(definition)
             if definition.ownership.capture is Capture.TABLES
             else _inspect_slot(definition)
         ):
-            found.append(finding)
+            findings.append(finding)
     except OutboxError as error:
-        return _report(definition, found, [str(error)])
-    return _report(definition, found, [])
+        return _report(definition, findings, [str(error)])
+    return _report(definition, findings, [])
 
 
 def _inspect_tables(definition: Definition) -> Iterator[Finding]:
     config, name = definition.connect.config, definition.connect.connector
     with ConnectClient(definition.connect) as client:
         of_config = checks.check(config, debezium=client.debezium_version(), own_format=True)
-        yield from (one for one in of_config if one.code != "heartbeat_query_unused")  # see captured_table
+        # captured_table judges the heartbeat query below.
+        yield from (finding for finding in of_config if finding.code != "heartbeat_query_unused")
         yield from debezium_connector.version_findings(client, definition)
+
         with postgres.connect_as_admin(definition, "outboxctl", only_look=True) as conn:
             yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
             yield from captured_table.check_router(conn, config)
@@ -247,9 +260,9 @@ def _inspect_slot(definition: Definition) -> Iterator[Finding]:
         yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
 
 
-def _report(definition: Definition, found: list[Finding], unreachable: list[str]) -> Report:
+def _report(definition: Definition, findings: list[Finding], unreachable: list[str]) -> Report:
     target = CommandTarget.of(definition)
-    addressed = [replace(finding, next_step=target.address(finding.next_step)) for finding in found]
+    addressed = [replace(finding, next_step=target.address(finding.next_step)) for finding in findings]
     return Report(_worst_first(list(dict.fromkeys(addressed))), tuple(unreachable))
 
 
@@ -262,16 +275,19 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
     title = f"{planned.kind} {planned.name}"
     for warning in planned.warnings:
         yield Finding(f"{planned.kind}_warning", Severity.WARNING, warning, NextStep(), _PLAN_SOURCE)
+
     if planned.state is State.PRESENT or planned.unreachable:
         return
     if planned.state is State.MISSING and planned.kind in _ABSENCE_IS_A_VERDICT:
         return
+
     fields = ", ".join(f"{change.field} is {change.have}" for change in planned.changes[:3])
+    state = f"is {planned.state}: {fields}" if fields else f"is {planned.state}"
     vital = planned.kind in _VITAL or planned.state is State.BLOCKED
     yield Finding(
         f"{planned.kind}_{planned.state}",
         Severity.CRITICAL if vital else Severity.WARNING,
-        f"{title} {planned.why or f'is {planned.state}' + (f': {fields}' if fields else '')}",
+        f"{title} {planned.why or state}",
         NextStep(planned.remedy) or NextStep(commands=(APPLY,)),
         _PLAN_SOURCE,
     )
@@ -281,6 +297,7 @@ def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding
     live = catalog.read_slot(conn, definition.postgres.slot)
     if live is None or live.lost:
         return  # status reports it
+
     name = definition.postgres.slot
     skips = server_major(conn) >= 18 and definition.ownership.has_outbox
     if skips and slots.publication_newer_than_slot(conn, definition.postgres.publication, name):
@@ -292,6 +309,7 @@ def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding
             RECOVERY,
             "measured on PostgreSQL 18",
         )
+
     yield from patroni.findings(conn, live)
 
 
@@ -308,6 +326,7 @@ def _heartbeat_findings(
 ) -> Iterator[Finding]:
     if definition.watch.heartbeat_interval is None or slots.has_heartbeat_sender(conn):
         return
+
     reason = (
         "Kafka Connect does not answer"
         if client is None
@@ -322,6 +341,7 @@ def _heartbeat_findings(
             if client is None
             else "see outboxctl plan, and docs/explanation/slots.md on connectors that apply did not create"
         )
+
     yield Finding(
         "no_heartbeat_sender", Severity.WARNING, cause, NextStep(remedy), "measured on PostgreSQL 15 and 18"
     )
@@ -350,9 +370,11 @@ def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
     if version is not None:
         yield from protected_overrides(definition, debezium=version, postgres_major=major)
         yield from known_losses(definition, debezium=version)
+
     config = client.config(name)
     if config is None:
         return
+
     findings = checks.check(
         (client.stored_config(name) or {}) | config,  # with the secrets that connect.preserve leaves out
         debezium=version,
@@ -361,5 +383,6 @@ def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
         own_format=not definition.ownership.all_ours,
     )
     yield from _with_heartbeat_query(shard, config, findings)
+
     for verdict in _position_findings(shard.positions(config)):
         yield replace(verdict, cause=definition.about(verdict.cause), source="offset against slot")

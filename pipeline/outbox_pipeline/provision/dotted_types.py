@@ -40,14 +40,17 @@ def with_check(
     """
     if planned.state is State.BLOCKED or not _needs_check(definition):
         return planned
+
     outbox, kafka = definition.outbox, definition.kafka
     allowed = _allowed(live)
     declared = [name for name in kafka.aggregates if "." in name]
     if allowed is not None and set(declared) <= set(allowed):
         return planned
+
     table = tables.identifier(outbox.table)
     query = statements.compose("read_first_aggregate_types", table=table)
     written = [name for (name,) in conn.execute(query)] if live else []
+
     spellings: dict[str, str] = {}
     for name in (*(allowed or ()), *written, *kafka.aggregates):
         spellings.setdefault(collision_key(name), name)
@@ -55,21 +58,25 @@ def with_check(
         if (first := spellings[collision_key(name)]) != name:
             why = f"has the aggregate type {first}, and Kafka cannot tell its topic from that of {name}"
             return blocked(planned.kind, planned.name, why, f"write {first} in kafka.aggregates")
+
     dotted = sorted(n for n in spellings.values() if "." in n and re.fullmatch(AGGREGATE_TYPE_PATTERN, n))
     statement = _statement(table, dotted)
     if live is not None and not live.ours:
         warning = f"to refuse types whose topics collide, run as {live.owner}: {text_of([statement])}"
         return replace(planned, warnings=(*planned.warnings, " ".join(warning.split())))
-    found = (*planned.sql, statement)
-    planned = replace(planned, sql=found, statement=text_of(found))
+
+    ddl = (*planned.sql, statement)
+    planned = replace(planned, sql=ddl, statement=text_of(ddl))
     if live is None:
         return planned
+
     if allowed is None:  # a relay or `prune` may have removed every row of a type that is in use
         warning = (
             f"the outbox will refuse aggregate types with a dot (allowed: {', '.join(dotted) or 'none'}): "
             "list every other one that the application writes in kafka.aggregates, and run apply"
         )
         planned = replace(planned, warnings=(*planned.warnings, warning))
+
     have = "missing" if allowed is None else ", ".join(allowed) or "no dots"
     change = FieldChange(f"check {CHECK}", have, ", ".join(dotted) or "no dots")
     return replace(planned, state=State.DIFFERENT, changes=(*planned.changes, change))
@@ -100,8 +107,8 @@ def _statement(table: sql.Identifier, dotted: list[str]) -> sql.Composed:
 
 def _allowed(live: LiveTable | None) -> list[str] | None:
     """Return the types that the table's constraint lists, or None if it has no such constraint."""
-    found = _FIRST_ARRAY.search(live.checks.get(CHECK, "")) if live else None
-    return [name for name in found[1].split(",") if name] if found else None
+    match = _FIRST_ARRAY.search(live.checks.get(CHECK, "")) if live else None
+    return [name for name in match[1].split(",") if name] if match else None
 
 
 def _array(names: Iterable[str]) -> sql.Literal:

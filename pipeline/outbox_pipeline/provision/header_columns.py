@@ -48,6 +48,7 @@ def add(table: TableName, column: Column) -> list[sql.Composed]:
         set_default(table, column),
         statements.compose("add_header_check", table=table, check=check, column=name, limit=limit),
     ]
+
     if column not in STANDARD:
         relay = RelayNames(table.schema, table.name, pipeline="")
         for beside in (relay.dead_letter, relay.history):

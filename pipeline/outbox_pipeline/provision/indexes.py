@@ -73,21 +73,24 @@ def plan(parts: Sequence[IndexPart], columns: sql.Composable, *, brin: bool = Fa
     name = f"{root.schema}.{root.index}"
     if root.valid:
         return ObjectPlan(KIND, name, State.PRESENT)
+
     if root.taken_by:
         new_name = sql.Identifier(f"{root.taken_by}_{root.index}")
         rename = sql.SQL("ALTER INDEX {} RENAME TO {}").format(_qualified(root), new_name)
         remedy = f"run the command again after this statement: {rename.as_string(None)}"
         why = f"an index of table {root.taken_by} has this name"
         return ObjectPlan(KIND, name, State.BLOCKED, why=why, remedy=remedy)
+
     if all(part.empty and part.valid is None for part in parts):
         # There is nothing to build, and CONCURRENTLY would wait for every older snapshot in the database.
-        found: tuple[sql.Composed, ...] = (_statement("create_index", root, key),)
+        ddl: tuple[sql.Composed, ...] = (_statement("create_index", root, key),)
     else:
-        found = tuple(_completion(root, parts, key))
+        ddl = tuple(_completion(root, parts, key))
+
     if root.valid is None:
-        return ObjectPlan(KIND, name, State.MISSING, statement=text_of(found), sql=found)
+        return ObjectPlan(KIND, name, State.MISSING, statement=text_of(ddl), sql=ddl)
     changes = (FieldChange("state", "invalid", "valid"),)
-    return ObjectPlan(KIND, name, State.DIFFERENT, changes=changes, statement=text_of(found), sql=found)
+    return ObjectPlan(KIND, name, State.DIFFERENT, changes=changes, statement=text_of(ddl), sql=ddl)
 
 
 def is_concurrent(statement: sql.Composed) -> bool:
@@ -98,14 +101,16 @@ def is_concurrent(statement: sql.Composed) -> bool:
 def _completion(part: IndexPart, parts: Sequence[IndexPart], key: sql.Composable) -> Iterator[sql.Composed]:
     if part.valid:
         return
+
     if not part.partitioned:
         if part.valid is not None:
             yield _statement("drop_index_concurrently", part, key, index=_qualified(part))
         yield _statement("create_index_concurrently", part, key)
         return
+
     if part.valid is None:
         yield _statement("create_partitioned_index", part, key)
-    for child in (one for one in parts if one.parent == part.oid):
+    for child in (other for other in parts if other.parent == part.oid):
         yield from _completion(child, parts, key)
         if not child.attached:
             yield _statement("attach_index", child, key, index=_qualified(child), parent=_qualified(part))

@@ -52,16 +52,18 @@ def plan(conn: Connection, definition: Definition) -> ObjectPlan:
     live, rights = read(conn), catalog.read_rights(conn, definition.outbox.table.schema)
     if not live.public:
         return ObjectPlan(KIND, NAME, State.PRESENT)
-    found = (sql.SQL(statements.get("revoke_messages", rights.server_major)).format(),)
+
+    revoke = (sql.SQL(statements.get("revoke_messages", rights.server_major)).format(),)
     if not live.ours:
         warning = (
             f"PUBLIC may execute {NAME}; {rights.role} cannot change this function's grants, "
-            f"but its owner can: {on_one_line(found)}"
+            f"but its owner can: {on_one_line(revoke)}"
         )
         return ObjectPlan(KIND, NAME, State.PRESENT, warnings=(warning,))
+
     changes = (FieldChange("EXECUTE for PUBLIC", "granted", "revoked"),)
-    shown = f"-- {NAME} {REASON};\n-- {AFFECTED}\n{text_of(found)}"
-    return ObjectPlan(KIND, NAME, State.DIFFERENT, changes=changes, statement=shown, sql=found, why=REASON)
+    shown = f"-- {NAME} {REASON};\n-- {AFFECTED}\n{text_of(revoke)}"
+    return ObjectPlan(KIND, NAME, State.DIFFERENT, changes=changes, statement=shown, sql=revoke, why=REASON)
 
 
 def findings(live: LiveMessageRights) -> Iterator[Finding]:

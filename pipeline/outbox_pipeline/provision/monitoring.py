@@ -53,23 +53,26 @@ def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan
     """Plan to create a missing role. The password of a role that `apply` did not create is left alone."""
     live, rights = read(conn, definition, name), catalog.read_rights(conn, definition.outbox.table.schema)
     role, password = sql.Identifier(name), definition.watch.role_password
-    found: list[sql.Composed] = []
+
+    ddl: list[sql.Composed] = []
     if not live.exists:
-        found.append(sql.SQL("CREATE ROLE {} LOGIN").format(role))
+        ddl.append(sql.SQL("CREATE ROLE {} LOGIN").format(role))
         if not (rights.superuser or rights.createrole):
             why = f"does not exist, and {rights.role} may not create roles"
-            return blocked(roles.KIND, name, why, f"{on_one_line(found)}, or remove it from watch.roles")
-        found.append(sql.SQL("COMMENT ON ROLE {} IS {}").format(role, COMMENT))
-    shown = text_of(found)
+            return blocked(roles.KIND, name, why, f"{on_one_line(ddl)}, or remove it from watch.roles")
+        ddl.append(sql.SQL("COMMENT ON ROLE {} IS {}").format(role, COMMENT))
+    shown = text_of(ddl)
+
     stored = roles.read_verifier(conn, name) if live.created and rights.superuser else None
-    if password and (found or (stored is not None and roles.scram_matches(password, stored) is not True)):
+    if password and (ddl or (stored is not None and roles.scram_matches(password, stored) is not True)):
         statement, note = roles.new_password(role, password)
-        found.append(statement)
+        ddl.append(statement)
         shown += note
-    if not found:
+
+    if not ddl:
         return ObjectPlan(roles.KIND, name, State.PRESENT)
     changes = (FieldChange("password", "another" if stored else "none", "watch.role_password"),)
-    planned = ObjectPlan(roles.KIND, name, State.MISSING, statement=shown.strip(), sql=tuple(found))
+    planned = ObjectPlan(roles.KIND, name, State.MISSING, statement=shown.strip(), sql=tuple(ddl))
     return replace(planned, state=State.DIFFERENT, changes=changes) if live.exists else planned
 
 
@@ -80,15 +83,17 @@ def plan_grants(name: str, conn: Connection, definition: Definition) -> ObjectPl
         (what, sql.SQL("GRANT {} TO {}").format(grant, sql.Identifier(name)), allowed or rights.superuser)
         for what, grant, allowed in _lacking(read(conn, definition, name), definition, rights)
     ]
+
     warnings = tuple(
         f"{name} lacks {what}, and {rights.role} may not grant that: {on_one_line([grant])}"
         for what, grant, allowed in lacking
         if not allowed
     )
-    found = tuple(grant for _, grant, allowed in lacking if allowed)
+
+    grants = tuple(grant for _, grant, allowed in lacking if allowed)
     changes = tuple(FieldChange(what, "missing", "granted") for what, _, allowed in lacking if allowed)
-    state = State.MISSING if found else State.PRESENT
-    return ObjectPlan(roles.GRANTS, name, state, changes, text_of(found), warnings=warnings, sql=found)
+    state = State.MISSING if grants else State.PRESENT
+    return ObjectPlan(roles.GRANTS, name, state, changes, text_of(grants), warnings=warnings, sql=grants)
 
 
 def _lacking(
@@ -105,6 +110,7 @@ def _lacking(
     if not live.uses_schema:
         grant = sql.SQL("USAGE ON SCHEMA {}").format(sql.Identifier(schema))
         yield f"USAGE on schema {schema}", grant, rights.owns_schema or not rights.schema_exists
+
     written = _tables(definition, _WRITTEN)
     for table, have in (dict.fromkeys(_planned(live, definition), ()) | dict(live.privileges)).items():
         wanted: LiteralString = "SELECT, INSERT, UPDATE" if table in written else "SELECT"
@@ -131,7 +137,8 @@ def drop_role(conn: Connection, definition: Definition, name: str) -> None:
     if live.uses_schema:
         objects.append(sql.SQL("SCHEMA {}").format(sql.Identifier(schema)))
     objects.append(sql.SQL("DATABASE {}").format(sql.Identifier(definition.postgres.database)))
+
     with conn.transaction():
-        for one in objects:
-            conn.execute(statements.compose("monitoring_revoke", object=one, role=role))
+        for target in objects:
+            conn.execute(statements.compose("monitoring_revoke", object=target, role=role))
         conn.execute(statements.compose("drop_role", role=role))

@@ -57,7 +57,7 @@ def check_before_cutover(
         if changes_slots:
             check_slot_rights(conn, definition)
 
-    found: list[OutboxError] = []
+    errors: list[OutboxError] = []
     for check in (
         check_slots,
         partial(check_table_rights, conn, outbox.table.schema, rights),
@@ -68,10 +68,13 @@ def check_before_cutover(
         try:
             check()
         except OutboxError as error:
-            found.append(error)
-    if found:
-        first, *rest = found
-        others = "; ".join(f"{one.where}: {one.problem}" if one.where else one.problem for one in rest)
+            errors.append(error)
+
+    if errors:
+        first, *rest = errors
+        others = "; ".join(
+            f"{other.where}: {other.problem}" if other.where else other.problem for other in rest
+        )
         problem = first.problem + (f" (also {others})" if others else "")
         raise type(first)(problem, where=first.where, remedy=first.remedy) from first
 
@@ -132,10 +135,11 @@ def check_event_topics(definition: Definition, types: Iterable[str] = (), *, cre
     """
     admin, defaults = open_administrator(definition.kafka), definition.kafka.defaults
     names = TopicNames(admin)
-    topics = sorted(definition.kafka.topic_of(one) for one in types if one)
+    topics = sorted(definition.kafka.topic_of(aggregate_type) for aggregate_type in types if aggregate_type)
     written = {topic for topic in topics if not names.why_impossible(topic)}
     named = {spec.name for spec in definition.kafka.aggregates.values()}  # Kafka hides forbidden topics
     allowed = _allowed(admin, sorted(existing_topics(admin, definition) | written | named))
+
     missing = sorted(name for name in written if allowed[name] is None)
     if missing and not (creates or _creates_topics(admin)):
         create = shell.command(
@@ -151,9 +155,10 @@ def check_event_topics(definition: Definition, types: Iterable[str] = (), *, cre
             where=admin.servers,
             remedy=create,
         )
+
     for name, operations in allowed.items():
         wanted = [AclOperation.READ, *([AclOperation.WRITE] if name in written else [])]
-        lacking = [one.name for one in wanted if operations and one not in operations]
+        lacking = [operation.name for operation in wanted if operations and operation not in operations]
         if lacking:
             raise AccessDenied(
                 f"Kafka refuses {' and '.join(lacking)} on topic {name}",
@@ -179,20 +184,22 @@ def _allowed(admin: Administrator, names: Sequence[str]) -> dict[str, Sequence[A
     """
     if not names:
         return {}
+
     asked = admin.client.describe_topics(
         TopicCollection(list(names)), include_authorized_operations=True, request_timeout=ANSWER_SECONDS
     )
-    found: dict[str, Sequence[AclOperation] | None] = {}
+
+    operations: dict[str, Sequence[AclOperation] | None] = {}
     for name, future in asked.items():
         try:
-            found[name] = (
+            operations[name] = (
                 admin.wait(future, ANSWER_SECONDS, "READ", f"topic {name}").authorized_operations or ()
             )
         except KafkaException as error:
             if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise
-            found[name] = None
-    return found
+            operations[name] = None
+    return operations
 
 
 def _creates_topics(admin: Administrator) -> bool:
@@ -222,6 +229,7 @@ def check_room_for_ids(conn: Connection, definition: Definition, *, free_bytes: 
     row = conn.execute(statements.get("preflight_read_size"), name).fetchone()
     rows = (row[0] if row else 0) // SMALLEST_ROW_BYTES
     needed = ID_BYTES * (rows + _records(admin, definition))
+
     free = shutil.disk_usage(place).free if free_bytes is None else free_bytes
     if needed > free:
         raise Refused(

@@ -182,12 +182,14 @@ def _safe_changes(live: Publication, definition: Definition) -> Iterator[Change]
             FieldChange("tables", other_tables(live, definition) or "none", str(definition.outbox.table)),
             statements.compose("add_table_to_publication", publication=publication, table=member(definition)),
         )
+
     if "insert" not in live.operations:
         operations = ", ".join(("insert", *live.operations))
         yield (
             FieldChange("publish", ", ".join(live.operations) or "nothing", operations),
             statements.compose("publish_operations", publication=publication, operations=operations),
         )
+
     if definition.outbox.partition is Partitioning.DAILY and not live.via_root:
         yield (
             FieldChange("publish_via_partition_root", "false", "true"),

@@ -45,6 +45,7 @@ def _find(shard: Pipeline) -> str | None:
     ]
     if not slots:
         return None
+
     connectors = _connectors_of(shard, slots)
     for name, config in connectors.items():
         if _does_the_same(definition, name, config):
@@ -52,6 +53,7 @@ def _find(shard: Pipeline) -> str | None:
                 f"would publish every event twice: connector {name} already publishes {table} to the same "
                 f"topics, from slot {config.get('slot.name', 'debezium')}"
             )
+
     # Where Kafka Connect cannot tell who reads a slot, its topics are not known.
     known = {config.get("slot.name", "debezium") for config in connectors.values()}
     own = definition.whole.postgres

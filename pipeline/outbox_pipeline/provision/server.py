@@ -34,8 +34,8 @@ class LiveServer:
     slots: Sequence[catalog.Slot] = ()
 
     def text(self, setting: str) -> str | None:
-        found = self.settings.get(setting)
-        return None if found is None else str(found["value"])
+        entry = self.settings.get(setting)
+        return None if entry is None else str(entry["value"])
 
     def number(self, setting: str) -> int | None:
         """Return a numeric setting in its unit (`pg_settings.unit`); None if it is absent."""
@@ -106,18 +106,21 @@ def _set_wal_level(managed_by: str) -> str:
 def _wrong_settings(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[tuple[FieldChange, str]]:
     if live.in_recovery:
         yield FieldChange("role", "standby", "primary"), "point postgres.admin at the primary"
+
     wal_level = live.text("wal_level")
     if wal_level != "logical":
         yield (
             FieldChange("wal_level", str(wal_level), "logical"),
             _set_wal_level(live.managed_by),
         )
+
     libraries = live.text("output_plugin_libraries")
     if libraries is not None and PLUGIN not in [name.strip(' "') for name in libraries.split(",")]:
         yield (
             FieldChange("output_plugin_libraries", libraries or "empty", f"with {PLUGIN}"),
             f"add {PLUGIN} to output_plugin_libraries and reload",
         )
+
     yield from _full_limits(live, new_slots, new_senders)
 
 
@@ -140,6 +143,7 @@ def findings(live: LiveServer) -> Iterator[Finding]:
             f"only every {STATUS_INTERVAL_MS} ms",
             _set(live, "wal_sender_timeout", "60s"),
         )
+
     if live.number("idle_in_transaction_session_timeout") == 0:
         yield _warning(
             "idle_transactions",
@@ -147,12 +151,14 @@ def findings(live: LiveServer) -> Iterator[Finding]:
             "blocks the creation of slots",
             _set(live, "idle_in_transaction_session_timeout", "10min"),
         )
+
     if live.number("idle_replication_slot_timeout"):
         yield _warning(
             "idle_slot_timeout",
             "idle_replication_slot_timeout is on: a connector that is down for that long loses its slot",
             _set(live, "idle_replication_slot_timeout", "0"),
         )
+
     senders = live.number("max_wal_senders")
     if senders is not None and catalog.nearly_full(live.senders, senders):
         yield _warning(
@@ -188,12 +194,12 @@ def other_layout(conn: Connection, definition: Definition) -> ObjectPlan | None:
 
     If they differ, return a plan that has the state BLOCKED and explains the difference.
     """
-    found = shard_layout.judge(shard_layout.read(conn, definition), definition.postgres.shards)
-    if found is None:
+    finding = shard_layout.judge(shard_layout.read(conn, definition), definition.postgres.shards)
+    if finding is None:
         return None
     name = definition.pipeline
     return ObjectPlan(
-        shard_layout.KIND, name, State.BLOCKED, why=found.cause, remedy=str(found.next_step), guarded=True
+        shard_layout.KIND, name, State.BLOCKED, why=finding.cause, remedy=str(finding.next_step), guarded=True
     )
 
 
@@ -204,6 +210,7 @@ def plan_shards(conn: Connection, definition: Definition) -> ObjectPlan:
         oldest = shard_layout.OLDEST_POSTGRES
         why = f"shards need the row filters of PostgreSQL {oldest}, but the server is {major}"
         return blocked(shard_layout.KIND, name, why, "upgrade PostgreSQL, or keep postgres.shards: 1")
+
     columns, key = outbox_shape.read_columns(conn, table), shard_layout.key_of(definition)
     column = columns.get(key)
     # A row whose key is NULL would pass no filter.
@@ -212,4 +219,5 @@ def plan_shards(conn: Connection, definition: Definition) -> ObjectPlan:
         return blocked(
             shard_layout.KIND, name, why, "fix the column or outbox.columns.aggregate_id, or keep one shard"
         )
+
     return ObjectPlan(shard_layout.KIND, name, State.PRESENT)

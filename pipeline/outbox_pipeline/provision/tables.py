@@ -72,8 +72,8 @@ class LiveTable:
 
 def read(conn: Connection, table: TableName) -> LiveTable | None:
     """Read the structure of a table; None if it does not exist. Reads only catalogs."""
-    found = read_rows(conn, LiveTable, "read_outbox_table", schema=table.schema, name=table.name)
-    return replace(found[0], keep_rows=delete_trigger.read(conn, table)) if found else None
+    rows = read_rows(conn, LiveTable, "read_outbox_table", schema=table.schema, name=table.name)
+    return replace(rows[0], keep_rows=delete_trigger.read(conn, table)) if rows else None
 
 
 def identifier(table: TableName) -> sql.Identifier:
