@@ -218,7 +218,9 @@ def administered_connector(name: str, database: Database) -> Iterator[Administer
         connector.configure()
         held.callback(client.delete, name)
         until(connector.reader, "streaming", pause_seconds=1.0)
-        definition = Observer(stack.connect_url, "status", os.environ, lambda *_: None).one(name, None)
+        definition = Observer(stack.connect_url, "status", os.environ, lambda *_: None).fetch_definition(
+            name, None
+        )
         connector.sampler = held.enter_context(Sampler.of(definition))
         assert connector.settle().broken_rule == ""
         yield connector

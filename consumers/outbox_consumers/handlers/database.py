@@ -15,7 +15,11 @@ from psycopg import conninfo, pq
 from psycopg.rows import dict_row
 
 from outbox_connectors.connector.versions import refuse_old_postgres
-from outbox_connectors.shared.clients.postgres_connection import kept_alive, shares_sessions, unreachable
+from outbox_connectors.shared.clients.postgres_connection import (
+    kept_alive,
+    probe_for_shared_sessions,
+    unreachable,
+)
 from outbox_connectors.shared.text.masking import Secret, without_passwords
 from outbox_consumers import sql
 from outbox_consumers.errors import (
@@ -300,7 +304,7 @@ def _refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> N
 
     Raises psycopg.Error if the connection fails.
     """
-    if shares_sessions(conn, lambda: psycopg.connect("", autocommit=True, **settings)):
+    if probe_for_shared_sessions(conn, lambda: psycopg.connect("", autocommit=True, **settings)):
         raise UndeclaredPooler(
             "the dsn points to a pooler that gives its server sessions to other clients between transactions",
             remedy="use Consumer(..., pooler=True), or a dsn that points directly to the server; "

@@ -173,7 +173,7 @@ class Invocation:
             from outbox_pipeline.cli.disk_sizes import with_disk_sizes
 
             if self.observes:
-                definition = self.observer().one(self.connector, self.slot)
+                definition = self.observer().fetch_definition(self.connector, self.slot)
             else:
                 definition = loading.load(self.file, os.environ)
             if self.project is not None:

@@ -36,7 +36,10 @@ def load(invocation: Invocation) -> DefinitionSet:
     allowed = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, allowed), hard))
-    loaded = invocation.observer().all() if invocation.observes else load_all(invocation.files, os.environ)
+    if invocation.observes:
+        loaded = invocation.observer().fetch_definitions()
+    else:
+        loaded = load_all(invocation.files, os.environ)
     return replace(loaded, definitions=with_disk_sizes(loaded.definitions, invocation.disk_sizes))
 
 

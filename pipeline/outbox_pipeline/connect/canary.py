@@ -74,16 +74,18 @@ def send_and_wait(
     topic = definition.heartbeat_topic
     pattern = re.compile(re.escape(topic))
     _refuse_harmful(conn, definition, diverged)
+
     with Reader(definition.kafka) as reader:
-        found = reader.follow(pattern, from_end=True)
+        followed = reader.follow(pattern, from_end=True)
         began = time.monotonic()
         sent = _send(conn, definition)
         for _ in time_limits.poll(timeout_seconds, 0.0, f"a canary in topic {topic}", on_progress):
             if any(sent.is_in(arrived.value) for arrived in reader.read(READ_SECONDS)):
                 return CanaryArrival(time.monotonic() - began, lsn.text(sent.position))
-            found = found or reader.follow(pattern)
+            followed = followed or reader.follow(pattern)
+
     if definition.connect.has_api:
-        path = read_path(conn, definition, diverged, topic_exists=bool(found))
+        path = read_path(conn, definition, diverged, topic_exists=bool(followed))
         problem, remedy = explain_failure(path, definition, sent.position)
     else:
         problem, remedy = _external_failure(catalog.read_slot(conn, definition.postgres.slot), definition)
@@ -137,6 +139,7 @@ def read_path(
     """
     # Read slot, offset and end of the WAL in this order, so that normal progress cannot look like a fault.
     slot = catalog.read_slot(conn, definition.postgres.slot)
+
     problem, status, config, offset = "", None, None, None
     try:
         with ConnectClient(
@@ -149,6 +152,7 @@ def read_path(
                     offset = client.offsets(definition.connect.connector)
     except OutboxError as error:
         problem = error.problem
+
     return PathState(
         slot=slot,
         connect_problem=problem,
@@ -198,12 +202,14 @@ def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:
         return f"Kafka Connect does not answer: {seen.connect_problem}", "check connect.url and the worker"
     if seen.connector is None:
         return f"connector {name} does not exist", "run outboxctl apply"
+
     failed = next((task for task in seen.connector.tasks if task.state == "FAILED"), None)
     if failed is not None:
         return (
             f"task {failed.id} of connector {name} has FAILED: {failed.trace_line}",
             "fix the cause, then run outboxctl connectors restart --failed",
         )
+
     if seen.connector.state != "RUNNING":
         status = shell.command("outboxctl connectors status {}", name)
         return f"connector {name} is {seen.connector.state}", f"see {status}"
@@ -219,17 +225,20 @@ def _delivery_failure(
             f"connector {definition.connect.connector} is RUNNING, but no process reads slot {name}",
             "see the worker's log: it keeps retrying a failing connection",
         )
+
     confirmed = slot.confirmed_lsn or 0
     if confirmed > position:
         return (
             f"Debezium has read past the canary at {lsn.text(position)} without delivering it",
             "check the publication, table.include.list and topic.prefix with outboxctl plan",
         )
+
     if not topic_exists:
         return (
             f"slot {name} is being read, but topic {topic} does not exist",
             "create the topic: the producer waits for it without an error",
         )
+
     return (
         f"slot {name} is being read, but is confirmed only up to {lsn.text(confirmed)}; "
         f"the canary is at {lsn.text(position)}",

@@ -76,8 +76,10 @@ class ConnectClient:
         """Return the newest version of Debezium's PostgreSQL connector on the worker, or None."""
         answer = self._http.send("GET", "/connector-plugins", params={"connectorsOnly": "false"})
         with self._parsing("the list of plug-ins"):
-            found = [one.get("version") for one in answer.body if one["class"] == DEBEZIUM_POSTGRES]
-        texts = (str(version) for version in found if version not in (None, ""))
+            versions = [
+                plugin.get("version") for plugin in answer.body if plugin["class"] == DEBEZIUM_POSTGRES
+            ]
+        texts = (str(version) for version in versions if version not in (None, ""))
         with self._parsing("the version of Debezium"):
             return max((Version.parse(text) for text in texts), default=None)
 
@@ -218,6 +220,7 @@ class ConnectClient:
         class_name = config.get("connector.class", "")
         if not class_name:
             return (FieldError("connector.class", "is missing"),)
+
         body = {"name": "validation", **config}
         path = f"/connector-plugins/{quote(class_name, safe='')}/config/validate"
         try:
@@ -228,16 +231,19 @@ class ConnectClient:
             raise
         if answer.status >= 400:
             return (FieldError("connector.class", answer.message),)
+
         with self._parsing("the result of a validation"):
-            found = answers.field_errors(answer.body)
-        return tuple(FieldError(one.field, explained(one.message, config)) for one in found)
+            field_errors = answers.field_errors(answer.body)
+        return tuple(
+            FieldError(invalid.field, explained(invalid.message, config)) for invalid in field_errors
+        )
 
     def status(self, name: str) -> ConnectorStatus | None:
         """Return the state of a connector and its tasks, or None if the connector does not exist.
 
         A connector that was just created has no status yet. In that case, waits for the status to appear.
         """
-        for _ in self._http.attempts(time_limits.CONNECT_VISIBLE):
+        for _ in self._http.pace_attempts(time_limits.CONNECT_VISIBLE):
             answer = self._http.send("GET", f"{_path(name)}/status")
             if answer.status != 404:
                 with self._parsing(f"the status of {name}"):
@@ -343,7 +349,7 @@ class ConnectClient:
     def _change_offsets(self, name: str, method: str, body: object) -> None:
         instead = "to start without an offset, delete the connector and register it under a new name"
         self._require(versions.CHANGES_OFFSETS, "change an offset", instead)
-        for _ in self._http.attempts(time_limits.CONNECT_VISIBLE):
+        for _ in self._http.pace_attempts(time_limits.CONNECT_VISIBLE):
             answer = self._send_to_existing(name, method, "/offsets", body=body, accept=(400,))
             if answer.status < 400:
                 return
@@ -368,7 +374,7 @@ class ConnectClient:
         Retries after a 404, because some workers may not know about a new connector yet. Raises Failed for an
         error status that is not in `accept`.
         """
-        for _ in self._http.attempts(time_limits.CONNECT_VISIBLE):
+        for _ in self._http.pace_attempts(time_limits.CONNECT_VISIBLE):
             answer = self._http.send(
                 method, _path(name) + suffix, body=body, params=params, timeout=time_limits.CONNECT_CHANGE
             )
@@ -404,7 +410,7 @@ class ConnectClient:
         *,
         remedy: str = "",
     ) -> None:
-        if not any(reached() for _ in self._http.attempts(seconds, longest_pause=1.0)):
+        if not any(reached() for _ in self._http.pace_attempts(seconds, longest_pause=1.0)):
             raise Failed(f"{problem} after {seconds:.0f} s", where=self.where, remedy=remedy)
 
 

@@ -119,16 +119,18 @@ class HeartbeatCheck:
             self._seen = True
         except OutboxError as error:
             self._connect_error = str(error)
+
         if self._topic_exists and time.monotonic() - self._topic_seen_at < time_limits.TOPIC_KNOWN:
             return
+
         name = self._definition.heartbeat_topic
         try:
-            found = topics.inspect(
+            states = topics.inspect(
                 self._definition.kafka, [name], timeout_seconds=time_limits.HEARTBEAT_CHECK_ANSWER
             )
         except OutboxError:
             return
-        self._topic_exists, self._topic_seen_at = found[name] is not None, time.monotonic()
+        self._topic_exists, self._topic_seen_at = states[name] is not None, time.monotonic()
 
 
 def why_not(

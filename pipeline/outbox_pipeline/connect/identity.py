@@ -135,6 +135,7 @@ def why_connector_is_elsewhere(
     readdressed = live is not None and is_readdressed(shard, live)
     if _reads_our_slot(conn, shard) and not readdressed:
         return None
+
     if client is not None and live is not None:
         login = probe(conn, client, name, {})
         if login is LoginPlace.HERE:
@@ -143,6 +144,7 @@ def why_connector_is_elsewhere(
             return f"connector {name} reads another database, at {_address(live)}"
         if readdressed and origin.read(conn, shard).recorded is None and not _reads_our_slot(conn, shard):
             return f"connector {name} is set up for {_address(live)}, and nothing shows that this is the same"
+
     if _may_stream(client, shard) and _heartbeat_arrives(shard) and not _reads_our_slot(conn, shard):
         return f"connector {name} is streaming, and not from slot {shard.postgres.slot} of this database"
     return None
@@ -172,6 +174,7 @@ def probe_config(conn: Connection, client: ConnectClient, stored: Mapping[str, s
         }
         config = {key: value for key, value in stored.items() if key.removeprefix("driver.") not in driver}
         config |= {f"database.{key}": value for key, value in driver.items()}
+
         login = _observe_login(conn, client, config)
         # On a busy machine, the first look may have come too late.
         return _observe_login(conn, client, config) if login is LoginPlace.ELSEWHERE else login
@@ -225,6 +228,7 @@ def _heartbeat_arrives(shard: Definition) -> bool:
         with Reader(shard.kafka) as reader:
             if not reader.topics(topic):
                 return False
+
             reader.follow_last(topic, 2)  # the last offset may be the marker of a transaction
             times = []
             deadline = time.monotonic() + time_limits.KAFKA_OFFSETS
@@ -232,6 +236,7 @@ def _heartbeat_arrives(shard: Definition) -> bool:
                 times += [record.written_at for record in reader.read(0.2) if record.written_at]
             if not times or datetime.now(UTC) - max(times) > pause + _CLOCK_SKEW:
                 return False
+
             return bool(reader.read(pause.total_seconds()))
     except OutboxError:
         return False

@@ -219,17 +219,19 @@ def verdicts(positions: Positions) -> tuple[Finding, ...]:
     There is always at least one finding.
     """
     state = state_of(positions)
-    found = judge(state)
+    findings = judge(state)
     if "connector.class" not in positions.config or View(positions.config).is_for_outbox:
-        return found
+        return findings
+
     # For ordinary tables neither a snapshot nor a first start is a fault, and nothing can be published again.
     target = CommandTarget(("--connector",), capture=Capture.TABLES)
-    return tuple(
-        replace(one, severity=Severity.OK, next_step=NextStep())
-        if one.code == PositionCode.SNAPSHOT_AHEAD or never_started(state)
-        else replace(one, next_step=target.address(one.next_step))
-        for one in found
-    )
+    adapted = []
+    for finding in findings:
+        if finding.code == PositionCode.SNAPSHOT_AHEAD or never_started(state):
+            adapted.append(replace(finding, severity=Severity.OK, next_step=NextStep()))
+        else:
+            adapted.append(replace(finding, next_step=target.address(finding.next_step)))
+    return tuple(adapted)
 
 
 def state_of(positions: Positions) -> SlotAndOffset:
@@ -293,6 +295,7 @@ def plan_set(
     """
     _require_stopped(status)
     _require_startable(positions, wanted)
+
     effect = None
     try:
         effect = effect_of_resuming(conn, positions, wanted)
@@ -307,6 +310,7 @@ def plan_set(
             f"{effect.skipped:,} rows would never be delivered",
             remedy=f"choose a position up to {_safe(positions)}, or accept the loss with --accept-loss",
         )
+
     return OffsetChange(
         "set",
         _have(positions),
@@ -371,6 +375,7 @@ def _require_startable(positions: Positions, wanted: int) -> None:
             f"slot {positions.slot_name} {state}: there is no position to resume from",
             remedy=str(verdicts(positions)[0].next_step),
         )
+
     if positions.restart is not None and wanted < positions.restart:
         raise Refused(
             f"{lsn.text(wanted)} is older than the WAL that the slot keeps: the task would fail on startup",

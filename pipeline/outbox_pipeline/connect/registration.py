@@ -270,7 +270,7 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
 def await_worker(client: ConnectClient, name: str, seconds: float, on_progress: OnProgress) -> None:
     """Wait until a worker that may still be starting answers about a connector. Raises Unreachable."""
     problem = None
-    for _ in backoff.attempts(seconds, POLL_SECONDS):
+    for _ in backoff.pace_attempts(seconds, POLL_SECONDS):
         try:
             client.stored_config(name)
         except (LoginFailed, AccessDenied):
@@ -292,7 +292,7 @@ def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> Non
     A task that fails again stays FAILED, so the wait has a limit: `seconds`, but at least RESTART_SECONDS.
     Reaching the limit is not an error.
     """
-    for _ in backoff.attempts(max(seconds, RESTART_SECONDS), 0.2):
+    for _ in backoff.pace_attempts(max(seconds, RESTART_SECONDS), 0.2):
         status = client.status(name)
         if status is None or not status.failed:
             return
@@ -306,7 +306,7 @@ def watch_start(client: ConnectClient, names: Sequence[str], seconds: float) -> 
     """
     statuses = {}
     running_since = dict.fromkeys(names, time.monotonic())
-    for _ in backoff.attempts(seconds, POLL_SECONDS):
+    for _ in backoff.pace_attempts(seconds, POLL_SECONDS):
         for name in list(running_since):
             status = client.status(name)
             if status is None:

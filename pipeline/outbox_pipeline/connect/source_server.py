@@ -59,6 +59,7 @@ def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> No
     named = _named_address(view, connect.url)
     if _is_at(named, conn, own_ip, own_port):
         return
+
     doubt = address_doubt(named, own_port)
     if doubt is None:
         memory = local_state.path_of(environ, "server", f"{connect.url} {server_of(view.config)}")
@@ -66,11 +67,13 @@ def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> No
         with suppress(OSError, UnicodeError):
             if memory.read_text("utf-8") == identity:
                 return
+
         doubt = _ask_connect_for_doubt(conn, connect, view)
         if doubt is None:
             with suppress(OSError):
                 local_state.write(memory, identity)
             return
+
     raise UnknownServer(
         f"the server at {conn.info.host}:{conn.info.port} is not known to be {server_of(view.config)}, "
         f"which connector {connect.connector} reads: {doubt}",
@@ -127,9 +130,11 @@ def slot_doubt(positions: Positions) -> str | None:
         return (
             f"it has no slot {positions.slot_name} in that database; if it is that server, the slot is gone"
         )
+
     if offset is None or offset.resume_at is None:
         is_read = slot.sender is not None and slot.sender.debezium
         return None if is_read else "no Debezium reads its slot, and there is no stored offset to compare"
+
     oldest = slot.restart_lsn or slot.confirmed_lsn or 0
     newest_stored = max(offset.resume_at, offset.lsn_commit or 0)
     if oldest <= newest_stored <= positions.log_end:

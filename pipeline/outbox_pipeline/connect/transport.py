@@ -158,17 +158,20 @@ class Transport:
         self._timeout, self._patience = timeout, patience
         self._by_operator = connect.managed_by is ManagedBy.OPERATOR
         self._has_api = connect.has_api
+
         self._session = TimedSession()
         self._session.auth = _authentication(connect.auth, split.username, split.password)
         verify = _file("ca_file", connect.auth.ca_file) or True
+
         # Read the proxy and TLS settings from the environment once. Otherwise requests reads them for every
         # request, which takes a fifth of its CPU time.
-        found = self._session.merge_environment_settings(self.url, {}, None, verify, None)
-        self._session.proxies, self._verify = dict(found["proxies"]), found["verify"] or True
+        settings = self._session.merge_environment_settings(self.url, {}, None, verify, None)
+        self._session.proxies, self._verify = dict(settings["proxies"]), settings["verify"] or True
         if is_local(split.hostname or ""):  # a proxy would look for the worker on its own machine
             self._session.proxies = {}
         self._session.auth = self._session.auth or requests.utils.get_netrc_auth(self.url)
         self._session.trust_env = False
+
         certificate = _file("cert_file", connect.auth.cert_file)
         if certificate:
             key = _file("key_file", connect.auth.key_file)
@@ -177,10 +180,10 @@ class Transport:
     def close(self) -> None:
         self._session.close()
 
-    def attempts(self, seconds: float, longest_pause: float = LONGEST_DELAY_SECONDS) -> Iterator[None]:
+    def pace_attempts(self, seconds: float, longest_pause: float = LONGEST_DELAY_SECONDS) -> Iterator[None]:
         """Yield for each attempt within `seconds`. The pauses begin at 0.1 s and double each time."""
         pauses = (backoff.delay(n, FIRST_DELAY_SECONDS, longest_pause) for n in itertools.count(1))
-        return backoff.attempts(seconds, pauses, clock=self._clock, sleep=self._sleep)
+        return backoff.pace_attempts(seconds, pauses, clock=self._clock, sleep=self._sleep)
 
     def send(
         self,
@@ -202,7 +205,7 @@ class Transport:
         """
         if not self._has_api:
             raise NoConnectApi
-        for _ in self.attempts(self._patience):
+        for _ in self.pace_attempts(self._patience):
             answer = self._once(method, path, body, params, timeout or self._timeout)
             if not _is_temporary(answer):
                 return self._checked(answer)
@@ -253,10 +256,12 @@ class Transport:
             raise rejection(problem, where=self.where, remedy=remedy)
         if 300 <= response.status_code < 400:
             raise self._unreachable("redirects elsewhere", "give the final address")
+
         if content is None:
             raise self._foreign(method, path, response, "a body that is too large to read")
         if not content:
             return HttpAnswer(response.status_code, None)
+
         try:
             body = json.loads(content)
         except (ValueError, RecursionError) as error:

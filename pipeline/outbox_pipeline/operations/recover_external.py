@@ -51,7 +51,7 @@ def diagnose(shard: Pipeline) -> Finding:
 
     if not slot.active:
         shard.on_progress(f"waiting up to {READER_SECONDS:.0f} s for the connector to read slot {name}")
-    if any(external_connector.is_reading(shard) for _ in backoff.attempts(READER_SECONDS, POLL_SECONDS)):
+    if any(external_connector.is_reading(shard) for _ in backoff.pace_attempts(READER_SECONDS, POLL_SECONDS)):
         return Finding(PositionCode.RESUMES, Severity.OK, f"the connector reads slot {name}")
 
     risk = cutover.why_slot_has_more(shard.conn, shard.definition)

@@ -333,7 +333,7 @@ def _await_offset(client: ConnectClient, name: str, position: int) -> None:
     it, because earlier records may still be on their way to other partitions. Raises Failed after
     OFFSET_SECONDS.
     """
-    for _ in backoff.attempts(OFFSET_SECONDS, POLL_SECONDS):
+    for _ in backoff.pace_attempts(OFFSET_SECONDS, POLL_SECONDS):
         stored = client.offsets(name)
         # The last record may be an early row of a transaction that has committed after the canary.
         if stored is not None and max(stored.resume_at or 0, stored.lsn_commit or 0) >= position:

@@ -357,7 +357,7 @@ def _keep_connector(pipeline: Pipeline) -> int:
 def keep_workers_out(conn: Connection, names: RelayNames) -> Iterator[None]:
     """Terminate the relay workers' database sessions and lock the workers out until the context exits."""
     lock = {"lock": names.lock}
-    for _ in backoff.attempts(WORKERS_EXIT_SECONDS, 0.05):
+    for _ in backoff.pace_attempts(WORKERS_EXIT_SECONDS, 0.05):
         if next(iter(conn.execute(statements.get("switch_block_relay_start"), lock)))[0]:
             break
         conn.execute(statements.get("switch_end_workers"), lock)

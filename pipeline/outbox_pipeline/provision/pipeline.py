@@ -453,7 +453,7 @@ def plan_after_change(step: ProvisioningStep, seconds: float) -> ObjectPlan:
 
     In a cluster, this question may reach a broker or worker that has not heard of the change yet.
     """
-    for _ in backoff.attempts(seconds, 0.2):
+    for _ in backoff.pace_attempts(seconds, 0.2):
         after = (step.plan_afterwards or step.plan)()
         if after.state is State.PRESENT:
             break

@@ -179,7 +179,7 @@ def refuse_relay_elsewhere(conn: Connection, definition: Definition) -> None:
     if settings is None:
         return
     first: dict[int, int] | None = None
-    for _ in backoff.attempts(OTHER_RELAY_SECONDS, 1.0):
+    for _ in backoff.pace_attempts(OTHER_RELAY_SECONDS, 1.0):
         try:
             published = destination_of(definition).read_last_published(
                 settings[1], SESSION_TIMEOUT_SECONDS, transactions=True

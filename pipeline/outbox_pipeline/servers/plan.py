@@ -187,7 +187,9 @@ def text_of(statements: Sequence[sql.Composed]) -> str:
 
 def on_one_line(statements: Iterable[sql.Composed]) -> str:
     """Join SQL statements with semicolons into one line, dropping the comment line that each starts with."""
-    return "; ".join(" ".join(one.as_string(None).split("\n", 1)[1].split()) for one in statements)
+    return "; ".join(
+        " ".join(statement.as_string(None).split("\n", 1)[1].split()) for statement in statements
+    )
 
 
 def quoted(name: str) -> str:

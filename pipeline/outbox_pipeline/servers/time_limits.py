@@ -76,7 +76,7 @@ def poll(
     """Yield for each attempt within `seconds`, and meanwhile say what is `awaited` and for how long."""
     began = clock()
     next_line = FIRST_LINE
-    for _ in backoff.attempts(seconds, pause, clock=clock, sleep=sleep):
+    for _ in backoff.pace_attempts(seconds, pause, clock=clock, sleep=sleep):
         waited = clock() - began
         if next_line <= waited < seconds:
             on_progress(f"waiting for {awaited}: {waited:.0f} s of at most {seconds:.0f}")

@@ -79,7 +79,7 @@ def test_a_gap_is_forgotten_only_with_both_its_database_and_its_topics(
     before_the_topics = time.time()
     existing.start(DEBEZIUM_DEFAULT)
     observer = Observer(existing.database.server.connect_url, "status", os.environ, print)
-    files = GapFiles.of(os.environ, observer.one(existing.name, None))
+    files = GapFiles.of(os.environ, observer.fetch_definition(existing.name, None))
     ((server,),) = existing.sql("SELECT system_identifier::text FROM pg_control_system()")
 
     files.record(Gap("all_replaced", "a loss", before_the_topics, server="1"))

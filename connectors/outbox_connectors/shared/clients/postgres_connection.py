@@ -37,7 +37,7 @@ _ATTEMPTS: Final = 5
 _PATIENCE_SECONDS: Final = 3.0
 
 
-def shares_sessions(
+def probe_for_shared_sessions(
     conn: psycopg.Connection[Any],
     connect_again: Callable[[], psycopg.Connection[Any]],
     answer_seconds: float | None = None,

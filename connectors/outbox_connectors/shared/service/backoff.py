@@ -28,7 +28,7 @@ def delay(
     return spread(min(seconds, longest), jitter, random)
 
 
-def attempts(
+def pace_attempts(
     seconds: float,
     pauses: float | Iterable[float],
     *,

@@ -66,7 +66,7 @@ class Observer:
     environ: Mapping[str, str]
     on_progress: OnProgress
 
-    def one(self, name: str | None, slot: str | None) -> Definition:
+    def fetch_definition(self, name: str | None, slot: str | None) -> Definition:
         """Return the definition of a connector, of a slot alone, or of the cluster's only connector.
 
         Raises UsageError if the command cannot work on it, and Unreachable.
@@ -87,7 +87,7 @@ class Observer:
             )
         return self._observe_connector(access, name, configs[name], slot, one_server=True)
 
-    def all(self) -> DefinitionSet:
+    def fetch_definitions(self) -> DefinitionSet:
         """Return a definition for each connector for PostgreSQL. Raises UsageError if there is none."""
         access = access_from(self.environ, self.url)
         configs = {

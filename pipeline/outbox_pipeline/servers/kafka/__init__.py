@@ -110,9 +110,11 @@ class Administrator:
             self.client.poll(0)  # runs the error callback
             if any(reason.code() in PERMANENT_ERRORS for reason in self.reasons) or self.clock() > deadline:
                 raise unreachable(self.servers, self.reasons)
+
         error = future.exception()
         if not isinstance(error, KafkaException):
             return future.result()
+
         code = error.args[0].code()
         if code in UNREACHABLE_ERRORS:
             raise unreachable(self.servers, self.reasons) from error

@@ -118,10 +118,10 @@ class OffsetReader:
         wanted = [TopicPartition(*partition) for partition in partitions]
         if not wanted:
             return {}
-        found = self._ask(
+        offsets = self._ask(
             lambda: _values(self._consumer.committed(wanted, timeout=time_limits.KAFKA_OFFSETS))
         )
-        return {partition: offset for partition, offset in found.items() if offset >= 0}
+        return {partition: offset for partition, offset in offsets.items() if offset >= 0}
 
     def _ask(self, call: Callable[[], Answer]) -> Answer:
         deadline = self._clock() + time_limits.KAFKA_NEW_LEADER
@@ -159,10 +159,10 @@ class OffsetReader:
 
 
 def _values(answers: Iterable[TopicPartition]) -> dict[Partition, int]:
-    found = {}
+    offsets = {}
     for answer in answers:
         if answer.error is None:
-            found[answer.topic, answer.partition] = answer.offset
+            offsets[answer.topic, answer.partition] = answer.offset
         elif answer.error.code() not in GONE:
             raise KafkaException(answer.error)
-    return found
+    return offsets

@@ -115,10 +115,12 @@ def document(arrived: Arrival) -> dict[str, Any]:
         "written_at": arrived.written_at.isoformat() if arrived.written_at else None,
         "key": text(arrived.key),
     }
+
     shown.update({name: arrived.header(name) or None for name in HEADERS})
     shown["headers"] = None if shown["headers"] == "{}" else _json_or_text(shown["headers"])
     if header_columns := header_column_texts(arrived.headers):
         shown["header_columns"] = header_columns
+
     shown["payload"] = _payload(arrived.value)
     if arrived.unreadable_headers:
         shown["note"] = UNREADABLE
@@ -137,9 +139,9 @@ def _payload(value: bytes | None) -> Any:
 def _json_or_text(value: str | None) -> Any:
     """Parse text as JSON, or return it unchanged if it is not strictly valid JSON (for example, NaN)."""
     with contextlib.suppress(ValueError, RecursionError):
-        found = None if value is None else json.loads(value)
-        json.dumps(found, allow_nan=False)
-        return found
+        parsed = None if value is None else json.loads(value)
+        json.dumps(parsed, allow_nan=False)
+        return parsed
     return value
 
 
@@ -251,19 +253,22 @@ class Reader:
         for message in messages:
             self._check(message.error(), message.topic())
         self._check_reasons()
+
         arrivals = [arrival(message) for message in messages if message.error() is None]
-        self._next |= {(found.topic, found.partition): found.offset + 1 for found in arrivals}
+        self._next |= {(arrived.topic, arrived.partition): arrived.offset + 1 for arrived in arrivals}
         return arrivals
 
     def _partitions(self, pattern: re.Pattern[str]) -> set[tuple[str, int]]:
         if not self._next:
             await_login(self._consumer, self._reasons, self.servers)
+
         expected = filter(pattern.fullmatch, self._named)
         try:
             topics = readable_topics(self._consumer, expected, self.servers, time_limits.READER_METADATA)
         except KafkaException as error:
             self._consumer.poll(0)  # runs the error callback, which reports the cause
             raise unreachable(self.servers, self._reasons or [error.args[0]]) from error
+
         return {
             (name, partition)
             for name, partitions in topics.items()
@@ -336,28 +341,33 @@ class RecordSearch:
     ) -> Iterator[Message]:
         """Yield the wanted records from the first one of `since` to the first one of `until`."""
         starts, ends = self._at(partitions, since, OFFSET_BEGINNING), self._at(partitions, until, OFFSET_END)
-        left = {one for one in starts if starts[one] < ends.get(one, 0)}
-        self._consumer.assign([TopicPartition(*one, starts[one]) for one in left])
+        left = {partition for partition in starts if starts[partition] < ends.get(partition, 0)}
+        self._consumer.assign([TopicPartition(*partition, starts[partition]) for partition in left])
+
         while left and time.monotonic() < self.deadline:
             for message in self._consumer.consume(BATCH, _POLL_SECONDS):
-                one, error = (message.topic() or "", message.partition() or 0), message.error()
+                partition, error = (message.topic() or "", message.partition() or 0), message.error()
                 if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-                    raise missing_acl("READ", f"topic {one[0]}", "Kafka")
-                if one not in left or (error is not None and error.code() != KafkaError._PARTITION_EOF):
+                    raise missing_acl("READ", f"topic {partition[0]}", "Kafka")
+                if partition not in left or (error is not None and error.code() != KafkaError._PARTITION_EOF):
                     continue
-                if error is not None or (message.offset() or 0) >= ends[one]:
-                    left.remove(one)
-                    self._consumer.incremental_unassign([TopicPartition(*one)])
+
+                if error is not None or (message.offset() or 0) >= ends[partition]:
+                    left.remove(partition)
+                    self._consumer.incremental_unassign([TopicPartition(*partition)])
                 elif wanted(message):
                     yield message
+
         self.complete = self.complete and not left
 
     def _at(
         self, partitions: Collection[Partition], when: datetime | None, default: int
     ) -> dict[Partition, int]:
         where = default if when is None else max(0, int(when.timestamp() * 1000))
-        found = self._offsets.offsets(partitions, where)
-        return found | self._offsets.offsets([one for one in found if found[one] < 0], OFFSET_END)
+        offsets = self._offsets.offsets(partitions, where)
+        return offsets | self._offsets.offsets(
+            [partition for partition in offsets if offsets[partition] < 0], OFFSET_END
+        )
 
 
 @contextmanager

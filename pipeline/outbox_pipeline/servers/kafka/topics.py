@@ -89,10 +89,12 @@ def inspect(
     """
     admin = open_administrator(kafka, clock=clock)
     descriptions = describe(admin, list(dict.fromkeys(names)), timeout_seconds)
-    properties = configs(admin, [name for name, found in descriptions.items() if found], timeout_seconds)
+    properties = configs(
+        admin, [name for name, description in descriptions.items() if description], timeout_seconds
+    )
     return {
-        name: _state(found, properties[name]) if found and name in properties else None
-        for name, found in descriptions.items()
+        name: _state(description, properties[name]) if description and name in properties else None
+        for name, description in descriptions.items()
     }
 
 
@@ -104,6 +106,7 @@ def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
     """
     if not specs:
         return ()
+
     admin = open_administrator(kafka)
     wanted = [
         NewTopic(s.name, s.partitions, replication_factor=s.replication_factor, config=dict(s.config))
@@ -111,6 +114,7 @@ def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
     ]
     answers = admin.client.create_topics(wanted, request_timeout=SECONDS)
     created = _await_results(admin, answers, "CREATE", "created", ignored=KafkaError.TOPIC_ALREADY_EXISTS)
+
     _await(
         admin,
         [spec.name for spec in specs],
@@ -145,11 +149,15 @@ def alter_config(kafka: Kafka, changes: Mapping[str, Mapping[str, str]]) -> None
     """
     if not any(changes.values()):
         return
+
     admin = open_administrator(kafka)
     resources = [_altered(name, properties) for name, properties in changes.items() if properties]
     answers = admin.client.incremental_alter_configs(resources, request_timeout=SECONDS)
-    _await_results(admin, {one.name: future for one, future in answers.items()}, "ALTER_CONFIGS", "changed")
-    for _ in backoff.attempts(SECONDS, POLL_SECONDS):
+    _await_results(
+        admin, {resource.name: future for resource, future in answers.items()}, "ALTER_CONFIGS", "changed"
+    )
+
+    for _ in backoff.pace_attempts(SECONDS, POLL_SECONDS):
         if _shows(configs(admin, list(changes), SECONDS), changes):
             return
     raise Failed("the broker accepted the new topic properties but does not report them", where=admin.servers)
@@ -173,13 +181,13 @@ def _shows(
     )
 
 
-def _state(found: TopicDescription, config: Mapping[str, ConfigEntry]) -> TopicState:
+def _state(description: TopicDescription, config: Mapping[str, ConfigEntry]) -> TopicState:
     return TopicState(
-        name=found.name,
-        partitions=len(found.partitions),
-        replication_factor=min((len(p.replicas) for p in found.partitions), default=0),
+        name=description.name,
+        partitions=len(description.partitions),
+        replication_factor=min((len(p.replicas) for p in description.partitions), default=0),
         config={key: entry.value for key, entry in config.items() if entry.value is not None},
-        leaderless=sum(1 for p in found.partitions if p.leader is None),
+        leaderless=sum(1 for p in description.partitions if p.leader is None),
     )
 
 
@@ -191,9 +199,10 @@ def describe(
         return {}
     if "" in names:
         raise UsageError("a topic needs a name")
+
     answers = admin.client.describe_topics(TopicCollection(list(names)), request_timeout=timeout_seconds)
-    found = _await_results(admin, answers, "DESCRIBE", "described", timeout_seconds, ignored=_UNKNOWN)
-    return {name: found.get(name) for name in answers}
+    descriptions = _await_results(admin, answers, "DESCRIBE", "described", timeout_seconds, ignored=_UNKNOWN)
+    return {name: descriptions.get(name) for name in answers}
 
 
 def configs(
@@ -217,7 +226,7 @@ def _await(
 
     Polling is needed because the controller acknowledges a change before it has reached all brokers.
     """
-    for _ in backoff.attempts(SECONDS, POLL_SECONDS):
+    for _ in backoff.pace_attempts(SECONDS, POLL_SECONDS):
         pending = [n for n, state in describe(admin, names, SECONDS).items() if not ready(state)]
         if not pending:
             return
@@ -238,13 +247,13 @@ def _await_results(
     ignored: int | None = None,
 ) -> dict[str, Result]:
     """Wait for each topic's answer, and leave out those with the error code `ignored`. Raises Failed."""
-    found = {}
+    results = {}
     for name, future in answers.items():
         try:
-            found[name] = admin.wait(future, timeout_seconds, operation, f"topic {name}")
+            results[name] = admin.wait(future, timeout_seconds, operation, f"topic {name}")
         except KafkaException as error:
             reason = error.args[0]
             if reason.code() != ignored:
                 problem = f"topic {name} cannot be {done}: {reason.str().rstrip('.')}"
                 raise Failed(problem, where=admin.servers, remedy=_REMEDIES.get(reason.code(), "")) from error
-    return found
+    return results

@@ -43,12 +43,13 @@ class _Reading:
 
     def after(self, message: Message) -> _Reading:
         """Add a record, or the report that the partition has ended."""
-        offset, found = message.offset() or 0, self.found
+        offset, so_far = message.offset() or 0, self.found
         if message.error() is not None:
-            return _Reading(self.start, offset, found if found.records else Unread(offset, 0), at_end=True)
+            return _Reading(self.start, offset, so_far if so_far.records else Unread(offset, 0), at_end=True)
+
         kind, milliseconds = message.timestamp()
-        first = found if found.records else Unread(offset, 0, milliseconds / 1000 if kind else None)
-        return _Reading(self.start, offset + 1, replace(first, records=found.records + 1))
+        first = so_far if so_far.records else Unread(offset, 0, milliseconds / 1000 if kind else None)
+        return _Reading(self.start, offset + 1, replace(first, records=so_far.records + 1))
 
     def unread(self, end: int) -> Unread:
         """Return what was found, with every offset up to `end` that was not read counted as a record."""
@@ -79,36 +80,42 @@ class UnreadRecords:
             moved = known is not None and (known.start != offsets.start or known.position > offsets.stop)
             if known is None or moved:
                 known = _Reading(offsets.start, offsets.start, Unread(offsets.start, 0))
+
             more = known.position < offsets.stop
             readings[partition] = replace(known, at_end=False) if more else known
             if more and known.found.records < COUNTED and not (moved and len(offsets) > COUNTED):
                 wanted.append(partition)
+
         if wanted:
             self._read(readings, set(wanted))
         self._readings[group] = readings
-        return {partition: one.unread(ranges[partition].stop) for partition, one in readings.items()}
+        return {partition: reading.unread(ranges[partition].stop) for partition, reading in readings.items()}
 
     def _read(self, readings: dict[Partition, _Reading], wanted: set[Partition]) -> None:
         if self._consumer is None:
             self._consumer = open_groupless_consumer(
                 self._kafka, self._client_group, {**TO_THE_END, **_SMALL}
             )
+
         consumer = self._consumer
-        consumer.incremental_assign([TopicPartition(*one, readings[one].position) for one in wanted])
+        consumer.incremental_assign(
+            [TopicPartition(*partition, readings[partition].position) for partition in wanted]
+        )
         deadline = time.monotonic() + READ_SECONDS
         try:
             while wanted and time.monotonic() < deadline:
                 message = consumer.poll(_POLL_SECONDS)
-                if (
-                    message is None
-                    or (one := (message.topic() or "", message.partition() or 0)) not in wanted
-                ):
+                if message is None:
                     continue
+                partition = (message.topic() or "", message.partition() or 0)
+                if partition not in wanted:
+                    continue
+
                 error = message.error()
                 if error is None or error.code() == KafkaError._PARTITION_EOF:
-                    readings[one] = readings[one].after(message)
-                if error is not None or readings[one].found.records >= COUNTED:
-                    wanted.remove(one)
-                    consumer.incremental_unassign([TopicPartition(*one)])
+                    readings[partition] = readings[partition].after(message)
+                if error is not None or readings[partition].found.records >= COUNTED:
+                    wanted.remove(partition)
+                    consumer.incremental_unassign([TopicPartition(*partition)])
         finally:
-            consumer.incremental_unassign([TopicPartition(*one) for one in wanted])
+            consumer.incremental_unassign([TopicPartition(*partition) for partition in wanted])

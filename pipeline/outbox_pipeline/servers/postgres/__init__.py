@@ -16,7 +16,11 @@ from outbox_connectors.connector.versions import refuse_old_postgres
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import secret_reference
-from outbox_connectors.shared.clients.postgres_connection import kept_alive, shares_sessions, unreachable
+from outbox_connectors.shared.clients.postgres_connection import (
+    kept_alive,
+    probe_for_shared_sessions,
+    unreachable,
+)
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, time_limits
@@ -140,6 +144,7 @@ def _open_and_prepare(
         else:
             _refuse_pooler(conn, settings, given_as)
             conn.execute(statements.get("set_jit_off"), {"local": False})
+
         conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
         if not (conn.info.parameter_status("DateStyle") or "").startswith("ISO"):
             conn.execute(statements.get("set_iso_dates"))
@@ -160,7 +165,7 @@ def _open(settings: Mapping[str, str], given_as: SettingNames) -> GuardedConnect
 
 
 def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: SettingNames) -> None:
-    if shares_sessions(conn, lambda: _open(settings, given_as), time_limits.POSTGRES_FIRST_ANSWER):
+    if probe_for_shared_sessions(conn, lambda: _open(settings, given_as), time_limits.POSTGRES_FIRST_ANSWER):
         raise Refused(
             "a connection pooler gives the server session to other clients between transactions",
             where=_place(settings, os.environ),
@@ -229,6 +234,7 @@ def _settings(
     # libpq reads a string up to its first NUL, and takes what was cut off from the environment.
     if "\0" in conninfo.value + application_name + (dbname or ""):
         raise DefinitionError("the login or the name of the database contains a NUL", remedy="remove it")
+
     try:
         parsed = libpq.conninfo_to_dict(conninfo.value)
     except psycopg.ProgrammingError:
@@ -237,10 +243,12 @@ def _settings(
             where=given_as.conninfo,
             remedy="write host=… port=… user=… or postgresql://user@host:port/database",
         ) from None
+
     settings = {name: str(value) for name, value in parsed.items() if value is not None}
     # Whoever registers a connector writes its password, and must not choose a file of ours to be sent.
     if "password" in settings and not logins.is_connectors_own(settings):
         settings["password"] = _current_password(settings["password"], environ)
+
     settings["application_name"] = application_name
     if dbname is not None:
         settings["dbname"] = dbname

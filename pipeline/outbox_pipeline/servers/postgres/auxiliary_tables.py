@@ -45,9 +45,9 @@ def ddl(outbox: TableName, suffix: str) -> tuple[sql.Composed, ...]:
 
     In them `{table}` is that table, and any suffix, such as `{gap}`, is the table of that suffix.
     """
-    places = {one: sql.Identifier(outbox.schema, name(outbox, one).name) for one in SUFFIXES}
+    places = {other: sql.Identifier(outbox.schema, name(outbox, other).name) for other in SUFFIXES}
     places["table"] = places[suffix]
-    return tuple(statements.compose(one, **places) for one in CREATED[suffix])
+    return tuple(statements.compose(statement, **places) for statement in CREATED[suffix])
 
 
 def columns(suffix: str) -> list[str]:

@@ -81,7 +81,11 @@ class CapturedTables:
     @property
     def captured(self) -> list[SourceTable]:
         """The tables, partitions in place of their root, whose changes become records."""
-        return [one for one in self.tables if one.holds_rows and self.is_sent(one) and self.is_wanted(one)]
+        return [
+            table
+            for table in self.tables
+            if table.holds_rows and self.is_sent(table) and self.is_wanted(table)
+        ]
 
 
 @lru_cache(maxsize=16)  # a list may have thousands of entries, and is needed for each table
@@ -126,6 +130,7 @@ def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTa
     unlogged = tuple(table for table in every if not table.logged)
     if live is None:
         return CapturedTables(config, tables, name, unlogged=unlogged)
+
     old_rows = "update" in live.operations or "delete" in live.operations
     inserts = "insert" in live.operations
     return CapturedTables(
@@ -139,5 +144,7 @@ def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTa
         sends_inserts=inserts,
         unlogged=unlogged,
         operations=tuple(live.operations),
-        row_filters=frozenset(f"{one['schema']}.{one['name']}" for one in live.tables if one["filter"]),
+        row_filters=frozenset(
+            f"{entry['schema']}.{entry['name']}" for entry in live.tables if entry["filter"]
+        ),
     )

@@ -196,13 +196,17 @@ def read_transactions(conn: Connection) -> list[OpenTransaction]:
 
     Those whose age the current role may not see are left out.
     """
-    found = [one for one in read_rows(conn, OpenTransaction, "read_transactions") if one.seconds is not None]
-    return sorted(found, key=lambda one: -(one.seconds or 0))
+    visible = [
+        transaction
+        for transaction in read_rows(conn, OpenTransaction, "read_transactions")
+        if transaction.seconds is not None
+    ]
+    return sorted(visible, key=lambda transaction: -(transaction.seconds or 0))
 
 
 def read_writers(conn: Connection) -> list[OpenTransaction]:
     """Return those of `read_transactions` that have written."""
-    return [one for one in read_transactions(conn) if one.xid is not None]
+    return [transaction for transaction in read_transactions(conn) if transaction.xid is not None]
 
 
 @cache
@@ -267,5 +271,5 @@ class Rights:
 
 def read_rights(conn: Connection, schema: str) -> Rights:
     """Read the rights of the current role. One query, no lock."""
-    (found,) = read_rows(conn, Rights, "read_rights", schema=schema)
-    return replace(found, server_major=server_major(conn))
+    (rights,) = read_rows(conn, Rights, "read_rights", schema=schema)
+    return replace(rights, server_major=server_major(conn))

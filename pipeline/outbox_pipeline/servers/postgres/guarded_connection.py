@@ -52,6 +52,7 @@ def tables_in(statement: str) -> NamedTables:
     words: list[str] = []
     previous = ""
     is_script = False
+
     for token in _TOKEN.finditer(statement):
         if token["end"]:
             is_script = True
@@ -62,6 +63,7 @@ def tables_in(statement: str) -> NamedTables:
             if token["qualified"] and previous in _BEFORE_TABLE:
                 required.append(token[0])
         previous = token[0].upper()
+
     if not is_script and _RUNS_NO_CODE.match(" ".join(words[:2])):
         return NamedTables((), ())
     uses_rows = not is_script and bool(words) and words[0] in _USES_ROWS
@@ -96,15 +98,18 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
         tables = tables_in(text.decode(self.info.encoding) if isinstance(text, bytes) else text)
         if has_parameters:
             tables = NamedTables(tuple(map(_as_sent, tables.possible)), tuple(map(_as_sent, tables.required)))
+
         now = time.monotonic()
         due = [name for name in tables.possible if now - self._checked_at.get(name, -inf) > RECHECK_SECONDS]
         if not due:
             return text
+
         result = trust.check(self, due, self.policy)
         trust.refuse_first(result.untrusted)
         for name in tables.required:
             if name in due and name not in result.existing:  # anybody might create it before it is read
                 raise psycopg.errors.UndefinedTable(f"relation {_unquoted(name)} does not exist")
+
         if self.policy.named_by_operator:
             self._checked_at.update(dict.fromkeys(result.existing, now))
         return text

@@ -95,6 +95,7 @@ def for_server(view: View, environ: Mapping[str, str]) -> Login | None:
     given = environ.get(name)
     if not given:
         return None
+
     try:
         settings = conninfo_to_dict(given)
     except (ProgrammingError, UnicodeError):

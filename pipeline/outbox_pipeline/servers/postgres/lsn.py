@@ -18,13 +18,13 @@ def parse(text: str) -> int:
 
     Raises UsageError for anything else.
     """
-    found = _FORM.fullmatch(text.strip())
-    if found is None:
+    match = _FORM.fullmatch(text.strip())
+    if match is None:
         raise UsageError(
             f"{text!r} is not a position in the write-ahead log",
             remedy="write it as PostgreSQL does, for example 0/16B3748",
         )
-    return int(found[1], 16) << 32 | int(found[2], 16)
+    return int(match[1], 16) << 32 | int(match[2], 16)
 
 
 def text(position: int) -> str:

@@ -58,16 +58,19 @@ def wait(conn: Connection, table: TableName, on_progress: OnProgress, *, whole_s
     name = sql.Identifier(table.schema, table.name).as_string(None)
     awaited: set[str] | None = None
     began, announced = time.monotonic(), False
-    for _ in backoff.attempts(PATIENCE_SECONDS, POLL_SECONDS):
+
+    for _ in backoff.pace_attempts(PATIENCE_SECONDS, POLL_SECONDS):
         writers = read_rows(conn, _Writer, "cutover_read_writers", table=name, whole_server=whole_server)
         if awaited is not None:
             writers = [writer for writer in writers if awaited.intersection(writer.keys)]
         if not writers:
             return
+
         awaited = {key for writer in writers for key in writer.keys}
         if not announced and time.monotonic() - began >= QUIET_SECONDS:
             on_progress(
                 f"waiting for transactions that were open: {len(writers)}, the oldest is {writers[0]}"
             )
             announced = True
+
     raise TransactionStaysOpen(writers[0], "PostgreSQL" if whole_server else f"table {table}")

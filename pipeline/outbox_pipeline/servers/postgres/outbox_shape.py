@@ -121,12 +121,12 @@ class OutboxShape:
         `{id_type}`, `{packed_id}` (the id as 16 bytes) and `{ordered}` (whether the id sorts by creation
         time).
         """
-        found: dict[str, sql.Composable] = {one.name: self._read(one.name) for one in COLUMNS}
-        found["table"] = sql.Identifier(self.table.schema, self.table.name)
-        found["id_type"] = sql.SQL(self.id_kind.value)
-        found["ordered"] = self._ordered(found["id"])
-        found["packed_id"] = sql.SQL(_PACKED[self.id_kind]).format(id=found["id"])
-        return found
+        places: dict[str, sql.Composable] = {column.name: self._read(column.name) for column in COLUMNS}
+        places["table"] = sql.Identifier(self.table.schema, self.table.name)
+        places["id_type"] = sql.SQL(self.id_kind.value)
+        places["ordered"] = self._ordered(places["id"])
+        places["packed_id"] = sql.SQL(_PACKED[self.id_kind]).format(id=places["id"])
+        return places
 
     def variant(self, name: LiteralString) -> LiteralString:
         """Return which of the statements NAME and NAME_adopted fits this table."""
@@ -155,7 +155,11 @@ class OutboxShape:
         """Convert an id that a user has given to the type of the id column. Raises UsageError."""
         kind = self.id_kind
         try:
-            return UUID(text) if kind is IdKind.UUID else int(text) if kind is IdKind.NUMBER else text
+            if kind is IdKind.UUID:
+                return UUID(text)
+            if kind is IdKind.NUMBER:
+                return int(text)
+            return text
         except ValueError:
             expected = "a UUID" if kind is IdKind.UUID else "a number"
             raise UsageError(f"id {text[:60]!r} is not {expected}") from None
@@ -170,6 +174,7 @@ class OutboxShape:
                     where=f"table {self.table}",
                     remedy=_ADD_POSITION if name == "position" else choose,
                 )
+
         wrong = self.type_of("occurred_at") not in (_TIME, _LOCAL_TIME)
         if "occurred_at" in names and wrong:
             raise Refused(
@@ -196,15 +201,17 @@ class OutboxShape:
         column = self.columns.get(name)
         if column is None:
             return sql.SQL(_ABSENT.get(name, "NULL"))
-        found: sql.Composable = sql.SQL(name)
+
+        expression: sql.Composable = sql.SQL(name)
         if column != name:
-            found = beside_parameters(sql.Identifier(column))
+            expression = beside_parameters(sql.Identifier(column))
+
         if name == "occurred_at" and self.type_of(name) == _LOCAL_TIME:
-            return sql.SQL("({time} AT TIME ZONE 'UTC')").format(time=found)
+            return sql.SQL("({time} AT TIME ZONE 'UTC')").format(time=expression)
         is_text = self.type_of(name) in ("text", "character varying")
         if name in _AS_TEXT and not is_text and (name != "id" or self.id_kind is IdKind.TEXT):
-            return sql.SQL("CAST({column} AS text)").format(column=found)
-        return found
+            return sql.SQL("CAST({column} AS text)").format(column=expression)
+        return expression
 
 
 def beside_parameters(part: sql.Composable) -> sql.SQL:
@@ -263,14 +270,15 @@ def read_table(conn: Connection, table: TableName, columns: OutboxColumns | None
 def read_columns(conn: Connection, table: TableName) -> dict[str, TableColumn]:
     """Return a table's columns in order, or an empty dict if the table does not exist. One catalog query."""
     name = sql.Identifier(table.schema, table.name).as_string(conn)
-    found = conn.cursor(row_factory=tuple_row).execute(statements.get("read_column_types"), {"table": name})
-    return {row[0]: TableColumn(*row) for row in found}
+    rows = conn.cursor(row_factory=tuple_row).execute(statements.get("read_column_types"), {"table": name})
+    return {row[0]: TableColumn(*row) for row in rows}
 
 
 def adopted(table: TableName, columns: OutboxColumns, live: Mapping[str, TableColumn]) -> OutboxShape:
     """Build the column mapping for an application's existing outbox table. Pure."""
     if not live:
         raise Refused("there is no such table", where=f"table {table}", remedy="correct outbox.table")
+
     named: dict[str, str] = {}
     for column in COLUMNS:
         given: str = getattr(columns, column.name)
@@ -282,10 +290,12 @@ def adopted(table: TableName, columns: OutboxColumns, live: Mapping[str, TableCo
             )
         if given or column.name in live:
             named[column.name] = given or column.name
+
     if _base_type(live, named.get("position")) not in _NUMBERS:
         named.pop("position", None)
         if _base_type(live, named.get("id")) in _NUMBERS:
             named["position"] = named["id"]
+
     if not columns.occurred_at and _base_type(live, named.get("occurred_at")) not in (_TIME, _LOCAL_TIME):
         named.pop("occurred_at", None)
     return OutboxShape(table, named, live)
@@ -323,19 +333,19 @@ def packed_value(kind: IdKind, value: EventId) -> bytes:
 def texts(conn: Connection, shape: OutboxShape, ids: Sequence[bytes]) -> dict[bytes, str]:
     """Scan the outbox for the text ids whose 16-byte hashes are `ids`, and return `{hash: text id}`."""
     query = shape.statement("ids_find_packed")
-    return {bytes(one): text for one, text in conn.execute(query, {"ids": list(ids)})} if ids else {}
+    return {bytes(digest): text for digest, text in conn.execute(query, {"ids": list(ids)})} if ids else {}
 
 
-def id_text(kind: IdKind, one: bytes, known: Mapping[bytes, str]) -> str:
-    """Format an event id for display. `one` is the id packed into 16 bytes, as by `packed_value`.
+def id_text(kind: IdKind, id_bytes: bytes, known: Mapping[bytes, str]) -> str:
+    """Format an event id for display. `id_bytes` is the id packed into 16 bytes, as by `packed_value`.
 
     For a text id, the bytes are only a hash, and `known` maps hashes to their texts.
     """
     if kind is IdKind.UUID:
-        return str(UUID(bytes=one))
+        return str(UUID(bytes=id_bytes))
     if kind is IdKind.NUMBER:
-        return str(int.from_bytes(one[8:], "big", signed=True))
-    return known.get(one, f"(SHA-256 {one.hex()}...)")
+        return str(int.from_bytes(id_bytes[8:], "big", signed=True))
+    return known.get(id_bytes, f"(SHA-256 {id_bytes.hex()}...)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -365,9 +375,9 @@ def packed_id(headers: Headers, names: HeaderNames) -> bytes | None:
     for wanted in names.id:
         for name, value in headers:
             if names.id_kind is not IdKind.UUID:
-                one = packed(names.id_kind, unwrapped(value)) if name == wanted else None
-                if one is not None:
-                    return one
+                id_bytes = packed(names.id_kind, unwrapped(value)) if name == wanted else None
+                if id_bytes is not None:
+                    return id_bytes
             elif name == wanted and (match := _UUID.fullmatch(unwrapped(value))):
                 return unhexlify(match[1].replace(b"-", b""))
     return None
@@ -376,8 +386,8 @@ def packed_id(headers: Headers, names: HeaderNames) -> bytes | None:
 def header_id_text(headers: Headers, names: HeaderNames) -> bytes | None:
     """Return the event id in `headers` as a text that the id column accepts, or None if there is none."""
     if names.id_kind is IdKind.UUID:
-        one = packed_id(headers, names)
-        return one and one.hex().encode()
+        id_bytes = packed_id(headers, names)
+        return id_bytes and id_bytes.hex().encode()
     texts = (unwrapped(value) for wanted in names.id for name, value in headers if name == wanted)
     return next((text for text in texts if packed(names.id_kind, text)), None)
 
@@ -401,12 +411,14 @@ def unwrapped(value: str | bytes | None) -> bytes:
     raw = raw.strip()
     if raw[:1] not in (b'"', b"{"):
         return raw
+
     try:
-        found = json.loads(raw)
+        parsed = json.loads(raw)
     except (ValueError, RecursionError):
         return raw
-    if isinstance(found, dict):
-        found = found.get("payload")
-    if isinstance(found, int):
-        return str(found).encode()
-    return found.strip().encode("utf-8", "replace") if isinstance(found, str) else b""
+
+    if isinstance(parsed, dict):
+        parsed = parsed.get("payload")
+    if isinstance(parsed, int):
+        return str(parsed).encode()
+    return parsed.strip().encode("utf-8", "replace") if isinstance(parsed, str) else b""

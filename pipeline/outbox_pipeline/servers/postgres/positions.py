@@ -164,6 +164,7 @@ def holder_kind(
     if config is None:
         ours = process.debezium and process.user in (None, expected_user)
         return HolderKind.CONNECTOR if ours else HolderKind.UNKNOWN
+
     user = config.get("database.user", "")
     known = bool(user) and not holds_reference(user)
     if process.user is not None and known and process.user != user:
@@ -196,8 +197,8 @@ def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
     Debezium itself reports neither an invalidated slot nor an offset beyond the end of the WAL. It stays
     RUNNING while rows go undelivered.
     """
-    found = sorted(_findings(state), key=lambda finding: -list(Severity).index(finding.severity))
-    return tuple(found) or (_resumes(state),)
+    findings = sorted(_findings(state), key=lambda finding: -list(Severity).index(finding.severity))
+    return tuple(findings) or (_resumes(state),)
 
 
 def never_started(state: SlotAndOffset) -> bool:
@@ -212,14 +213,15 @@ def differences(slot: Slot, plugin: str, database: str) -> tuple[FieldChange, ..
     """Return the slot properties that differ from the connector's requirements."""
     if slot.kind != "logical":
         return (FieldChange("type", slot.kind, "logical"),)
-    found = []
+
+    changes = []
     if slot.plugin != plugin:
-        found.append(FieldChange("plugin", str(slot.plugin), plugin))
+        changes.append(FieldChange("plugin", str(slot.plugin), plugin))
     if slot.database != database:
-        found.append(FieldChange("database", str(slot.database), database))
+        changes.append(FieldChange("database", str(slot.database), database))
     if slot.temporary:
-        found.append(FieldChange("temporary", "true", "false"))
-    return tuple(found)
+        changes.append(FieldChange("temporary", "true", "false"))
+    return tuple(changes)
 
 
 def _findings(state: SlotAndOffset) -> Iterator[Finding]:
@@ -253,8 +255,8 @@ def _missing(state: SlotAndOffset) -> Finding:
     )
 
 
-def _foreign(name: str, found: tuple[FieldChange, ...]) -> Finding:
-    words = ", ".join(f"its {change.field} is {change.have}, not {change.want}" for change in found)
+def _foreign(name: str, changes: tuple[FieldChange, ...]) -> Finding:
+    words = ", ".join(f"its {change.field} is {change.have}, not {change.want}" for change in changes)
     return Finding(
         PositionCode.SLOT_FOREIGN,
         Severity.CRITICAL,
@@ -290,6 +292,7 @@ def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
     unknown = state.holder is HolderKind.UNKNOWN
     if unknown and holder.debezium and state.task_runs:
         return
+
     look = psql(_SESSION.replace("$1", str(holder.pid)))
     if unknown and holder.debezium:
         yield Finding(
@@ -301,6 +304,7 @@ def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
             ),
         )
         return
+
     step = NextStep("end that session", (end_session(holder),))
     if unknown or holder.debezium or holder.started_at is None:
         step = NextStep("find out who runs it, and stop it there", (look,))
@@ -324,6 +328,7 @@ def _offset(state: SlotAndOffset, slot: Slot | None) -> Iterator[Finding]:
                 NextStep("set snapshot.mode=no_data (before Debezium 2.6: never) to start at the slot"),
             )
         return
+
     stored = state.offset.position
     if stored is None:
         if slot is not None:
@@ -334,6 +339,7 @@ def _offset(state: SlotAndOffset, slot: Slot | None) -> Iterator[Finding]:
                 RECOVERY,
             )
         return
+
     if state.log_end is not None and stored > state.log_end:
         yield _ahead(stored, state.log_end)
     elif state.diverged and slot is not None:

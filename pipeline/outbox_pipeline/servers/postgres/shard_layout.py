@@ -72,11 +72,11 @@ class ShardLayout:
     shards: tuple[LiveShard, ...] = ()
 
     def having(self, *phases: ShardPhase) -> list[LiveShard]:
-        return [one for one in self.shards if one.phase in phases]
+        return [live for live in self.shards if live.phase in phases]
 
     def counts(self, *phases: ShardPhase) -> list[int]:
         """Return the distinct values of N among shards named `<i>of<N>`, in ascending order."""
-        return sorted({one.shard.count for one in self.having(*phases)})
+        return sorted({live.shard.count for live in self.having(*phases)})
 
     def serves(self, count: int) -> bool:
         """Return whether every shard in use belongs to a layout of `count` shards.
@@ -89,26 +89,29 @@ class ShardLayout:
 def read(conn: psycopg.Connection[Any], definition: Definition) -> ShardLayout:
     """Read how a pipeline is currently split into shards, with two queries on the system catalogs."""
     base = definition.whole.postgres
-    ((found,),) = conn.execute(
+    ((publications,),) = conn.execute(
         statements.get("read_publication_comments"), {"base_publication": base.publication}
     )
-    return parse(found, read_slots(conn).values(), base.slot, base.publication)
+    return parse(publications, read_slots(conn).values(), base.slot, base.publication)
 
 
 def parse(
-    found: Mapping[str, Any], slots: Iterable[Slot], base_slot: str, base_publication: str
+    publications: Mapping[str, Any], slots: Iterable[Slot], base_slot: str, base_publication: str
 ) -> ShardLayout:
     """Build a ShardLayout from the slots and the JSON result of `read_publication_comments`. Pure."""
     comments = {
-        CaptureShard.named(one.name, base_slot): "" for one in slots if one.database == found["database"]
+        CaptureShard.named(slot.name, base_slot): ""
+        for slot in slots
+        if slot.database == publications["database"]
     }
-    for name, text in found["comments"].items():
+    for name, text in publications["comments"].items():
         comments[CaptureShard.named(name, base_publication)] = text or ""
+
     phases = {phase.comment: phase for phase in ShardPhase}
     live = [
         LiveShard(shard, phases.get(text, ShardPhase.ACTIVE)) for shard, text in comments.items() if shard
     ]
-    return ShardLayout(tuple(sorted(live, key=lambda one: (one.shard.count, one.shard.number))))
+    return ShardLayout(tuple(sorted(live, key=lambda entry: (entry.shard.count, entry.shard.number))))
 
 
 def judge(layout: ShardLayout, count: int) -> Finding | None:
@@ -119,12 +122,14 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
         cause = f"there are slots or publications for both {active[0]} and {active[1]} shards"
         step = NextStep("find out who created the set that is not in use", ("outboxctl slots",))
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
+
     if layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED):
         cause = f"a reshard to {live} is running or was interrupted; new events wait until it is finished"
         step = NextStep(
             "finish it, unless it is still running", (shell.command("outboxctl reshard {}", live),)
         )
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
+
     if prepared := layout.counts(ShardPhase.PREPARED):
         cause = f"a reshard to {prepared[0]} is running or was interrupted; its new slots keep WAL"
         step = NextStep(
@@ -132,6 +137,7 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
             (shell.command("outboxctl reshard {}", prepared[0]),),
         )
         return Finding(SHARDS_DIFFER, Severity.WARNING, cause, step)
+
     if live != count:
         cause = f"postgres.shards is {count}, but the live pipeline has {live}"
         step = NextStep(
@@ -144,8 +150,8 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
 
 def refuse_other(conn: psycopg.Connection[Any], definition: Definition) -> None:
     """Raise Refused if a reshard is unfinished or the live shard count differs from the definition."""
-    if found := judge(read(conn, definition), definition.postgres.shards):
-        raise Refused(found.cause, where=f"pipeline {definition.pipeline}", remedy=str(found.next_step))
+    if finding := judge(read(conn, definition), definition.postgres.shards):
+        raise Refused(finding.cause, where=f"pipeline {definition.pipeline}", remedy=str(finding.next_step))
 
 
 def condition(shard: CaptureShard | None, key: str) -> sql.Composable:

@@ -65,7 +65,9 @@ def psql(*statements: str | shell.ShellVariable, stop_on_error: bool = False) ->
     `CommandTarget.address` adds the server and the database.
     """
     options = ["-v", "ON_ERROR_STOP=1"] if stop_on_error else []
-    return shell.command("psql {} {}", options, [word for one in statements for word in ("-c", one)])
+    return shell.command(
+        "psql {} {}", options, [word for statement in statements for word in ("-c", statement)]
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,10 +129,12 @@ class CommandTarget:
         if self.external and any(command.split()[1] == "connectors" for command in step.commands):
             advice = step.advice or "look at the connector's state and log"
             return NextStep(f"in the service that runs the connector: {advice}")
+
         possible = tuple(takewhile(self._can_run, step.commands))
         commands = tuple(map(self._addressed, possible))
         if possible == step.commands:
             return replace(step, commands=commands)
+
         if self.capture is not Capture.OUTBOX:
             return _without_outbox(step, {command.split()[1] for command in step.commands})
         file, adopt = self.adoption()

@@ -23,11 +23,13 @@ def held_ids(conn: Connection, definition: Definition) -> set[EventId]:
     """
     shape, table = outbox_shape.read(conn, definition.outbox), definition.outbox.table
     conn.execute(statements.get("cutover_flush_log"))  # a commit can be visible before a slot can read it
+
     ids: set[EventId] = set()
     for shard in definition.shards:
         slot = catalog.read_slot(conn, shard.postgres.slot)
         if slot is None or slot.plugin != PLUGIN:
             continue
+
         values = {
             "slot": slot.name,
             "publication": shard.postgres.publication,

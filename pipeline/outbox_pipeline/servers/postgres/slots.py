@@ -45,7 +45,7 @@ def find_any(conn: Connection, definition: Definition) -> Slot | None:
 
     Slots are found even if the number of shards on the server differs from the definition.
     """
-    live = (one.definition(definition) for one in shard_layout.read(conn, definition).shards)
+    live = (existing.definition(definition) for existing in shard_layout.read(conn, definition).shards)
     for name in dict.fromkeys(shard.postgres.slot for shard in (*live, definition.whole)):
         if slot := read_slot(conn, name):
             return slot
@@ -194,7 +194,7 @@ def drop(conn: Connection, name: str) -> None:
         return
 
     # A session that outlasts this wait belongs to another connector.
-    for _ in backoff.attempts(time_limits.SLOT_RELEASE, POLL_SECONDS):
+    for _ in backoff.pace_attempts(time_limits.SLOT_RELEASE, POLL_SECONDS):
         if not conn.execute("SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)", [waiting]).fetchall():
             break
     _drop_when_released(conn, name)
@@ -207,6 +207,7 @@ def _drop_when_released(conn: Connection, name: str) -> None:
         with suppress(psycopg.errors.ObjectInUse):
             conn.execute(statement)
             return
+
         if time.monotonic() >= deadline:
             reader = (live.sender and live.sender.user) or "an unknown role"
             raise Failed(
@@ -233,6 +234,7 @@ def hold(conn: Connection, definition: Definition) -> Iterator[None]:
     start = sql.SQL("START_REPLICATION SLOT {} LOGICAL 0/0 (proto_version '1', publication_names {})").format(
         sql.Identifier(name), sql.Literal(quoted(definition.postgres.publication))
     )
+
     with closing(_open_replication_session(definition)) as session:
         pid = session.info.backend_pid
         session.pgconn.exec_(b"SET wal_sender_timeout = 0")  # this client never answers
@@ -243,7 +245,8 @@ def hold(conn: Connection, definition: Definition) -> Iterator[None]:
             reason = (result.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"refused").decode()
             raise Failed(f"cannot be reserved: {reason}", where=f"slot {name}")
         yield
-    for _ in backoff.attempts(time_limits.SLOT_RELEASE, POLL_SECONDS):
+
+    for _ in backoff.pace_attempts(time_limits.SLOT_RELEASE, POLL_SECONDS):
         if (slot := read_slot(conn, name)) is None or slot.active_pid != pid:
             return
 
@@ -268,6 +271,7 @@ def set_failover(definition: Definition) -> None:
             result = conn.pgconn.exec_(f"ALTER_REPLICATION_SLOT {quoted(name)} (FAILOVER true)".encode())
         finally:
             limit.cancel()
+
         if result.status != ExecStatus.COMMAND_OK:
             reason = (result.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"refused").decode()
             raise Failed(
@@ -293,12 +297,13 @@ def _plan_missing(definition: Definition, rights: Rights) -> ObjectPlan:
             if rights.on_rds
             else f"ALTER ROLE {quoted(rights.role)} REPLICATION",
         )
-    found = (
+
+    ddl = (
         sql.SQL(statements.get("create_slot", rights.server_major)).format(
             slot=sql.Literal(name), failover=sql.Literal(definition.postgres.failover)
         ),
     )
-    return ObjectPlan(KIND, name, State.MISSING, statement=text_of(found), sql=found)
+    return ObjectPlan(KIND, name, State.MISSING, statement=text_of(ddl), sql=ddl)
 
 
 def _state_under(live: Slot, definition: Definition) -> SlotAndOffset:
@@ -319,25 +324,25 @@ def _state_under(live: Slot, definition: Definition) -> SlotAndOffset:
     )
 
 
-def _plan_foreign(found: Finding, state: SlotAndOffset, slot: Slot) -> ObjectPlan:
+def _plan_foreign(finding: Finding, state: SlotAndOffset, slot: Slot) -> ObjectPlan:
     changes = differences(slot, state.plugin, state.database)
     change = changes[0]
     return blocked(
         KIND,
         state.slot_name,
         f"exists but is not this pipeline's: {change.field} is {change.have}, expected {change.want}",
-        str(found.next_step),
+        str(finding.next_step),
         changes=changes,
     )
 
 
-def _plan_lost(live: Slot, found: Finding, name: str) -> ObjectPlan:
+def _plan_lost(live: Slot, finding: Finding, name: str) -> ObjectPlan:
     reason = live.invalidation_reason or "wal_removed"
     return blocked(
         KIND,
         name,
         f"is lost ({reason}) and can never be read again: events in the WAL that it kept were not delivered",
-        str(found.next_step),
+        str(finding.next_step),
         changes=[FieldChange("wal_status", f"lost ({reason})", "reserved")],
     )
 
@@ -373,7 +378,7 @@ def steps_past_publication(definition: Definition, slot: Slot) -> str:
     return "; ".join(steps)
 
 
-def _plan_active(sender: Sender, found: Finding, definition: Definition) -> ObjectPlan:
+def _plan_active(sender: Sender, finding: Finding, definition: Definition) -> ObjectPlan:
     name = definition.postgres.slot
     user = sender.user or "an unknown role"
     application = f" ({sender.application})" if sender.application else ""
@@ -381,7 +386,7 @@ def _plan_active(sender: Sender, found: Finding, definition: Definition) -> Obje
         KIND,
         name,
         f"is in use by {user}{application}, pid {sender.pid}, not by {definition.postgres.connector.user}",
-        f"{found.next_step}; if it is the connector, write its role into "
+        f"{finding.next_step}; if it is the connector, write its role into "
         "postgres.connector.user, otherwise choose another postgres.slot",
         changes=[FieldChange("active for", user, definition.postgres.connector.user)],
     )

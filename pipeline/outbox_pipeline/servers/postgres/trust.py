@@ -125,10 +125,10 @@ def find_untrusted_of_outbox(
     return find_untrusted(conn, tables, policy, functions if policy.named_by_operator else [])
 
 
-def refuse_first(found: Sequence[Untrusted]) -> None:
-    """Raise Refused if `found` lists any untrusted database objects. The error names the first one."""
-    if found:
-        raise Refused(found[0].why, where=found[0].object, remedy=found[0].remedy)
+def refuse_first(untrusted: Sequence[Untrusted]) -> None:
+    """Raise Refused if `untrusted` lists any database objects. The error names the first one."""
+    if untrusted:
+        raise Refused(untrusted[0].why, where=untrusted[0].object, remedy=untrusted[0].remedy)
 
 
 def refuse_untrusted(conn: psycopg.Connection[Any], outbox: Outbox) -> None:

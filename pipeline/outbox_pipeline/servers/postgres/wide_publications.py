@@ -57,12 +57,12 @@ def read(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> Wi
     tables = [f"{outbox.name}_{suffix}" for suffix in suffixes]
     values = {"schema": outbox.schema, "tables": tables, "debezium": DEBEZIUM}
     with conn.cursor(row_factory=class_row(WidePublications)) as cursor:
-        (found,) = cursor.execute(publication_statement("read_wide_publications", server_major(conn)), values)
-    return found
+        (wide,) = cursor.execute(publication_statement("read_wide_publications", server_major(conn)), values)
+    return wide
 
 
 def refuse_new_tables(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> None:
     """Raise Refused if one of the tables `<outbox>_<suffix>` is missing, and would stop a subscriber."""
-    found = read(conn, outbox, *suffixes)
-    if found.harm:
-        raise Refused(found.harm, where=f"new table {outbox.schema}.{found.new_tables[0]}", remedy=REMEDY)
+    wide = read(conn, outbox, *suffixes)
+    if wide.harm:
+        raise Refused(wide.harm, where=f"new table {outbox.schema}.{wide.new_tables[0]}", remedy=REMEDY)

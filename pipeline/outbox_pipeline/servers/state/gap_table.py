@@ -191,7 +191,7 @@ def await_checkable(conn: Connection, definition: Definition, seconds: float) ->
     if not gaps:
         return ()
     ((_, first_later),) = conn.execute(statements.get("gap_read_transactions"))
-    for _ in backoff.attempts(seconds, POLL_SECONDS):
+    for _ in backoff.pace_attempts(seconds, POLL_SECONDS):
         if next(iter(conn.execute(statements.get("gap_read_transactions"))))[0] >= first_later:
             return gaps
     return ()

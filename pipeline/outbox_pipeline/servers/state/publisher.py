@@ -95,8 +95,8 @@ def read_relay_settings(conn: Connection, names: RelayNames) -> tuple[str, int] 
 
 def other_relay(conn: Connection, definition: Definition) -> str:
     """Say that the relay of another pipeline publishes the outbox; empty if none does."""
-    found = read_relay_settings(conn, relay_names(definition))
-    other = found and found[0] != definition.pipeline and found[0]
+    settings = read_relay_settings(conn, relay_names(definition))
+    other = settings and settings[0] != definition.pipeline and settings[0]
     return f"the relay of pipeline {other} publishes the outbox" if other else ""
 
 
@@ -189,8 +189,8 @@ def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> 
     If the connector's replication slot exists, the connector is the publisher and nothing is raised.
     If the database still names the relay as the publisher in that case, the entry is corrected.
     """
-    if found := slots.find_any(conn, definition):
-        store_connector(conn, definition, Why.SLOT_SEEN, found.name)
+    if slot := slots.find_any(conn, definition):
+        store_connector(conn, definition, Why.SLOT_SEEN, slot.name)
     if read_stored(conn, definition) is not Publisher.RELAY:
         return
     raise Refused(
