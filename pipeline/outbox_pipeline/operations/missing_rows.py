@@ -49,6 +49,8 @@ def find(
     With `wait`, the publisher is running, and has so many seconds to confirm its rows. Without, the caller
     has stopped it, and every row that is not on Kafka now is missing. `include_unknown` adds the rows that
     may have been delivered, except those that could take a key of a compacted topic back. Raises Unreachable.
+
+    While it waits, it writes heartbeats, without which an idle slot confirms nothing.
     """
     definition = pipeline.definition
     with compare(
@@ -125,6 +127,7 @@ def prevent_overtaking(
 
 
 def _pause(pipeline: Pipeline, name: str) -> None:
+    """Pause a connector and wait until none of its tasks runs. Raises Failed if that takes too long."""
     pipeline.client.pause(name)
     awaited = f"the task of connector {name} to pause"
     for _ in time_limits.poll(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, pipeline.on_progress):
@@ -141,6 +144,9 @@ def publish(
 
     A row that can never be published is moved to the dead letters, and its id and the reason are added to
     `dead`. Without `dead`, it raises Failed.
+
+    It creates missing topics if the connector is ours, and leaves out, with a warning, the rows that could
+    overwrite a newer record in a compacted topic.
     """
     definition, on_progress = pipeline.definition, pipeline.on_progress
     on_progress(definition.about(f"{len(rows):,} rows are not in any topic"))
@@ -302,6 +308,7 @@ def _count_with_row(reconciler: Reconciler, losses: Sequence[OutcomeGroup]) -> i
 
 
 def _open_comparison(pipeline: Pipeline, *, dry_run: bool) -> AbstractContextManager[Comparison]:
+    """Compare all rows, waiting for those in flight. Writes heartbeats unless this is a dry run."""
     conn, definition = pipeline.conn, pipeline.definition
     send_heartbeat = None if dry_run else delivery.heartbeat_sender(conn, definition)
     return compare(

@@ -361,6 +361,11 @@ class _MissingRowPublisher:
     def find(
         self, pipeline: Pipeline, *, until: int | None = None, wait: float | None = None
     ) -> list[OutboxRow]:
+        """Return the missing rows up to position `until`, in order.
+
+        With `wait`, it writes heartbeats and gives the running publisher that many seconds to confirm its
+        rows. With None, the publisher must be stopped: rows on their way would be taken for missing.
+        """
         return missing_rows.find(
             pipeline,
             since=self.since,
@@ -395,6 +400,9 @@ def recover(
     `since` leaves out the events before that time, and `delivered_until` the rows up to that position. With
     `moved`, this database becomes the pipeline's. Raises Failed, Refused or Unreachable. After
     TransactionStaysOpen, the connector and its offset are as they were.
+
+    It holds the pipeline's lock, publishes up to `rate` events per second, and gives a running publisher
+    `settle_seconds` to confirm its rows. `include_unknown` also publishes rows that may have been delivered.
     """
     conn, definition = pipeline.conn, pipeline.definition
     pipeline = replace(pipeline, recovering=True)
@@ -445,7 +453,10 @@ def _repair(pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPubl
 def _publish_beside_publisher(
     pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher, settle_seconds: float
 ) -> None:
-    """Publish the rows that a running connector or relay has passed without delivering them."""
+    """Publish the rows that a running connector or relay has passed without delivering them.
+
+    If one of them belongs to a compacted topic, the publisher is paused meanwhile.
+    """
     pipeline.on_progress("comparing the rows with the topics")
     cause = recovery.cause if recovery.code == EVENTS_MISSING else "not delivered"
     rows = missing.find(pipeline, wait=settle_seconds)
@@ -465,7 +476,10 @@ def preview(
     after: int | None,
     include_unknown: bool = False,
 ) -> list[EventId]:
-    """Return the ids that a recovery would publish, as far as that is known now. Changes nothing."""
+    """Return the ids that a recovery would publish, as far as that is known now. Changes nothing.
+
+    It waits up to PREVIEW_SECONDS for the rows in flight of each shard that is not broken.
+    """
     definition = pipeline.definition
     if tables.read(pipeline.conn, definition.outbox.table) is None:
         return []
@@ -521,7 +535,11 @@ def _restore(shard: Pipeline, before: _ConnectorState | None, *, drop_slot: bool
 
 
 def _skip_slot(shard: Pipeline, recovery: RecoveryPlan) -> int:
-    """Advance the slot of a stopped connector, and return the position of the last row that it has passed."""
+    """Advance the slot of a stopped connector, and return the position of the last row that it has passed.
+
+    It first replaces a lost or missing slot, updates the connector's configuration if necessary, and waits
+    for open transactions.
+    """
 
     def check() -> None:
         # An event without a row may have been written since the plan looked at the slot.
@@ -587,6 +605,7 @@ def _record_unseen_fault(pipeline: Pipeline) -> None:
 
 
 def _record_gap(shard: Pipeline, gap: Gap) -> None:
+    """Record a gap, or do nothing if the role lacks the privilege."""
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.record(shard.conn, shard.definition, gap)
 
@@ -619,6 +638,7 @@ def _create_stopped(pipeline: Pipeline) -> None:
 
 
 def _create_slot(shard: Pipeline) -> None:
+    """Drop the slot if it is lost, then create whatever is missing in PostgreSQL."""
     if slots.is_lost(shard.conn, shard.slot):
         slots.drop(shard.conn, shard.slot)
         shard.on_progress(f"slot {shard.slot}: dropped because it was lost")

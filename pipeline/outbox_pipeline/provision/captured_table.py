@@ -212,6 +212,7 @@ def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]
 
 
 def _replica_identity(live: CapturedTables) -> Iterator[Finding]:
+    # `live.publication` is only the configured name. If no such publication exists, no table is published.
     concerned = [table for table in live.tables if table.published] if live.publication else live.captured
     lacking = [table for table in concerned if table.holds_rows and not table.has_identity]
     if not lacking or not live.sends_old_rows:

@@ -121,8 +121,11 @@ def compare(
 
     It waits up to `wait` seconds for rows in flight. `final` says that the publisher is stopped, so that no
     row is in flight. With `on_records` the whole topics are read, also `other_topics`, and it gets the
-    records with an id, and their `messages` if that is set. For `send_heartbeat` and `lock_holder` see
-    `Reconciler`. Raises OutboxError.
+    records with an id, and their `messages` if that is set.
+
+    While it waits for a slot, it calls `send_heartbeat` once a second. A caller that holds the pipeline's
+    lock passes its backend's pid as `lock_holder`. While any other session holds that lock, the slots prove
+    nothing, because a command may have moved them past rows that it has yet to publish. Raises OutboxError.
     """
     whole = definition.whole
     with Reconciler(whole, store=False) as reconciler:

@@ -47,6 +47,7 @@ def follow_trigger(checkpoint: Checkpoint, rows: Rows, target: Mark) -> None:
 
 
 def _has_passed(checkpoint: Checkpoint, rows: Rows, target: Mark, trigger: LateTrigger) -> bool:
+    """Return whether the publisher is seen to have delivered everything from before the trigger."""
     position = min(trigger.position, rows.last_position())  # the sequence may have been restarted
     if checkpoint.decided < position or checkpoint.positions(Outcome.MISSING):
         return False

@@ -258,7 +258,11 @@ class Reconciler:
             return Outcome.UNKNOWN if self._blocker else self._checkpoint.outcome_of(position)
 
     def apply_comparison(self, compared: Checkpoint, found: PositionSet) -> bool:
-        """Store the result of a comparison in the checkpoint. Returns whether that is possible."""
+        """Store the result of a comparison in the checkpoint. Returns False if it cannot be stored.
+
+        `found` holds the rows whose records the comparison saw. If the checkpoint is behind, this first takes
+        a `step`, which reads Kafka.
+        """
         stored = self.load_checkpoint()
         if stored and self._store and stored.needs_step_before(compared, found):
             self.step()
@@ -320,7 +324,7 @@ class Reconciler:
                 self._checkpoint = changed
                 if not self._save(rows):
                     continue
-                if self._stores(rows.state):
+                if self._stores(rows.state):  # `_save` also returns True when it cannot store anything
                     return
 
                 self._checkpoint = before
@@ -432,6 +436,11 @@ class Reconciler:
         self._started_over = f"another session keeps table {table} locked", rows.state.at
 
     def _stores(self, state: ServerState) -> bool:
+        """Return whether `_save` writes to the table.
+
+        It does not with `store=False`, without the privilege, or if the table was last found missing,
+        unreadable, locked or not to be trusted.
+        """
         return self._store and self._table_usable and "checkpoint" in state.writable
 
     def _save(self, rows: Rows) -> bool:

@@ -211,7 +211,7 @@ class Round:
         """Return the LSN that each shard's slot has confirmed, or none if the slots prove nothing now.
 
         That is so with a relay, and while another session holds the pipeline's lock: a command that changes
-        the pipeline moves slots before it publishes.
+        the pipeline moves slots before it publishes. `lock_holder` is the pid of the caller's own session.
         """
         state = self.rows.state
         if self.checkpoint.relayed or state.changed_by not in (None, lock_holder):
@@ -259,6 +259,7 @@ class Round:
         return self.checkpoint.topics[name].partitions[index]
 
     def _describe(self) -> dict[str, TopicOffsets]:
+        """Read the topics' ids and offsets, waiting for a topic that is being created or deleted."""
         deadline = time.monotonic() + time_limits.KAFKA_OFFSETS
         while True:
             try:

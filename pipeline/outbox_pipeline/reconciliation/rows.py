@@ -251,6 +251,7 @@ class Rows:
         return max((group.numbers.last for group in ahead), default=1)
 
     def is_ahead_of_sequence(self) -> bool:
+        """Read whether a row has a position that the sequence has not reached."""
         beyond = self.first_after(self.last_position())
         # The sequence is read again, because a writer may have taken that position in the meantime.
         return beyond is not None and beyond > self.last_position()

@@ -39,7 +39,8 @@ class SourceTable:
 class CapturedTables:
     """All logged tables of a database, and the connector's publication.
 
-    `publication` is None if the plug-in uses none. It then sends every change of every table.
+    `publication` is the configured name, whether or not it exists (see `publication_exists`). It is None if
+    the plug-in uses no publication, and so sends every change of every table.
     """
 
     config: Mapping[str, str]

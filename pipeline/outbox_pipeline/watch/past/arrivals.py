@@ -257,6 +257,7 @@ def _counted(
         entry = replace(entry, tally=tally._replace(rows=tally.rows + rows, records=tally.records + records))
 
     if records:
+        # Once the slot has `passed` the awaited rows without a record, the new records cannot be theirs.
         on_their_way = 0 if entry.passed else entry.rows
         ahead = max(0, entry.ahead + records - expected_records - on_their_way)
         return TableArrivals(table, entry.unknown, arrived_at=at, ahead=ahead, tally=entry.tally)
