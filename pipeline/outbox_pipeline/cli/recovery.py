@@ -246,6 +246,8 @@ def _local_gaps(definition: Definition, scope: Sequence[ScopePart]) -> dict[GapF
         files = GapFiles.of(os.environ, shard)
         gaps = (gap for gap in files.read() if shard.observed or not gap.needs_repair)
         found[files] = tuple(gap for gap in gaps if not scope or gap.scope in scope)
+        for gap in found[files]:
+            files.check_format(gap)  # before anything is written off in the database
     return {files: gaps for files, gaps in found.items() if gaps}
 
 

@@ -402,7 +402,7 @@ class Reconciler:
         return Rows(conn, definition, shape, state)
 
     def _load(self, rows: Rows) -> None:
-        """Take over the stored checkpoint, unless the one in memory descends from it."""
+        """Take over the stored checkpoint, unless the one in memory descends from it. Raises UnknownFormat."""
         if "checkpoint" not in rows.state.readable:
             self._version = None
             self._saved = {}
@@ -419,15 +419,18 @@ class Reconciler:
         self._table_usable = True
         if version == self._version:
             return
-        self._version = version
+
+        table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
         try:
-            self._checkpoint = stored_form.parse(text) if version else Checkpoint()
+            self._checkpoint = (
+                stored_form.parse(text, f"the row in table {table}") if version else Checkpoint()
+            )
             self._saved = stored_form.without_times(stored_form.document(self._checkpoint))
         except MalformedCheckpoint as error:
-            table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
             why = f"the checkpoint in table {table} was malformed: {error}"
             self._checkpoint = Checkpoint(first_look=False, started_over=why)
             self._saved = {}
+        self._version = version  # not after UnknownFormat, or the next step would overwrite the row
 
     def _note_locked(self, rows: Rows) -> None:
         """Go on in memory: whoever may write the table may lock it, and must not stop a recovery that way."""

@@ -15,6 +15,7 @@ from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint
 from outbox_pipeline.reconciliation.expiry import LATEST_TIME
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import Outcome, ReasonCode
+from outbox_pipeline.servers.state import format_number
 
 FORMAT: Final = 3
 
@@ -34,16 +35,15 @@ def without_times(stored: dict[str, Any]) -> dict[str, Any]:
     return {**stored, "marks": positions, "compared_until": stored["compared_until"] is not None}
 
 
-def parse(text: str) -> Checkpoint:
-    """Read a stored checkpoint. Raises MalformedCheckpoint."""
+def parse(text: str, where: str = "the checkpoint") -> Checkpoint:
+    """Read a stored checkpoint. Raises MalformedCheckpoint, or UnknownFormat, which names `where`."""
     try:
         stored = json.loads(text)
-        known_format = stored["format"] == FORMAT
+        format_number.check(stored, FORMAT, where)
         stored["groups"] = [_with_known_reason(group) for group in stored.get("groups", ())]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        known_format = False
-    if not known_format:
-        raise MalformedCheckpoint("its format is not known")
+        raise MalformedCheckpoint("state is not valid") from None
+
     checkpoint: Checkpoint = _from_json(Checkpoint, stored, "state")
     for mark in checkpoint.marks:
         for name, ends in mark.ends.items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from contextlib import closing
 from dataclasses import replace
 from typing import LiteralString
 
@@ -21,6 +22,7 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import count_stored_missing
 from outbox_pipeline.reconciliation.rows import open_session, read_state
 from outbox_pipeline.servers.state import scope
+from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from support.erasing import on_purpose
 from support.hand_published import HandPublished, adopted, missing
 from support.kafka_admin import administrator
@@ -161,6 +163,25 @@ def test_a_malformed_checkpoint_is_named_and_rebuilt_with_its_write_offs(by_hand
     assert status.started_over.endswith("was malformed: state.position is not valid")
     assert (status.missing, status.written_off) == (0, 2)
     assert pruned(by_hand).rows == 2
+
+
+def test_a_checkpoint_of_another_format_is_refused_until_it_is_deleted(by_hand: HandPublished) -> None:
+    write(by_hand, KEYS[0], "30 days")
+    by_hand.publish()
+    by_hand.decided()
+    by_hand.run(FORGE + "%s", Jsonb({"format": 99}))
+    with pytest.raises(Refused, match="outbox_checkpoint: it has format 99"):
+        pruned(by_hand)
+
+    with closing(ReconciliationSource(by_hand.definition)) as source:
+        for _ in range(2):
+            source.begin()
+            assert "it has format 99" in source.await_result(PATIENCE_SECONDS).fault
+        assert by_hand.run("SELECT state FROM outbox_checkpoint") == [({"format": 99},)]
+
+        by_hand.run("DELETE FROM outbox_checkpoint")
+        source.begin()
+        assert not source.await_result(PATIENCE_SECONDS).fault
 
 
 def test_a_partition_that_has_another_record_where_one_was_read_is_compared_again(

@@ -25,6 +25,7 @@ from outbox_pipeline.reconciliation.expiry import PartitionProgress, RecordDiges
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import confirmed
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
+from outbox_pipeline.servers.state.format_number import UnknownFormat
 
 POSITIONS = st.integers(-5, 20) | st.integers(4090, 4100) | st.integers(-(2**62), 2**62)
 SETS = st.sets(POSITIONS)
@@ -113,7 +114,7 @@ def damaged(value: Any, wrong: Any) -> Iterator[Any]:
 @pytest.mark.parametrize("wrong", ["x", None, -1, 2**70, 1e300, True, [], [[]], {}, {"a": 1}], ids=repr)
 def test_a_damaged_checkpoint_is_refused_or_can_be_used(wrong: Any) -> None:
     for document in damaged(stored_example(), wrong):
-        with suppress(MalformedCheckpoint):
+        with suppress(MalformedCheckpoint, UnknownFormat):
             checkpoint = stored_form.parse(json.dumps(document))
             json.dumps(checkpoint.status(2.0).document(), allow_nan=False)
             checkpoint.due_among(PositionSet.of([2]), "t", 0, archived=False)
@@ -124,7 +125,7 @@ def test_a_damaged_checkpoint_is_refused_or_can_be_used(wrong: Any) -> None:
 
 @pytest.mark.parametrize("number", [stored_form.FORMAT - 1, stored_form.FORMAT + 1])
 def test_a_checkpoint_of_another_format_is_refused(number: int) -> None:
-    with pytest.raises(MalformedCheckpoint, match=r"^its format is not known$"):
+    with pytest.raises(UnknownFormat, match=f"^the checkpoint: it has format {number}, "):
         stored_form.parse(json.dumps({**stored_example(), "format": number}))
 
 

@@ -19,6 +19,7 @@ from outbox_pipeline.cli import Invocation
 from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
 from outbox_pipeline.servers.postgres.positions import LogMark, contradicts
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
+from outbox_pipeline.servers.state.format_number import UnknownFormat
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.gap_files import GapFiles
@@ -183,13 +184,27 @@ def test_a_slot_that_was_made_anew_between_two_looks() -> None:
     assert "made anew" in remembering(used_again, later(anew, 200), definition=OF_TABLES).cause
 
 
+def test_a_gap_of_another_format_stays_open_and_is_not_overwritten(tmp_path: Path) -> None:
+    without_slot = with_postgres(TABLES, slots=())
+    remembering(without_slot, definition=OF_TABLES)
+    (file,) = tmp_path.glob("outboxctl/*/*.json")
+    file.write_text('{"format": 99}')
+
+    verdict = remembering(without_slot, later(TABLES, 5), definition=OF_TABLES)
+    assert verdict.key == "events_missing"
+    assert "it has format 99" in verdict.cause
+
+    files = GapFiles(file.parent)
+    with pytest.raises(UnknownFormat):
+        files.remove(files.read()[0])
+    assert file.read_text() == '{"format": 99}'
+
+
 def test_a_damaged_or_unwritable_folder_hides_no_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remembering(with_postgres(TABLES, slots=()), definition=OF_TABLES)
     (file,) = tmp_path.glob("outboxctl/*/*.json")
-    file.write_text('{"format": 99}')
-    assert "format is not known" in remembering(TABLES, definition=OF_TABLES).cause
     file.write_text('{"seen_at": "')
     assert remembering(TABLES, definition=OF_TABLES).key == "events_missing"
     monkeypatch.setenv("XDG_STATE_HOME", str(file))

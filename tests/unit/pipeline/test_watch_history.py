@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from outbox_pipeline.servers.state.format_number import UnknownFormat
 from outbox_pipeline.watch.estimates.facts import facts_of, rate
 from outbox_pipeline.watch.past.history import (
     BUCKETS,
@@ -77,13 +78,23 @@ def test_the_file_brings_everything_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "content", ["", "{", "[]", '{"format": 99}', '{"format": 1, "points": [{"x": 1}]}', "null"]
+    "content", ["", "{", "[]", '{"format": "x"}', '{"format": 1, "points": [{"x": 1}]}', "null"]
 )
 def test_a_file_of_another_kind_is_no_history(tmp_path: Path, content: str) -> None:
     file = tmp_path / "shop.json"
     file.write_text(content)
     assert load(file) == History()
     assert load(tmp_path / "absent.json") == History()
+
+
+def test_a_history_of_another_format_is_refused_and_kept(tmp_path: Path) -> None:
+    file = tmp_path / "shop.json"
+    file.write_text('{"format": 99}')
+    with pytest.raises(UnknownFormat, match=r"shop\.json: it has format 99, .*; use the release"):
+        load(file)
+    with pytest.raises(UnknownFormat):
+        save(file, History())
+    assert file.read_text() == '{"format": 99}'
 
 
 def test_the_file_differs_by_pipeline_and_definition() -> None:

@@ -17,7 +17,8 @@ from typing import Self
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import UsageError
-from outbox_pipeline.servers.state import local_state, scope
+from outbox_pipeline.servers.state import format_number, local_state, scope
+from outbox_pipeline.servers.state.format_number import UnknownFormat
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.servers.state.scope import ScopePart
 
@@ -45,8 +46,14 @@ class GapFiles:
             return ()
         return tuple(sorted(filter(None, map(_read, paths)), key=lambda gap: gap.seen_at or 0.0))
 
+    def check_format(self, gap: Gap) -> None:
+        """Raise UnknownFormat if the gap's file has another format number."""
+        format_number.check_file(self._path(gap), FORMAT)
+
     def record(self, gap: Gap) -> None:
-        """Store a gap in place of one with the same code. Raises OSError."""
+        """Store a gap in place of one with the same code. Raises OSError or UnknownFormat."""
+        self.check_format(gap)
+
         document = {
             "format": FORMAT,
             "cause": gap.cause,
@@ -58,7 +65,8 @@ class GapFiles:
         local_state.write(self._path(gap), json.dumps(document))
 
     def remove(self, gap: Gap) -> None:
-        """Forget a gap. Raises OSError."""
+        """Forget a gap. Raises OSError or UnknownFormat."""
+        self.check_format(gap)
         self._path(gap).unlink(missing_ok=True)
 
     def write_off(self, gaps: tuple[Gap, ...], reason: str, tables: Sequence[ScopePart] = ()) -> None:
@@ -95,13 +103,14 @@ class GapFiles:
 def _read(path: Path) -> Gap | None:
     try:
         document = json.loads(path.read_text("utf-8"))
-        if document["format"] != FORMAT:
-            return Gap(path.stem, f"a loss is recorded in {path}, whose format is not known")
+        format_number.check(document, FORMAT, str(path))
 
         seen_at = datetime.fromtimestamp(document["seen_at"], UTC).timestamp()
         position = None if document["position"] is None else int(document["position"])
         gap_id = abs(int(document["id"] or 0))
         return Gap(path.stem, str(document["cause"]), seen_at, position, gap_id, document["server"])
+    except UnknownFormat as error:
+        return Gap(path.stem, f"a loss is recorded in {error}")
     except FileNotFoundError:  # written off just now
         return None
     except (OSError, ValueError, TypeError, KeyError, OverflowError):

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from outbox_connectors.definition import CaptureShard
-from outbox_pipeline.servers.state import local_state
+from outbox_pipeline.servers.state import format_number, local_state
 from outbox_pipeline.watch.past import arrivals
 from outbox_pipeline.watch.past.arrivals import Arrivals, TableArrivals
 from outbox_pipeline.watch.past.expected_changes import ExpectedChanges, add_changes
@@ -210,11 +210,13 @@ def of_shard(file: Path | None, shard: CaptureShard | None) -> Path | None:
 
 
 def load(path: Path) -> History:
-    """Read the history that an earlier command saved; a missing or unusable file gives an empty history."""
+    """Read the history that an earlier command saved; a missing or damaged file gives an empty history.
+
+    Raises UnknownFormat if the file has another format number.
+    """
     try:
         document = json.loads(path.read_text("utf-8"))
-        if document["format"] != FORMAT:
-            return History()
+        format_number.check(document, FORMAT, str(path))
         return History(
             points=tuple(_point(raw) for raw in document["points"]),
             buckets=tuple(Bucket(*raw) for raw in document["buckets"]),
@@ -246,8 +248,11 @@ def _point(raw: Mapping[str, Any]) -> Point:
 def save(path: Path, history: History) -> None:
     """Write the history to `path`, replacing the file atomically.
 
-    The file's size is bounded for a given number of tables. Raises OSError if the directory is not writable.
+    The file's size is bounded for a given number of tables. Raises OSError if the directory is not writable,
+    and UnknownFormat if another release has written the file since it was loaded.
     """
+    format_number.check_file(path, FORMAT)
+
     document = {
         "format": FORMAT,
         "points": history.points,

@@ -21,6 +21,7 @@ from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 from outbox_pipeline.servers.postgres import lsn
 from outbox_pipeline.servers.state import gap_table
+from outbox_pipeline.servers.state.format_number import UnknownFormat
 from outbox_pipeline.servers.state.gap_table import ExpiredRecords, Gap
 from outbox_pipeline.servers.state.scope import LossKind, ScopePart
 from outbox_pipeline.watch.assessment import findings_of
@@ -121,9 +122,8 @@ class GapMemory:
             is_settled = gap.code in in_table or _is_decided(facts, gap)
             if is_settled or self._check_servers_discarded(facts, gap):
                 self._unstored.pop(gap.code, None)
-                on_machine.pop(gap.code, None)
-                with suppress(OSError):
-                    self._files.remove(gap)
+                if self._remove_file(gap):
+                    on_machine.pop(gap.code, None)
 
         known = on_machine | in_table
         accepted = self._files.written_off()
@@ -144,6 +144,15 @@ class GapMemory:
 
         gaps = tuple(known.values())
         return replace(facts, notes=notes, sample=replace(facts.sample, gaps=gaps))
+
+    def _remove_file(self, gap: Gap) -> bool:
+        """Try to remove a gap's file. Returns False if the gap stays open, because its format is unknown."""
+        try:
+            with suppress(OSError):
+                self._files.remove(gap)
+        except UnknownFormat:
+            return False
+        return True
 
     def _check_servers_discarded(self, facts: Facts, gap: Gap) -> bool:
         """Return whether both the database and the topics that a gap was about have been thrown away.
@@ -199,10 +208,9 @@ class GapMemory:
         for gap in self._expiry.new_gaps(facts.sample, open_gaps, closed_gaps):
             for earlier in [*known.values(), *self._unstored.values()]:
                 if _have_one_subject(earlier, gap):
-                    known.pop(earlier.code, None)
                     self._unstored.pop(earlier.code, None)
-                    with suppress(OSError):
-                        self._files.remove(earlier)
+                    if self._remove_file(earlier):
+                        known.pop(earlier.code, None)
             self._unstored[gap.code] = _seen(gap, None, facts.present)
 
     def _store_unstored(self, facts: Facts) -> dict[str, Gap]:
@@ -219,9 +227,13 @@ class GapMemory:
                 self._unstored = {}
 
         # What could not be stored in the table is kept on this machine.
+        refused = {}
         for gap in self._unstored.values():
-            self._files.record(gap)
-        self._unstored = {}
+            try:
+                self._files.record(gap)
+            except UnknownFormat:
+                refused[gap.code] = gap
+        self._unstored = refused
         return in_table
 
 

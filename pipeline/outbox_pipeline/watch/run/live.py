@@ -22,6 +22,7 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.heartbeats import HeartbeatCheck
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.state import publisher
+from outbox_pipeline.servers.state.format_number import UnknownFormat
 from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.watch.actions import heartbeat_sender
 from outbox_pipeline.watch.actions.latency import LatencyProbe
@@ -229,6 +230,8 @@ class _WatchedShard:
                 history.save(self._history_file, self._assessor.history)
             except OSError as error:
                 self._report(f"the history file cannot be written: {error.strerror}")
+            except UnknownFormat as error:
+                self._report(f"the history is not saved: {error}")
 
 
 class RunningWatch:

@@ -18,6 +18,7 @@ from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.state.format_number import UnknownFormat
 
 STEP_SECONDS = 2.0
 APPLICATION_NAME = "outboxctl status heartbeat"
@@ -81,6 +82,16 @@ class ReconciliationSource:
             if self._latest is None:  # what is known to be missing must be reported even if Kafka hangs
                 self._latest = replace(self._reconciler.status(), compared_until=None, waiting_for="Kafka")
             self._latest = step()
+        except UnknownFormat as error:
+            cause = f"{error.where}: {error.problem}"
+            self._latest = replace(
+                self._latest or self._initial,
+                unavailable=cause,
+                fault=f"events are not compared with Kafka: {cause}",
+                remedy=error.remedy,
+                repair=(),
+                stored=False,
+            )
         except OutboxError as error:
             with suppress(OutboxError):
                 self._latest = self._reconciler.status()
